@@ -1,7 +1,7 @@
 //! The codec for gRPC messages. It uses prost, with buffers of suitable sizes.
 //!
-//! tonic's own codec allocates a buffer of 8 KiB for each message in both directions. This costs more than the
-//! rest of encoding the response to a put, and idle watch streams need much memory.
+//! tonic's own codec allocates a buffer of 8 KiB for each message in both directions. This costs
+//! more than the rest of encoding the response to a put, and idle watch streams need much memory.
 
 use std::marker::PhantomData;
 
@@ -49,7 +49,8 @@ where
     }
 }
 
-/// Like [`Codec`], but leaves a request undecoded. Its handler can check the cost first, and then calls [`decode`].
+/// Like [`Codec`], but leaves a request undecoded. Its handler can check the cost first, and then
+/// calls [`decode`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Undecoded<T>(PhantomData<T>);
 
@@ -87,7 +88,8 @@ impl<T> Decoder for Undecoded<T> {
 /// If the message is malformed, or nested too deeply.
 pub fn decode<T: Message + Default>(bytes: impl Buf) -> Result<T, Status> {
     T::decode(bytes).map_err(|error| match error.to_string() {
-        // Only transactions can be nested so deep. etcd rejects them because it counts the operations of all levels.
+        // Only transactions can be nested so deep. etcd rejects them because it counts the
+        // operations of all levels.
         words if words.ends_with("recursion limit reached") => {
             Status::invalid_argument("etcdserver: too many operations in txn request")
         }

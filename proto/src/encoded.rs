@@ -1,6 +1,7 @@
 //! The server side of the watch service. The events in its responses are already encoded.
 //!
-//! Many watchers receive the same event. The watch hub encodes it once, and all responses share these bytes.
+//! Many watchers receive the same event. The watch hub encodes it once, and all responses share
+//! these bytes.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::DecodeError;

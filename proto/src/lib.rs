@@ -1,28 +1,32 @@
-//! All protobuf messages that are sent or stored. `tests/generated.rs` makes them from the .proto files.
+//! All protobuf messages that are sent or stored. `tests/generated.rs` makes them from the .proto
+//! files.
 //!
 //! - `etcd/` declares etcd's packages. These are [`etcdserverpb`] (the services and
-//!   [`InternalRaftRequest`](etcdserverpb::InternalRaftRequest) for the log), [`mvccpb`], [`authpb`],
-//!   [`membershippb`], [`v3electionpb`] and [`v3lockpb`], and those of its files: [`raftpb`], [`walpb`],
-//!   [`snappb`], [`leasepb`]. Names, numbers and types must be equal to etcd's, because all clients depend on
-//!   them.
-//! - `internal/` ([`internal`]) declares the messages that only Mainstay's members send or store: the peer
-//!   service, and the extension field of `InternalRaftRequest`.
+//!   [`InternalRaftRequest`](etcdserverpb::InternalRaftRequest) for the log), [`mvccpb`],
+//!   [`authpb`], [`membershippb`], [`v3electionpb`] and [`v3lockpb`], and those of its files:
+//!   [`raftpb`], [`walpb`], [`snappb`], [`leasepb`]. Names, numbers and types must be equal to
+//!   etcd's, because all clients depend on them.
+//! - `internal/` ([`internal`]) declares the messages that only Mainstay's members send or store:
+//!   the peer service, and the extension field of `InternalRaftRequest`.
 //! - `grpc/` declares the [`health`] service.
 //! - `opentelemetry/` ([`otlp`]) declares the messages with which a collector receives traces.
 //!
 //! Invariants:
-//! - Encoding is canonical: fields are in the order of their numbers, proto3 zeros are left out, and maps are
-//!   sorted. HashKV covers encoded bytes, so two members must encode a value in the same way.
-//! - `bytes` fields are [`bytes::Bytes`]. After decoding, they share the buffer of the whole message. NB: If a
-//!   small key is kept for a long time, the whole buffer stays in memory. So copy bytes that you keep.
-//! - An enum field is an `i32`, so an unknown number is preserved. `try_from` or the getter returns the Rust
-//!   enum. The getter (such as `compare.result()`) returns the default for an unknown number. Use the `i32` if
-//!   you have to distinguish the two.
-//! - Decoding drops unknown fields. If they must not be ignored, as in the log, call [`unknown_field`] afterwards.
+//! - Encoding is canonical: fields are in the order of their numbers, proto3 zeros are left out,
+//!   and maps are sorted. HashKV covers encoded bytes, so two members must encode a value in the
+//!   same way.
+//! - `bytes` fields are [`bytes::Bytes`]. After decoding, they share the buffer of the whole
+//!   message. NB: If a small key is kept for a long time, the whole buffer stays in memory. So copy
+//!   bytes that you keep.
+//! - An enum field is an `i32`, so an unknown number is preserved. `try_from` or the getter returns
+//!   the Rust enum. The getter (such as `compare.result()`) returns the default for an unknown
+//!   number. Use the `i32` if you have to distinguish the two.
+//! - Decoding drops unknown fields. If they must not be ignored, as in the log, call
+//!   [`unknown_field`] afterwards.
 //! - The number of a field that was ever sent or stored is never used again.
 //!
-//! Left out: the reflection service, which etcd does not serve either. The JSON gateway uses the [`descriptors`].
-//! The consensus core does not use these types.
+//! Left out: the reflection service, which etcd does not serve either. The JSON gateway uses the
+//! [`descriptors`]. The consensus core does not use these types.
 
 // Generated code names this crate `crate::proto`.
 extern crate self as proto;
@@ -88,8 +92,8 @@ packages! {
     snappb = "snappb";
 }
 
-/// Mainstay's own packages. The modules are nested like the names of the packages, because generated code uses
-/// these paths.
+/// Mainstay's own packages. The modules are nested like the names of the packages, because
+/// generated code uses these paths.
 pub mod mainstay {
     packages! {
         /// Peer protocol and log extensions.

@@ -1,15 +1,17 @@
 //! Decodes transactions that are nested deeper than prost accepts.
 //!
-//! prost accepts a hundred nested messages, and each nested transaction needs two of them. etcd accepts [`TXN_DEPTH_MAX`]
-//! transactions. So the derived code for the operations of a transaction uses this module in place of prost. Here, prost's count
-//! begins anew for each operation, and this module counts the operations instead. The limit of prost remains for all other
-//! messages and for unknown groups, so no client can exhaust the stack.
+//! prost accepts a hundred nested messages, and each nested transaction needs two of them. etcd
+//! accepts [`TXN_DEPTH_MAX`] transactions. So the derived code for the operations of a transaction
+//! uses this module in place of prost. Here, prost's count begins anew for each operation, and this
+//! module counts the operations instead. The limit of prost remains for all other messages and for
+//! unknown groups, so no client can exhaust the stack.
 
 use std::cell::Cell;
 
 pub(crate) use prost::*;
 
-/// The maximum depth of nested transactions. etcd accepts as many, unless `--max-txn-ops` says otherwise.
+/// The maximum depth of nested transactions. etcd accepts as many, unless `--max-txn-ops` says
+/// otherwise.
 pub const TXN_DEPTH_MAX: usize = 128;
 
 thread_local! {

@@ -4,11 +4,11 @@ use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{Kind, MessageDescriptor};
 
-/// Describes the first unknown field in `stored`, at any depth. `decoded` is the result of decoding `stored`, and `name` is
-/// the full name of its type.
+/// Describes the first unknown field in `stored`, at any depth. `decoded` is the result of decoding
+/// `stored`, and `name` is the full name of its type.
 ///
-/// Encoding is canonical, so an unknown field makes `stored` longer than the encoding of `decoded`. Only then does this function
-/// read the bytes again.
+/// Encoding is canonical, so an unknown field makes `stored` longer than the encoding of `decoded`.
+/// Only then does this function read the bytes again.
 ///
 /// # Panics
 /// If no message has this name.

@@ -1,8 +1,10 @@
-//! Compiles the .proto files, and compares the result with `generated/`. After a change of a .proto file, this command
-//! writes the new code: `GENERATE=1 cargo test -p mainstay-proto --test generated`.
+//! Compiles the .proto files, and compares the result with `generated/`. After a change of a .proto
+//! file, this command writes the new code: `GENERATE=1 cargo test -p mainstay-proto --test
+//! generated`.
 //!
-//! The code is part of the repository, because the compiler and its 60 packages would take a minute of every first build of
-//! the server. Only this test needs them. protox is written in Rust, so nobody installs protoc.
+//! The code is part of the repository, because the compiler and its 60 packages would take a minute
+//! of every first build of the server. Only this test needs them. protox is written in Rust, so
+//! nobody installs protoc.
 //!
 //! `src/server/src/lib.rs` includes the code, which has one file for each package.
 
@@ -28,14 +30,16 @@ fn generate(output: &Path) -> Result<(), Box<dyn Error>> {
     let mut compiler = protox::Compiler::new([&source])?;
     compiler.include_imports(true).open_files(&files)?;
     fs::create_dir_all(output)?;
-    // The JSON gateway reads the services and the names of the fields from this file. It needs no comments.
+    // The JSON gateway reads the services and the names of the fields from this file. It needs no
+    // comments.
     fs::write(output.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
 
     let mut descriptors = compiler.include_source_info(true).file_descriptor_set();
     for message in descriptors.file.iter_mut().flat_map(|file| &mut file.message_type) {
         for field in &mut message.field {
-            // The conversion to snake_case would turn these names into `peer_ur_ls`. Protobuf does not transmit
-            // names, so Rust gets a readable one. The .proto files keep etcd's names, because JSON shows them.
+            // The conversion to snake_case would turn these names into `peer_ur_ls`. Protobuf does
+            // not transmit names, so Rust gets a readable one. The .proto files keep etcd's names,
+            // because JSON shows them.
             let readable = match field.name() {
                 "peerURLs" => "peer_urls",
                 "clientURLs" => "client_urls",
@@ -45,8 +49,8 @@ fn generate(output: &Path) -> Result<(), Box<dyn Error>> {
         }
     }
 
-    // Generate the server for the watch service separately. The events in its responses are already encoded, so all
-    // watchers of an event share its bytes. It uses the messages of the first run.
+    // Generate the server for the watch service separately. The events in its responses are already
+    // encoded, so all watchers of an event share its bytes. It uses the messages of the first run.
     let mut watch = descriptors.clone();
     watch.file.retain(|file| file.package() == "etcdserverpb");
     for file in &mut watch.file {
@@ -68,7 +72,8 @@ fn generate(output: &Path) -> Result<(), Box<dyn Error>> {
         // Use ordered maps, so that all members encode them in the same way.
         .btree_map(".")
         .codec_path("crate::proto::Codec")
-        // The product does not use tonic's transport, because it has its own channels and listeners.
+        // The product does not use tonic's transport, because it has its own channels and
+        // listeners.
         .build_transport(false)
         .emit_rerun_if_changed(false)
         .out_dir(output)
@@ -84,7 +89,8 @@ fn generate(output: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Whether this line begins an item that no crate uses. The generators have no options to omit them.
+/// Whether this line begins an item that no crate uses. The generators have no options to omit
+/// them.
 fn is_unused(line: &str) -> bool {
     // The only own methods of an enum convert it to and from its name.
     let is_enum = line.starts_with("impl ") && line.ends_with(" {");
@@ -94,7 +100,8 @@ fn is_unused(line: &str) -> bool {
         || line == "use tonic::codegen::http::Uri;"
 }
 
-/// Removes the items whose first line matches, with their doc comments. An item ends at the brace that has its indentation.
+/// Removes the items whose first line matches, with their doc comments. An item ends at the brace
+/// that has its indentation.
 fn without(code: &str, matches: impl Fn(&str) -> bool) -> String {
     let (mut lines, mut kept) = (code.lines(), Vec::<&str>::new());
     while let Some(line) = lines.next() {
@@ -112,8 +119,8 @@ fn without(code: &str, matches: impl Fn(&str) -> bool) -> String {
     kept.join("\n") + "\n"
 }
 
-/// Lets the operations of transactions use `src/nested.rs` in place of prost. As a type attribute, the line would come before the
-/// macro that reads it, and the compiler warns about that.
+/// Lets the operations of transactions use `src/nested.rs` in place of prost. As a type attribute,
+/// the line would come before the macro that reads it, and the compiler warns about that.
 fn with_nested_transactions(code: &str) -> String {
     ["Request", "Response"].iter().fold(code.to_owned(), |code, name| {
         let begin = format!("    pub enum {name} {{");

@@ -1,8 +1,10 @@
-//! The deterministic simulation of a cluster: a seed decides everything in a run, and the run ends with a verdict.
+//! The deterministic simulation of a cluster: a seed decides everything in a run, and the run ends
+//! with a verdict.
 //!
-//! There are two levels. Level 0 ([`raft_sim`]) runs the bare Raft core in an event loop of its own. Level 1 runs
-//! whole production servers. They start with their own `start`, use the real LMDB and speak real gRPC. Only the
-//! runtime is simulated, and the seed decides every delay, loss and crash there.
+//! There are two levels. Level 0 ([`raft_sim`]) runs the bare Raft core in an event loop of its
+//! own. Level 1 runs whole production servers. They start with their own `start`, use the real LMDB
+//! and speak real gRPC. Only the runtime is simulated, and the seed decides every delay, loss and
+//! crash there.
 //!
 //! Each module imports only modules that come before it in this table.
 //!
@@ -22,11 +24,13 @@
 //! | [`raft_sim`] | the bare Raft core, with its own network, disks, faults and invariants |
 //! | [`mutation`] | mutation testing: how many seeds it takes to kill each mutant |
 //!
-//! Level 1 has two families of plans. Most have faults, and machines without limits. The others have no faults, but finite
-//! memory, CPUs, disks and links, and clients that abuse them ([`plan::Limits`]).
+//! Level 1 has two families of plans. Most have faults, and machines without limits. The others
+//! have no faults, but finite memory, CPUs, disks and links, and clients that abuse them
+//! ([`plan::Limits`]).
 //!
-//! A run is deterministic: it has its own thread and simulation, and takes all randomness from the seed.
-//! [`runtime::trace`] hashes every packet, disk call and client operation, so that two runs can be compared.
+//! A run is deterministic: it has its own thread and simulation, and takes all randomness from the
+//! seed. [`runtime::trace`] hashes every packet, disk call and client operation, so that two runs
+//! can be compared.
 
 #[cfg(madsim)]
 pub mod crash_matrix;
@@ -53,7 +57,8 @@ pub mod workload;
 #[cfg(madsim)]
 pub mod world;
 
-/// Returns the sources below a directory of the repository, with their paths. Tests compare them with lists.
+/// Returns the sources below a directory of the repository, with their paths. Tests compare them
+/// with lists.
 #[cfg(all(test, madsim))]
 pub(crate) fn sources(below: &str) -> Vec<(std::path::PathBuf, String)> {
     let (mut found, mut dirs) =
@@ -76,8 +81,8 @@ const DIR_PREFIX: &str = "mainstay-sim-";
 
 /// Creates an empty directory for a run's disks, in memory if the system allows it.
 ///
-/// The directory is removed at the end of the run. The next process removes what a killed process has left.
-/// Otherwise, memory would fill up.
+/// The directory is removed at the end of the run. The next process removes what a killed process
+/// has left. Otherwise, memory would fill up.
 pub fn temporary_dir() -> tempfile::TempDir {
     let memory = std::path::Path::new("/dev/shm");
     let place = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };

@@ -11,8 +11,8 @@ fn main() -> std::process::ExitCode {
 #[cfg(not(madsim))]
 fn main() -> std::process::ExitCode {
     eprintln!(
-        "built without `--cfg madsim`: a RUSTFLAGS variable replaces the flags of .cargo/config.toml; \
-         unset it or add `--cfg madsim` to it"
+        "built without `--cfg madsim`: a RUSTFLAGS variable replaces the flags of \
+         .cargo/config.toml; unset it or add `--cfg madsim` to it"
     );
     std::process::ExitCode::FAILURE
 }

@@ -1,5 +1,5 @@
-//! Flipped bits in a small member's files: found, or without any effect on a response. Every 61st byte here;
-//! `sim crash-matrix` flips one in every byte.
+//! Flipped bits in a small member's files: found, or without any effect on a response. Every 61st
+//! byte here; `sim crash-matrix` flips one in every byte.
 
 use std::path::Path;
 
@@ -23,8 +23,8 @@ fn flipped_bits_are_found_or_harmless() {
     // The store covers most of the log, so only flips near its end prevent a start.
     let rejected: u64 = logs.iter().map(|sweep| count(sweep, Verdict::Rejected)).sum();
     assert!((1..40).contains(&rejected), "{logs:?}");
-    // LMDB has no checksums of pages, but every row carries its own, and what is missing is missed: see
-    // the docs of `storage/lmdb.rs` for what is not.
+    // LMDB has no checksums of pages, but every row carries its own, and what is missing is missed:
+    // see the docs of `storage/lmdb.rs` for what is not.
     assert_eq!(stores.len(), 2, "one store for each level: {sweeps:?}");
     for store in stores {
         let wrong = count(store, Verdict::Wrong) + count(store, Verdict::WrongLater);

@@ -1,6 +1,7 @@
 //! The situations written by hand, each a test of its own.
 //!
-//! NB: Tests that run members belong in this folder. As unit tests, they make the compiler translate the simulator twice.
+//! NB: Tests that run members belong in this folder. As unit tests, they make the compiler
+//! translate the simulator twice.
 #![cfg(madsim)]
 
 use sim::crash_matrix::{self, Effort};
@@ -103,7 +104,8 @@ fn every_scenario_is_a_test() {
     assert_eq!(all, NAMED);
 }
 
-/// Plays the first seeds of a theme. A status that is never good would keep its promise too, so that fails.
+/// Plays the first seeds of a theme. A status that is never good would keep its promise too, so
+/// that fails.
 fn play_archive(theme: Theme) {
     let run = |seed| archive::run(seed, &Options::default()).unwrap_or_else(|it| panic!("{it}"));
     let tallies: Vec<_> = theme.seeds().take(3).map(run).collect();
@@ -163,8 +165,8 @@ fn a_power_loss_in_any_call_breaks_no_promise() {
     assert!(rows.iter().map(|row| row.deeper_images).sum::<u64>() > 20);
 }
 
-/// Once, a bootstrapping member could not start again if its log had its name before its first entries. The store held
-/// the bootstrap entries, so the log seemed to have lost them.
+/// Once, a bootstrapping member could not start again if its log had its name before its first
+/// entries. The store held the bootstrap entries, so the log seemed to have lost them.
 #[test]
 fn a_power_loss_during_bootstrap_leaves_a_member_or_nothing() {
     let rows = crash_matrix::run(

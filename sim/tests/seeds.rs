@@ -1,7 +1,8 @@
 //! Runs a fixed range of whole-server seeds.
 //!
-//! Each seed must hold. Together, the seeds must also reach LMDB and its syncs, speak only HTTP/2, do enough work,
-//! elect leaders, watch, and meet every fault. The seeds are the same in each run, so the result is deterministic.
+//! Each seed must hold. Together, the seeds must also reach LMDB and its syncs, speak only HTTP/2,
+//! do enough work, elect leaders, watch, and meet every fault. The seeds are the same in each run,
+//! so the result is deterministic.
 #![cfg(madsim)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +44,8 @@ fn run_all(seeds: &[u64]) -> Vec<Report> {
     reports.into_inner().unwrap().into_values().collect()
 }
 
-/// The run went through the production path: LMDB, its syncs, HTTP/2, and TLS below it in some; probes over HTTP/1.1.
+/// The run went through the production path: LMDB, its syncs, HTTP/2, and TLS below it in some;
+/// probes over HTTP/1.1.
 fn ran_on_the_real_thing(report: &Report) {
     let Report { seed, disk, network, .. } = report;
     assert!(

@@ -1,7 +1,8 @@
-//! Passes the commit to the program as `BUILD_COMMIT`, for `--version`. It is empty if the commit is not known.
+//! Passes the commit to the program as `BUILD_COMMIT`, for `--version`. It is empty if the commit
+//! is not known.
 //!
-//! The variable `MAINSTAY_COMMIT` overrides git, for builds from a source tarball. No other package has such a script, so a new
-//! commit rebuilds only the program.
+//! The variable `MAINSTAY_COMMIT` overrides git, for builds from a source tarball. No other package
+//! has such a script, so a new commit rebuilds only the program.
 
 use std::path::Path;
 use std::process::Command;
@@ -19,10 +20,12 @@ fn head() -> Option<String> {
     let path_of = |name: &str| git(&["rev-parse", "--git-path", name]);
     watch(Path::new(&path_of("HEAD")?));
     if let Some(branch) = git(&["symbolic-ref", "HEAD"]) {
-        // A packed branch has no file until its next commit, so watch the directory in which the file will appear.
+        // A packed branch has no file until its next commit, so watch the directory in which the
+        // file will appear.
         watch(Path::new(&path_of(&branch)?).ancestors().find(|path| path.exists())?);
     }
-    // With the reftable format, all references are in this directory, and the files above never change.
+    // With the reftable format, all references are in this directory, and the files above never
+    // change.
     if let Some(table) = path_of("reftable").filter(|path| Path::new(path).exists()) {
         watch(Path::new(&table));
     }

@@ -6,8 +6,8 @@ use prost::Message;
 
 use super::wire::{Value, field};
 
-/// Makes a write that applies only if the object still has this revision, or does not exist for revision 0. Otherwise, the
-/// response contains the object. Without a value, the object is deleted.
+/// Makes a write that applies only if the object still has this revision, or does not exist for
+/// revision 0. Otherwise, the response contains the object. Without a value, the object is deleted.
 pub fn cas_txn(key: Bytes, revision: i64, value: Option<Bytes>) -> pb::TxnRequest {
     let compare = pb::Compare {
         result: compare::CompareResult::Equal.into(),

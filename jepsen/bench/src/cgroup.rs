@@ -17,8 +17,8 @@ impl Cgroup {
     /// Makes a group for a controller, which has its name of version 1.
     fn new(controller: &str) -> Result<Self> {
         let is_v2 = Path::new(ROOT).join("cgroup.controllers").exists();
-        // In version 1, the limits of this program's own group stay in force. Version 2 permits no limits below a group
-        // that has processes.
+        // In version 1, the limits of this program's own group stay in force. Version 2 permits no
+        // limits below a group that has processes.
         let groups = fs::read_to_string("/proc/self/cgroup")?;
         let own = groups.lines().find_map(|line| line.split_once(&format!(":{controller}:")));
         let parent = own.map_or(String::new(), |(_, own)| format!("{controller}{own}"));
@@ -33,7 +33,8 @@ impl Cgroup {
         Self::new("blkio")
     }
 
-    /// Makes a group whose processes have this much memory together. Their part of the page cache counts too.
+    /// Makes a group whose processes have this much memory together. Their part of the page cache
+    /// counts too.
     pub fn with_memory(bytes: u64) -> Result<Self> {
         let group = Self::new("memory")?;
         let file = if group.is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
@@ -41,7 +42,8 @@ impl Cgroup {
         Ok(group)
     }
 
-    /// Limits the operations and bytes per second that the group writes to a device, such as `7:0`. `None` ends the limits.
+    /// Limits the operations and bytes per second that the group writes to a device, such as `7:0`.
+    /// `None` ends the limits.
     pub fn limit_writes(&self, device: &str, limits: Option<[u64; 2]>) -> Result<()> {
         let none = if self.is_v2 { "max" } else { "0" };
         let [iops, bytes] =

@@ -1,10 +1,11 @@
 //! The writes of a Kubernetes cluster, and any number of different copies of them.
 //!
-//! `jepsen/bench/corpus/record.sh` records the writes of a real control plane. Without such a file, they come from
-//! [`kubernetes_objects`].
+//! `jepsen/bench/corpus/record.sh` records the writes of a real control plane. Without such a file,
+//! they come from [`kubernetes_objects`].
 //!
-//! Plain copies would compress far better than the objects of a large cluster. So each copy has its own IDs, digests and
-//! timestamps, and its own words in the names of namespaces and pods. Within a copy, equal names stay equal.
+//! Plain copies would compress far better than the objects of a large cluster. So each copy has its
+//! own IDs, digests and timestamps, and its own words in the names of namespaces and pods. Within a
+//! copy, equal names stay equal.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -142,7 +143,8 @@ fn parts(value: &[u8], words: &HashSet<&[u8]>) -> Vec<(Part, Range<usize>)> {
     let ids = ids.filter(|run| run.len() >= ID_BYTES_MIN).map(|run| (Part::Id, run));
     let words =
         runs(value, is_letter).filter(|run| run.len() > 3 && words.contains(&value[run.clone()]));
-    // A time is field 1 with the seconds in five bytes, and then field 2. The first three bytes span 24 days.
+    // A time is field 1 with the seconds in five bytes, and then field 2. The first three bytes
+    // span 24 days.
     let is_time =
         |it: &[u8]| matches!(it, [8, 128..=255, 128..=255, 128..=255, 128..=255, 6 | 7, 16]);
     let times = value.windows(7).enumerate().filter(|(_, it)| is_time(it));

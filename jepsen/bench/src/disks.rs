@@ -1,7 +1,8 @@
 //! Measures a small client while one member's disk is slow or hangs.
 //!
-//! Each member has a file system of its own, in an image file. `FIFREEZE` stops all writes to it until `FITHAW`. A disk
-//! that freezes again and again is slow, and one that stays frozen hangs. This needs the permission to mount.
+//! Each member has a file system of its own, in an image file. `FIFREEZE` stops all writes to it
+//! until `FITHAW`. A disk that freezes again and again is slow, and one that stays frozen hangs.
+//! This needs the permission to mount.
 //!
 //! The small client uses a member whose disk is healthy.
 
@@ -24,7 +25,8 @@ use super::{Bench, NAMES};
 /// The common part of these cases' names, for `--only`.
 pub(super) const DISK_CASE: &str = "disk";
 
-/// A write to a slow disk waits up to this long. A write to the healthy one takes less than a hundredth.
+/// A write to a slow disk waits up to this long. A write to the healthy one takes less than a
+/// hundredth.
 const SLOW: Duration = Duration::from_millis(50);
 
 /// The time in which a slow disk takes writes again.
@@ -123,7 +125,8 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 impl Bench {
-    /// Measures the small client while one member's disk is slow or hangs, on both servers alternately.
+    /// Measures the small client while one member's disk is slow or hangs, on both servers
+    /// alternately.
     pub(super) async fn disks(&mut self, directory: &Path) -> Result<()> {
         for (role, place) in [("a follower", 1), ("the leader", 0)] {
             for (what, pause) in [("is slow", SLOW), ("hangs", Duration::MAX)] {

@@ -1,7 +1,9 @@
-//! A store with gigabytes of Kubernetes objects: the times for a start, a compaction, a backup and a new member.
+//! A store with gigabytes of Kubernetes objects: the times for a start, a compaction, a backup and
+//! a new member.
 //!
-//! Each Mainstay member has a memory limit, which includes its page cache. etcd gets all the memory that it wants. The servers run
-//! one after the other, and the backup is dropped as it arrives, so the disk needs room for only one server and its new member.
+//! Each Mainstay member has a memory limit, which includes its page cache. etcd gets all the memory
+//! that it wants. The servers run one after the other, and the backup is dropped as it arrives, so
+//! the disk needs room for only one server and its new member.
 
 use std::path::Path;
 use std::process::Command;
@@ -32,7 +34,8 @@ impl Bench {
         let (needed, free) = (megabytes * 1_600_000 + 1_000_000_000, free_bytes(directory)?);
         ensure!(
             needed <= free,
-            "{LARGE_CASE} needs {} MB of disk, but {} are free: lower --large-megabytes, or use another --directory",
+            "{LARGE_CASE} needs {} MB of disk, but {} are free: lower --large-megabytes, or use \
+             another --directory",
             needed / 1_000_000,
             free / 1_000_000
         );
@@ -115,7 +118,8 @@ async fn measure(
     ensure!(subject.processes[0].stop(LIMIT).await, "the server did not stop");
     results.push(("start after a stop, ms", subject.restart(LIMIT).await?.as_secs_f64() * 1e3));
 
-    // A tenth as many bytes of history, which the compaction removes. The server dies while it writes the last of them.
+    // A tenth as many bytes of history, which the compaction removes. The server dies while it
+    // writes the last of them.
     let history = |copy| (0..corpus.writes.len()).map(move |it| corpus.copy(it, copy, copy));
     let mut is_killed = false;
     let kill = std::iter::from_fn(|| {

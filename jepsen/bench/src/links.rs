@@ -1,8 +1,8 @@
 //! Puts, reads, a snapshot and a backup over a slow link and over long ones.
 //!
-//! A [`Relay`] is in front of each member's peer port. The puts go directly to the leader. For the snapshot, a learner joins
-//! a single member, and the time runs until the learner has all keys. The backup goes through a relay too, with the
-//! `mainstayctl` or `etcdctl` that is beside the server.
+//! A [`Relay`] is in front of each member's peer port. The puts go directly to the leader. For the
+//! snapshot, a learner joins a single member, and the time runs until the learner has all keys. The
+//! backup goes through a relay too, with the `mainstayctl` or `etcdctl` that is beside the server.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

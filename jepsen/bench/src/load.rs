@@ -31,7 +31,8 @@ impl Done {
     }
 }
 
-/// Keeps `in_flight` calls going for `time`. Each call gets its own number. The first failure ends all of them.
+/// Keeps `in_flight` calls going for `time`. Each call gets its own number. The first failure ends
+/// all of them.
 pub async fn closed_loop<F, C>(in_flight: usize, time: Duration, call: C) -> Result<Done>
 where
     C: Fn(u64) -> F + Clone + Send + 'static,

@@ -1,12 +1,13 @@
 //! The benchmark: it measures Mainstay and an etcd on one machine, alternately, both with fsync.
 //!
-//! A *case* is one kind of load. It runs in several rounds. Each round measures both servers one after the other,
-//! and begins with the other one each time. So a slow minute of the machine affects both. The report has the rate
-//! over all rounds, the latencies of all responses, and the server's CPU time per operation. That time comes
-//! from `/proc/<pid>/stat`, and includes all threads and all members. Ratios above 1 are in Mainstay's favour.
+//! A *case* is one kind of load. It runs in several rounds. Each round measures both servers one
+//! after the other, and begins with the other one each time. So a slow minute of the machine
+//! affects both. The report has the rate over all rounds, the latencies of all responses, and the
+//! server's CPU time per operation. That time comes from `/proc/<pid>/stat`, and includes all
+//! threads and all members. Ratios above 1 are in Mainstay's favour.
 //!
-//! NB: The client runs on the same cores. With two cores, the rate shows what server *and* client achieve
-//! together. The server's CPU time per operation also holds for other machines.
+//! NB: The client runs on the same cores. With two cores, the rate shows what server *and* client
+//! achieve together. The server's CPU time per operation also holds for other machines.
 
 mod cas_txn;
 mod cases;
@@ -96,7 +97,10 @@ struct Options {
     #[arg(long, value_delimiter = ',', default_value = "3000,500,slow-syncs")]
     profiles: Vec<Profile>,
     /// The numbers of keys on a volume.
-    #[arg(long, value_delimiter = ',', default_value = "200000", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long, value_delimiter = ',', default_value = "200000", value_parser =
+        clap::value_parser!(u64).range(1..)
+    )]
     volume_keys: Vec<u64>,
     /// Seconds for each rate on a volume.
     #[arg(long, default_value_t = 20)]
@@ -110,7 +114,8 @@ struct Options {
     /// The values on a volume.
     #[arg(long, default_value = "random")]
     values: Values,
-    /// The events.bin of jepsen/bench/corpus/record.sh. Without it, Kubernetes objects are generated.
+    /// The events.bin of jepsen/bench/corpus/record.sh. Without it, Kubernetes objects are
+    /// generated.
     #[arg(long)]
     corpus: Option<PathBuf>,
     /// Megabytes of objects in the large store, and of random values in the repaired one.
@@ -279,7 +284,8 @@ impl Bench {
         Ok(())
     }
 
-    /// Returns whether any selected case has one of these words in its name. So no server starts without need.
+    /// Returns whether any selected case has one of these words in its name. So no server starts
+    /// without need.
     fn is_only_of(&self, words: &[&str]) -> bool {
         let only = self.options.only.as_deref();
         only.is_some_and(|only| words.iter().any(|word| only.contains(word)))
@@ -309,8 +315,8 @@ impl Bench {
                 if round > 0 {
                     cells[who].add(Cell { done, cpu: both[who].cpu() - before });
                 }
-                // Waits, because the first server may still have data to write. That must not slow down the second
-                // one.
+                // Waits, because the first server may still have data to write. That must not slow
+                // down the second one.
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
         }
@@ -342,7 +348,8 @@ impl Bench {
         println!("reference: {}", self.options.reference.display());
         println!("load average (1, 5, 15 min) at the start: {}", load_average());
         println!(
-            "{cores} cores, shared by server and client; both sync to disk; {} s × {} rounds a case, alternately",
+            "{cores} cores, shared by server and client; both sync to disk; {} s × {} rounds a \
+             case, alternately",
             self.options.seconds, self.options.rounds
         );
     }
@@ -379,7 +386,9 @@ impl Fact {
 }
 
 impl Line {
-    const HEADING: &'static str = "| case | rate ours | etcd | × | p50 µs ours | etcd | p99 µs ours | etcd | server µs/op ours | etcd | × |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
+    const HEADING: &'static str = "| case | rate ours | etcd | × | p50 µs ours | etcd | p99 µs \
+                                   ours | etcd | server µs/op ours | etcd | × \
+                                   |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
 
     fn row(&self) -> String {
         let [ours, theirs] = &self.cells;

@@ -1,11 +1,12 @@
 //! Measures a small client while another client, the neighbour, causes a heavy load.
 //!
-//! The small client sends a put or a get every five milliseconds, whether or not the earlier ones have completed. If it
-//! waited for them, a server that stops for a second would be measured only once in this second. After an error, the client
-//! repeats the request, and the response counts from the first attempt.
+//! The small client sends a put or a get every five milliseconds, whether or not the earlier ones
+//! have completed. If it waited for them, a server that stops for a second would be measured only
+//! once in this second. After an error, the client repeats the request, and the response counts
+//! from the first attempt.
 //!
-//! In production, clients run on other machines. So the kernel prefers the small client to the servers, and the servers to
-//! the neighbour's client, if it permits that.
+//! In production, clients run on other machines. So the kernel prefers the small client to the
+//! servers, and the servers to the neighbour's client, if it permits that.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,8 +44,9 @@ const NEIGHBOUR_NICE: i32 = 10;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Neighbour {
     None,
-    /// A program that has nothing to do with the server. A virtual machine whose CPUs are all busy may lose each of
-    /// them for some milliseconds at a time. This case shows how much of the other latencies comes from that.
+    /// A program that has nothing to do with the server. A virtual machine whose CPUs are all busy
+    /// may lose each of them for some milliseconds at a time. This case shows how much of the other
+    /// latencies comes from that.
     BusyCpus,
     Lists(usize),
     Transaction,
@@ -58,8 +60,9 @@ enum Neighbour {
 }
 
 impl Neighbour {
-    /// The order matters, because a deletion and a compaction leave less data for the next ones. The leases
-    /// come last, because etcd ends only a thousand of them in a second, and would disturb the next case.
+    /// The order matters, because a deletion and a compaction leave less data for the next ones.
+    /// The leases come last, because etcd ends only a thousand of them in a second, and would
+    /// disturb the next case.
     const ALL: [Self; 12] = [
         Self::None,
         Self::BusyCpus,
@@ -112,7 +115,9 @@ pub(super) struct Noise {
 }
 
 impl Noise {
-    pub(super) const HEADING: &'static str = "| beside | server | put p50 ms | p99 | worst | get p50 ms | p99 | worst | errors | elections |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|";
+    pub(super) const HEADING: &'static str = "| beside | server | put p50 ms | p99 | worst | get \
+                                              p50 ms | p99 | worst | errors | elections \
+                                              |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|";
 
     pub(super) fn row(&self) -> String {
         let summary = |waits: &[u64]| {
@@ -168,8 +173,8 @@ impl Bench {
                     let noise = beside(subject, 0, load, seconds, case.clone(), server);
                     let noise = noise.await.with_context(|| format!("{case}, {server}"))?;
                     self.report(Noise::HEADING, noise.row());
-                    // Waits, because the first server may still have work to do. That must not slow down the
-                    // second one.
+                    // Waits, because the first server may still have work to do. That must not slow
+                    // down the second one.
                     tokio::time::sleep(Duration::from_secs(2)).await;
                 }
             }
@@ -268,7 +273,8 @@ struct Small {
 }
 
 impl Small {
-    /// Sends one request. Returns how long its response took, in microseconds, and how many errors came before.
+    /// Sends one request. Returns how long its response took, in microseconds, and how many errors
+    /// came before.
     async fn ask(mut self, writes: bool, number: u64) -> (u64, usize) {
         let (sent, key) = (Instant::now(), list_key("small", number));
         let _place = self.free.acquire().await;
@@ -335,7 +341,8 @@ async fn make_noise(subject: &Subject, neighbour: Neighbour, time: Duration) -> 
             let mut ops = vec![pb::RequestOp { request: Some(sorted) }; 8];
             ops.push(pb::RequestOp { request: Some(write) });
             let txn = pb::TxnRequest { success: ops, ..Default::default() };
-            // The server may reject or cancel this request. Only the small client's latency matters.
+            // The server may reject or cancel this request. Only the small client's latency
+            // matters.
             let _ = client(connect(subject).await?).txn(txn).await;
         }
         Neighbour::Deletion => {
@@ -390,7 +397,8 @@ async fn leases(subject: &Subject, count: u64) -> Result<()> {
     Ok(())
 }
 
-/// Opens watch streams on all keys, reads nothing from them, and makes writes that they would report.
+/// Opens watch streams on all keys, reads nothing from them, and makes writes that they would
+/// report.
 async fn unread(subject: &Subject, streams: usize, time: Duration) -> Result<()> {
     let mut open = Vec::new();
     for _ in 0..streams / 50 {

@@ -1,9 +1,11 @@
-//! The longest pause of a put while somebody takes a backup or defragments a large store, under full write load.
+//! The longest pause of a put while somebody takes a backup or defragments a large store, under
+//! full write load.
 //!
-//! A *pause* is the time between two successful responses to one writer, which sends its next put at once. So a rejected put
-//! does not end a pause. In each round, the same load also runs beside nothing, for as long as the work took. This baseline
-//! shows the pauses that the load and the disk cause by themselves. It would be too low if it were shorter, because a disk is
-//! slow for a moment every few seconds.
+//! A *pause* is the time between two successful responses to one writer, which sends its next put
+//! at once. So a rejected put does not end a pause. In each round, the same load also runs beside
+//! nothing, for as long as the work took. This baseline shows the pauses that the load and the disk
+//! cause by themselves. It would be too low if it were shorter, because a disk is slow for a moment
+//! every few seconds.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -76,7 +78,9 @@ pub(super) struct Pauses {
 }
 
 impl Pauses {
-    pub(super) const HEADING: &'static str = "| puts beside | server | store MB | puts/s | errors | the work took s | longest pause ms, median | each round |\n|---|---|--:|--:|--:|--:|--:|---|";
+    pub(super) const HEADING: &'static str = "| puts beside | server | store MB | puts/s | errors \
+                                              | the work took s | longest pause ms, median | each \
+                                              round |\n|---|---|--:|--:|--:|--:|--:|---|";
 
     pub(super) fn row(&self) -> String {
         let millis = |time: &Duration| format!("{:.0}", time.as_secs_f64() * 1e3);
@@ -108,7 +112,8 @@ impl Bench {
             both.push(subject);
         }
         for subject in &both {
-            // The first load after so many writes pauses for up to 0.2 s, whatever happens beside it.
+            // The first load after so many writes pauses for up to 0.2 s, whatever happens beside
+            // it.
             beside(subject, Work::Nothing, WARM_UP).await?;
         }
         let mut lines = Vec::new();

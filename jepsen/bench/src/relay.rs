@@ -11,7 +11,8 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-/// A link. All connections and both directions share its rate, so it does not matter which member dials. Clones share it too.
+/// A link. All connections and both directions share its rate, so it does not matter which member
+/// dials. Clones share it too.
 #[derive(Clone)]
 pub struct Link {
     /// The bytes per second, if they are limited.
@@ -45,7 +46,8 @@ impl Relay {
     /// Starts a relay to `target`, which is `host:port`.
     pub fn start(target: &str, link: &Link) -> Result<Self> {
         let (link, is_slow) = (link.clone(), link.rate.is_some());
-        // On a slow link, the senders must feel the limit. Otherwise, the relay's buffers would take everything.
+        // On a slow link, the senders must feel the limit. Otherwise, the relay's buffers would
+        // take everything.
         let socket = move || {
             let socket = TcpSocket::new_v4()?;
             if is_slow {

@@ -1,6 +1,7 @@
 //! The size of the store: with its history, after a compaction, and after a defragmentation.
 //!
-//! Both servers get the same writes, each in a revision of its own. The sizes are those that `Status` reports.
+//! Both servers get the same writes, each in a revision of its own. The sizes are those that
+//! `Status` reports.
 
 use std::path::Path;
 
@@ -14,7 +15,8 @@ use super::{Bench, NAMES};
 /// The common part of these cases' names, for `--only`.
 pub(super) const SPACE_CASE: &str = "space";
 
-const HEADING: &str = "| data | state | MB in use ours | etcd | × | MB in the file ours | etcd | × |\n|---|---|--:|--:|--:|--:|--:|--:|";
+const HEADING: &str = "| data | state | MB in use ours | etcd | × | MB in the file ours | etcd | \
+                       × |\n|---|---|--:|--:|--:|--:|--:|--:|";
 
 /// The sizes of random values. Some are a little more than a page or half a page.
 const SIZES: [usize; 9] = [16, 100, 500, 1_000, 2_100, 4_200, 17_000, 100_000, 1_000_000];

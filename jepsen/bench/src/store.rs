@@ -27,8 +27,8 @@ struct Seen {
 }
 
 impl Bench {
-    /// Fills both stores and measures both servers. Then it starts them several times alternately. A start lasts
-    /// until the first linearizable response, and all keys must still be there.
+    /// Fills both stores and measures both servers. Then it starts them several times alternately.
+    /// A start lasts until the first linearizable response, and all keys must still be there.
     pub(super) async fn store(&mut self, directory: &Path) -> Result<()> {
         let keys = self.options.store_keys;
         let binaries = [self.options.server.clone(), self.options.reference.clone()];

@@ -39,7 +39,8 @@ impl Subject {
         Self::start(binary, directory, 3, &[]).await
     }
 
-    /// Starts one member or three, through a launcher. The channel, the first plan and the first process are the leader's.
+    /// Starts one member or three, through a launcher. The channel, the first plan and the first
+    /// process are the leader's.
     pub async fn start(
         binary: &Path,
         directory: &Path,
@@ -86,7 +87,8 @@ impl Subject {
         Ok(())
     }
 
-    /// Starts the first member again, after it has ended or was told to. Returns the time until it is ready.
+    /// Starts the first member again, after it has ended or was told to. Returns the time until it
+    /// is ready.
     pub async fn restart(&mut self, limit: Duration) -> Result<Duration> {
         self.processes[0].kill();
         let (process, took) = self.plans[0].start_and_wait(limit).await?;
@@ -115,7 +117,8 @@ impl Subject {
             let may_succeed = process.runs() && begun.elapsed() < LEARNER_LIMIT;
             ensure!(may_succeed, "the new member did not get the data\n{}", process.log_tail());
             tokio::time::sleep(Duration::from_millis(50)).await;
-            // After a large snapshot, etcd rejects its own first proposal until it has applied another entry.
+            // After a large snapshot, etcd rejects its own first proposal until it has applied
+            // another entry.
             self.kv().put(put("compact_rev_key".into())).await?;
             let Ok(channel) = plan.endpoint.connect(Duration::from_secs(1)).await else { continue };
             let mut client = MaintenanceClient::new(channel);
@@ -184,7 +187,8 @@ impl Subject {
         self.replay(writes, 100).await
     }
 
-    /// Writes in txns of up to `per_txn` writes. Several are in flight, but the writes of each key keep their order.
+    /// Writes in txns of up to `per_txn` writes. Several are in flight, but the writes of each key
+    /// keep their order.
     pub async fn replay(&self, writes: impl Iterator<Item = Write>, per_txn: usize) -> Result<()> {
         let (mut writes, mut open, mut keys) = (writes.peekable(), JoinSet::new(), HashSet::new());
         while writes.peek().is_some() {
@@ -218,10 +222,12 @@ impl Subject {
 /// The longest wait for a new member.
 const LEARNER_LIMIT: Duration = Duration::from_secs(900);
 
-/// A txn ends after this many bytes of values. etcd keeps thousands of txns in its log and in memory.
+/// A txn ends after this many bytes of values. etcd keeps thousands of txns in its log and in
+/// memory.
 const TXN_BYTES: usize = 64_000;
 
-/// Returns a reading once it has not changed for a second. After two minutes, it returns the latest one.
+/// Returns a reading once it has not changed for a second. After two minutes, it returns the latest
+/// one.
 pub async fn until_steady<T: PartialEq>(read: impl AsyncFn() -> Result<T>) -> Result<T> {
     let mut last = read().await?;
     for _ in 0..120 {

@@ -1,11 +1,12 @@
-//! Random updates on disks with the limits of cloud volumes: the rate, the latency, and what the disks had to write.
+//! Random updates on disks with the limits of cloud volumes: the rate, the latency, and what the
+//! disks had to write.
 //!
-//! Each member has a [`Disk`] of its own. The servers run one after the other. Each first gets its keys without limits. During
-//! each load, the store is compacted as an apiserver does it, but more often. The writes of a load count until the disk
-//! is quiet again.
+//! Each member has a [`Disk`] of its own. The servers run one after the other. Each first gets its
+//! keys without limits. During each load, the store is compacted as an apiserver does it, but more
+//! often. The writes of a load count until the disk is quiet again.
 //!
-//! NB: A cgroup of version 1 limits only what the server writes and syncs itself. The kernel's own writes, such as the journal of the
-//! file system, are counted but not limited.
+//! NB: A cgroup of version 1 limits only what the server writes and syncs itself. The kernel's own
+//! writes, such as the journal of the file system, are counted but not limited.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -27,7 +28,9 @@ use super::{Bench, NAMES};
 /// The common part of these cases' names, for `--only`.
 pub(super) const VOLUME_CASE: &str = "volume";
 
-const HEADING: &str = "| updates | rate ours | etcd | × | p99 ms ours | etcd | KB per put ours | etcd | writes per put ours | etcd | errors ours | etcd |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
+const HEADING: &str = "| updates | rate ours | etcd | × | p99 ms ours | etcd | KB per put ours | \
+                       etcd | writes per put ours | etcd | errors ours | etcd \
+                       |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
 
 /// The bandwidth of an AWS gp3 volume by default.
 pub(super) const BYTES_PER_SECOND: u64 = 125_000_000;
@@ -79,7 +82,8 @@ pub(super) struct Volumes {
     group: Cgroup,
     disturbances: Vec<Disturbance>,
     disks: Vec<Disk>,
-    /// For slow syncs, these hold the images of `disks`, and freeze. Freezing a member's own file system would make it write more.
+    /// For slow syncs, these hold the images of `disks`, and freeze. Freezing a member's own file
+    /// system would make it write more.
     lower: Vec<Disk>,
 }
 
@@ -124,7 +128,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Waits until the disks are quiet. Returns the operations and bytes that they have written, as a mean of the members.
+    /// Waits until the disks are quiet. Returns the operations and bytes that they have written, as
+    /// a mean of the members.
     pub(super) async fn written(&self) -> Result<[f64; 2]> {
         let each =
             until_steady(async || self.disks.iter().map(Disk::written).collect::<Result<Vec<_>>>())
@@ -269,7 +274,8 @@ impl Bench {
     }
 }
 
-/// Compacts periodically, each time up to the revision of the time before. Returns the number of errors.
+/// Compacts periodically, each time up to the revision of the time before. Returns the number of
+/// errors.
 async fn compact_meanwhile(subject: &Subject, time: Duration) -> Result<u64> {
     let (period, end) = (COMPACTION_PERIOD.min(time / 4), Instant::now() + time);
     let (mut compacted, mut errors) = (0, 0);
@@ -299,9 +305,11 @@ pub(super) async fn random_updates(subject: &Subject, keys: u64, time: Duration)
     Ok(done)
 }
 
-/// Updates random keys at a rate, or as fast as possible if that is 0. Also returns the number of errors.
+/// Updates random keys at a rate, or as fast as possible if that is 0. Also returns the number of
+/// errors.
 ///
-/// A latency counts from the due time of its put. So a server that stalls cannot avoid being measured.
+/// A latency counts from the due time of its put. So a server that stalls cannot avoid being
+/// measured.
 async fn updates(
     endpoint: Endpoint,
     data: Arc<Data>,

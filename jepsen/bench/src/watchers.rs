@@ -19,8 +19,8 @@ use super::subject::Subject;
 pub(super) const REPLICA_CASE: &str = "replicas";
 
 impl Bench {
-    /// Every watcher sees every put. This counts received events. The latency is the time from the start of the
-    /// put until the event arrives.
+    /// Every watcher sees every put. This counts received events. The latency is the time from the
+    /// start of the put until the event arrives.
     pub(super) async fn watchers(&mut self, both: &[Subject; 2]) -> Result<()> {
         let time = Duration::from_secs(self.options.seconds);
         for watchers in [100, 1000] {

@@ -1,9 +1,9 @@
-//! A light gRPC client. It writes and reads the frames of HTTP/2 itself, because it shares the CPUs with the
-//! servers.
+//! A light gRPC client. It writes and reads the frames of HTTP/2 itself, because it shares the CPUs
+//! with the servers.
 //!
-//! One task owns a [`Wire`] and calls [`Wire::turn`] again and again. Each request has the same few headers, and the
-//! client does not decode those of the server. So it knows that a call failed, because the response has no message, but it
-//! does not know the error.
+//! One task owns a [`Wire`] and calls [`Wire::turn`] again and again. Each request has the same few
+//! headers, and the client does not decode those of the server. So it knows that a call failed,
+//! because the response has no message, but it does not know the error.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -87,8 +87,8 @@ impl Wire {
         Method(frame::grpc_headers(path, &self.authority, &[]))
     }
 
-    /// Adds a request, which the next turn sends. Returns the number of its stream. `is_last` is false for a watch, whose
-    /// client may send more.
+    /// Adds a request, which the next turn sends. Returns the number of its stream. `is_last` is
+    /// false for a watch, whose client may send more.
     pub fn request(&mut self, method: &Method, message: &impl Message, is_last: bool) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
@@ -107,8 +107,9 @@ impl Wire {
         stream
     }
 
-    /// Sends what it can, waits for the server, and gives each message to `on` with the number of its stream. `None`
-    /// means that the server has ended this stream. Dropping the future loses nothing.
+    /// Sends what it can, waits for the server, and gives each message to `on` with the number of
+    /// its stream. `None` means that the server has ended this stream. Dropping the future loses
+    /// nothing.
     pub async fn turn(&mut self, mut on: impl FnMut(u32, Option<&[u8]>)) -> Result<()> {
         let read = std::future::poll_fn(|context| self.poll(context)).await?;
         ensure!(read > 0, "the server closed the connection");
@@ -241,7 +242,8 @@ pub enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Takes the next field from a protobuf message, without a copy. Returns its number and value, or `None` at the end.
+/// Takes the next field from a protobuf message, without a copy. Returns its number and value, or
+/// `None` at the end.
 pub fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     let tag = number(message)?;
     let value = match tag & 7 {

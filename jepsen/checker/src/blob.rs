@@ -1,8 +1,9 @@
 //! Keys and values: bytes that are cheap to share and pleasant to read in a history.
 //!
-//! The model, the replies and the ground truth all hold the same keys and values; a [`Blob`] shares one
-//! allocation between them. In JSON it is a plain string where the bytes are text, and `hex:…` where
-//! they are not (or where the text itself begins with `hex:`), so any bytes survive the round trip.
+//! The model, the replies and the ground truth all hold the same keys and values; a [`Blob`] shares
+//! one allocation between them. In JSON it is a plain string where the bytes are text, and `hex:…`
+//! where they are not (or where the text itself begins with `hex:`), so any bytes survive the round
+//! trip.
 
 use std::borrow::Borrow;
 use std::fmt;

@@ -30,8 +30,8 @@ fn mismatch(checker: &'static str, message: String) -> Option<Mismatch> {
     Some(Mismatch { checker, message })
 }
 
-/// The circumstances of a comparison: the state after the operation, whether the response may be stale, and the
-/// revision in the reply.
+/// The circumstances of a comparison: the state after the operation, whether the response may be
+/// stale, and the revision in the reply.
 pub(crate) struct Context<'m> {
     pub store: &'m Etcd,
     pub serializable: bool,
@@ -145,12 +145,14 @@ impl Context<'_> {
             && (range.limit > 0 || got.iter().all(|kv| want.contains(kv)))
     }
 
-    /// etcd's sort is not stable. Equal keys may have any order, and a limit may remove any of them.
+    /// etcd's sort is not stable. Equal keys may have any order, and a limit may remove any of
+    /// them.
     fn sorted(&self, range: &Range, want: &RangeReply, got: &RangeReply) -> Option<Mismatch> {
         let at = if range.revision > 0 { range.revision } else { self.store.revision() };
         let all = self.store.select(range, at).0;
         let mut rest: Vec<&KeyValue> = all.iter().collect();
-        // With keys_only, the response lacks the values that it is sorted by, so the order cannot be checked.
+        // With keys_only, the response lacks the values that it is sorted by, so the order cannot
+        // be checked.
         let hidden = range.keys_only && range.sort_target == SortTarget::Value;
         for (place, kv) in got.kvs.iter().enumerate() {
             match rest.iter().position(|other| *other == kv) {

@@ -1,14 +1,16 @@
 //! Finds out who made the revisions that no acknowledged write claims.
 //!
-//! Such a revision is a *gap*. It was made by an operation whose outcome is unknown, by a revoked lease, or by a
-//! lease that expired. The replay tries these *candidates* in an order in which the first one is nearly always
-//! right. Everything that was ever shown of the gap's revision is its *witness*, and it rules out most candidates.
-//! A read always counts. A watch event counts less, because the watch itself may be wrong.
+//! Such a revision is a *gap*. It was made by an operation whose outcome is unknown, by a revoked
+//! lease, or by a lease that expired. The replay tries these *candidates* in an order in which the
+//! first one is nearly always right. Everything that was ever shown of the gap's revision is its
+//! *witness*, and it rules out most candidates. A read always counts. A watch event counts less,
+//! because the watch itself may be wrong.
 //!
-//! A watch also counts by what it did not show: a change that it must have shown and did not show never happened.
+//! A watch also counts by what it did not show: a change that it must have shown and did not show
+//! never happened.
 //!
-//! If a guess is wrong, a later reply contradicts it, and the replay goes back (linear.rs). Replies about a key's
-//! future help to guess right at once (lookahead.rs).
+//! If a guess is wrong, a later reply contradicts it, and the replay goes back (linear.rs). Replies
+//! about a key's future help to guess right at once (lookahead.rs).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,8 +65,8 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    /// The first phase whose candidates need not explain what watches showed. They are the last resort for a gap
-    /// that nothing else explains. Then the watch is wrong.
+    /// The first phase whose candidates need not explain what watches showed. They are the last
+    /// resort for a gap that nothing else explains. Then the watch is wrong.
     pub const LAST_RESORT: Cursor = Cursor { phase: LAST_RESORT, place: 0 };
 }
 
@@ -133,8 +135,8 @@ pub(crate) struct Gaps<'h> {
 }
 
 impl<'h> Gaps<'h> {
-    /// Collects candidates and witnesses. `is_gap` tells whether nobody claims a revision. `any_gap` tells whether
-    /// there is such a revision at all.
+    /// Collects candidates and witnesses. `is_gap` tells whether nobody claims a revision.
+    /// `any_gap` tells whether there is such a revision at all.
     pub fn new(
         records: &'h [Record],
         ops: &Ops<'h>,
@@ -240,8 +242,8 @@ impl<'h> Gaps<'h> {
         }
     }
 
-    /// Returns whether somebody else could have made `revision` as well, even somebody who was used elsewhere.
-    /// This considers everything that was ever shown. The store is unchanged afterwards.
+    /// Returns whether somebody else could have made `revision` as well, even somebody who was used
+    /// elsewhere. This considers everything that was ever shown. The store is unchanged afterwards.
     pub fn confidence(
         &self,
         store: &mut Etcd,
@@ -351,8 +353,8 @@ impl<'h> Gaps<'h> {
         })
     }
 
-    /// Applies the next candidate that can have made `revision`. Returns it with the position after it. `truth` is
-    /// what really happened, if that is known.
+    /// Applies the next candidate that can have made `revision`. Returns it with the position after
+    /// it. `truth` is what really happened, if that is known.
     pub fn next(
         &self,
         store: &mut Etcd,
@@ -392,8 +394,9 @@ impl<'h> Gaps<'h> {
         None
     }
 
-    /// Returns the candidates of a phase from a position on, the latest invocation first. `None` marks a candidate
-    /// that is impossible, because it is used or its time does not fit. Leases that should still exist come last.
+    /// Returns the candidates of a phase from a position on, the latest invocation first. `None`
+    /// marks a candidate that is impossible, because it is used or its time does not fit. Leases
+    /// that should still exist come last.
     fn list<'a>(
         &'a self,
         store: &Etcd,
@@ -451,8 +454,8 @@ impl<'h> Gaps<'h> {
         }
     }
 
-    /// Returns whether the last change of the store, at `revision`, agrees with everything that was shown of it,
-    /// and with `truth`, if that is known.
+    /// Returns whether the last change of the store, at `revision`, agrees with everything that was
+    /// shown of it, and with `truth`, if that is known.
     fn fits(
         &self,
         store: &Etcd,
@@ -581,8 +584,8 @@ impl<'h> Gaps<'h> {
             });
             if let Some(op) = again {
                 let message = format!(
-                    "r{revision} writes {}={:?} again, which only this operation wrote and which is \
-                     accounted for at another revision",
+                    "r{revision} writes {}={:?} again, which only this operation wrote and which \
+                     is accounted for at another revision",
                     kv.key, kv.value
                 );
                 return ("duplicate-apply", message, op.evidence());
@@ -596,8 +599,8 @@ impl<'h> Gaps<'h> {
         }
         let evidence = ops.first_seen(revision).map(|seen| vec![seen.record]).unwrap_or_default();
         let message = format!(
-            "no operation can have made r{revision}: no acknowledged write claims it and no unknown \
-             one fits what was shown of it ({} puts, {} deletes)",
+            "no operation can have made r{revision}: no acknowledged write claims it and no \
+             unknown one fits what was shown of it ({} puts, {} deletes)",
             written.len(),
             deleted.len()
         );
@@ -605,7 +608,8 @@ impl<'h> Gaps<'h> {
     }
 }
 
-/// Finds the lease for which this revision removed only some keys, or removed some later than the others.
+/// Finds the lease for which this revision removed only some keys, or removed some later than the
+/// others.
 fn lease_torn(store: &Etcd, revision: i64, deleted: &BTreeSet<&Blob>) -> Option<i64> {
     let timeline = store.timeline();
     deleted.iter().find_map(|key| {
@@ -637,8 +641,8 @@ pub(crate) fn touched(operation: &Operation, keys: &mut BTreeSet<Keys>) {
     });
 }
 
-/// Returns the keys that matter to one operation in the present state. For a revoke, these are the keys of the
-/// lease.
+/// Returns the keys that matter to one operation in the present state. For a revoke, these are the
+/// keys of the lease.
 pub(crate) fn keys_of(store: &Etcd, op: &Op<'_>) -> BTreeSet<Keys> {
     let mut keys = BTreeSet::new();
     match op.operation {

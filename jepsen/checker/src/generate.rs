@@ -1,9 +1,10 @@
 //! Generates random correct histories, by a simulated concurrent run of the sequential model.
 //!
-//! Processes invoke operations. The model applies each one at some moment between its call and its return. If the
-//! response is lost, the model applies it at any later moment or never. Watchers read the model's timeline, and
-//! leases expire by the simulated clock. One seed decides everything. The checkers must accept all of these
-//! histories. Tests then break one promise at a time.
+//! Processes invoke operations. The model applies each one at some moment between its call and its
+//! return. If the response is lost, the model applies it at any later moment or never. Watchers
+//! read the model's timeline, and leases expire by the simulated clock. One seed decides
+//! everything. The checkers must accept all of these histories. Tests then break one promise at a
+//! time.
 
 use std::collections::BTreeMap;
 
@@ -195,8 +196,8 @@ impl Run {
             }
             self.aside();
         }
-        // Goes backwards, because a canceled watch leaves the list. Does this twice, because the first message of
-        // a new watch says only that it exists.
+        // Goes backwards, because a canceled watch leaves the list. Does this twice, because the
+        // first message of a new watch says only that it exists.
         for _ in 0..2 {
             (0..self.viewers.len()).rev().for_each(|at| self.deliver(at, i64::MAX));
         }

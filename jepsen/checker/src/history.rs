@@ -1,21 +1,23 @@
 //! The history: what clients did and saw, with one JSON object in each line.
 //!
-//! A *record* is one thing that one process (a logical client) did or learnt at one moment. An operation begins
-//! with an `invoke` and later ends with one of these:
+//! A *record* is one thing that one process (a logical client) did or learnt at one moment. An
+//! operation begins with an `invoke` and later ends with one of these:
 //! - `ok`: it happened, and this is the reply.
 //! - `fail`: it certainly did not happen. The server rejected it before it was proposed or applied.
-//! - `info`: the outcome is unknown. It may have happened at any time since the invocation, may still happen, or
-//!   may never happen. An invocation without an end means the same.
+//! - `info`: the outcome is unknown. It may have happened at any time since the invocation, may
+//!   still happen, or may never happen. An invocation without an end means the same.
 //!
 //! A watch sends messages at any time, so each of its messages is a record of its own (`watch`).
 //!
 //! Rules for recorders:
-//! - The order of the records is the order in real time. Write an `invoke` before the request leaves, and its end
-//!   after the reply has arrived.
+//! - The order of the records is the order in real time. Write an `invoke` before the request
+//!   leaves, and its end after the reply has arrived.
 //! - A process has at most one open operation. After `info`, it may continue.
-//! - The recorder numbers streams and watches itself, and never uses a number twice in one history. A server's own
-//!   watch ids begin at 0 on every stream. Lease ids that the recorder chooses must also be unique.
-//! - If the reply to a read is lost, record `info` or `fail`. Both are right, because a read has no effect.
+//! - The recorder numbers streams and watches itself, and never uses a number twice in one history.
+//!   A server's own watch ids begin at 0 on every stream. Lease ids that the recorder chooses must
+//!   also be unique.
+//! - If the reply to a read is lost, record `info` or `fail`. Both are right, because a read has no
+//!   effect.
 
 use std::fmt;
 use std::io::{BufRead, Write};

@@ -6,13 +6,15 @@
 //! | `lease-renew-after-end` | after somebody saw a lease's end, nobody can renew it or attach a key to it |
 //! | `lease-ttl` | a grant gives at least the requested TTL; a TTL response is between the least possible rest and the granted TTL |
 //!
-//! The replay checks that all keys of an ended lease are removed in one revision (`lease-atomic`, `lease-revoke`).
+//! The replay checks that all keys of an ended lease are removed in one revision (`lease-atomic`,
+//! `lease-revoke`).
 //!
-//! A renewal counts from its invocation, because the server cannot have seen it earlier. An end counts from the
-//! moment when somebody was shown it. So a slow network never makes a correct server look wrong.
+//! A renewal counts from its invocation, because the server cannot have seen it earlier. An end
+//! counts from the moment when somebody was shown it. So a slow network never makes a correct
+//! server look wrong.
 //!
-//! `late.rs` judges leases that end too late. A lease id that was granted twice in one history is left out,
-//! because nothing tells its two lives apart.
+//! `late.rs` judges leases that end too late. A lease id that was granted twice in one history is
+//! left out, because nothing tells its two lives apart.
 
 use std::collections::BTreeMap;
 
@@ -104,7 +106,8 @@ fn collect<'a, 'h>(op: &'a Op<'h>, lives: &mut BTreeMap<i64, Life<'a, 'h>>) {
     }
     match (op.operation, op.outcome) {
         (_, Outcome::Fail(error)) => {
-            // A rejected put may say that the lease is gone. A rejected txn does not tell which lease it means.
+            // A rejected put may say that the lease is gone. A rejected txn does not tell which
+            // lease it means.
             if let Operation::Put(put) = op.operation
                 && put.lease != 0
                 && error.contains("requested lease not found")
@@ -168,7 +171,8 @@ impl Judge<'_, '_, '_> {
         if self.life.revoke_called.is_some_and(|called| called < record) {
             return;
         }
-        // A renewal that was acknowledged later counts as well, because it cannot have succeeded after the end.
+        // A renewal that was acknowledged later counts as well, because it cannot have succeeded
+        // after the end.
         let known = self.life.renewals.iter().filter(|renewal| renewal.call < record);
         if let Some(last) = known.max_by_key(|renewal| renewal.until)
             && last.until > time.saturating_add(self.slack)
@@ -258,7 +262,8 @@ impl Judge<'_, '_, '_> {
                 wrong |= !revoked && told + 1 < least;
                 if wrong {
                     let message = format!(
-                        "lease {}: {} s left of {}, granted {granted:?}, at least {least} s must be left",
+                        "lease {}: {} s left of {}, granted {granted:?}, at least {least} s must \
+                         be left",
                         self.id, reply.ttl, reply.granted_ttl
                     );
                     self.report("lease-ttl", message, op.evidence());

@@ -4,16 +4,20 @@
 //! |---|---|
 //! | `lease-late` | no leader renews a lease that should have ended, or says that it has more time left than it can have |
 //!
-//! A lease ends its TTL after its last renewal. A change of leaders may add to that, because the new leader knows only
-//! what the log holds of the lease (`src/store/src/lease/mod.rs` of the server states the bounds):
-//! - The end of a lease is in the log when half its TTL has passed without a renewal. Before that, a new leader
-//!   grants the whole TTL again.
-//! - From then on, a new leader adds the time in which nobody led, and at most an eighth of the TTL (or a second).
+//! A lease ends its TTL after its last renewal. A change of leaders may add to that, because the
+//! new leader knows only what the log holds of the lease (`src/store/src/lease/mod.rs` of the
+//! server states the bounds):
+//! - The end of a lease is in the log when half its TTL has passed without a renewal. Before that,
+//!   a new leader grants the whole TTL again.
+//! - From then on, a new leader adds the time in which nobody led, and at most an eighth of the TTL
+//!   (or a second).
 //!
-//! So the checker must know when there certainly was a leader. It infers that from the terms in the headers of acknowledged writes
-//! ([`LeaderInterval`]). All other time counts as leaderless. So uncertainty only extends the time that a lease may live.
+//! So the checker must know when there certainly was a leader. It infers that from the terms in the
+//! headers of acknowledged writes ([`LeaderInterval`]). All other time counts as leaderless. So
+//! uncertainty only extends the time that a lease may live.
 //!
-//! Left out: when the keys of an expired lease go. A leader that cannot commit anything cannot end a lease either.
+//! Left out: when the keys of an expired lease go. A leader that cannot commit anything cannot end
+//! a lease either.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +27,8 @@ use crate::ops::Ops;
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLISECOND;
 
-/// How long a leader may wait between two looks at its leases, and something for clocks that differ.
+/// How long a leader may wait between two looks at its leases, and something for clocks that
+/// differ.
 const POLL: u64 = 60 * MILLISECOND;
 
 /// An interval in which one member certainly was the leader.
@@ -67,8 +72,8 @@ impl LeaderIntervals {
             }
         }
         let interval = |(term, writes): (u64, Vec<Write>)| {
-            // A member that is in this term takes new entries from no earlier leader. So there was a leader when
-            // such a member acknowledged a write that came after.
+            // A member that is in this term takes new entries from no earlier leader. So there was
+            // a leader when such a member acknowledged a write that came after.
             let heard = |write: &&Write| seen[&(term, write.member)] < write.call;
             let elected = writes.iter().filter(heard).map(|write| write.ret).min()?;
             LeaderInterval::of(writes.into_iter().filter(|write| write.call > elected).collect())
@@ -87,8 +92,8 @@ impl LeaderIntervals {
         time - (time / 1_000_000).saturating_mul(self.drift).min(time)
     }
 
-    /// Returns the last moment at which a lease may end whose last renewal was acknowledged at `renewed`, as far as a
-    /// leader can know until `now`.
+    /// Returns the last moment at which a lease may end whose last renewal was acknowledged at
+    /// `renewed`, as far as a leader can know until `now`.
     pub fn latest_end(&self, renewed: u64, ttl: u64, now: u64) -> u64 {
         let step = (ttl / 32).clamp(SECOND / 10, 10 * SECOND);
         let written_after = self.slow((ttl / 2).min(60 * SECOND) + step) + POLL;
@@ -117,11 +122,12 @@ impl LeaderIntervals {
 impl LeaderInterval {
     /// Returns the interval that the writes of one leader prove. `None` if it is too short.
     fn of(writes: Vec<Write>) -> Option<Self> {
-        // A leader that takes the second write has applied the first one, and with it the beginning of its term.
+        // A leader that takes the second write has applied the first one, and with it the beginning
+        // of its term.
         let first = writes.iter().map(|write| write.ret).min()?;
         let from = writes.iter().filter(|write| write.call > first).map(|write| write.ret).min()?;
-        // What was due before the last write but two is proposed at the latest with the last but one. So it stands
-        // before the last one, which is committed.
+        // What was due before the last write but two is proposed at the latest with the last but
+        // one. So it stands before the last one, which is committed.
         let last = writes.iter().map(|write| write.call).max()?;
         let but_one =
             writes.iter().filter(|write| write.ret < last).map(|write| write.call).max()?;

@@ -1,9 +1,10 @@
 //! Judges histories of an etcd-compatible store.
 //!
-//! A recorder writes down the clients' requests and the responses ([`history`]: JSON lines, in the same form from
-//! simulations and from real processes). The checkers compare them with a sequential etcd ([`model`]). They report
-//! each broken promise under the name of the check that found it ([`verdict`]). This crate uses no clock, no
-//! threads and no files, so equal histories get equal verdicts.
+//! A recorder writes down the clients' requests and the responses ([`history`]: JSON lines, in the
+//! same form from simulations and from real processes). The checkers compare them with a sequential
+//! etcd ([`model`]). They report each broken promise under the name of the check that found it
+//! ([`verdict`]). This crate uses no clock, no threads and no files, so equal histories get equal
+//! verdicts.
 //!
 //! | judge | idea | module |
 //! |---|---|---|
@@ -13,13 +14,13 @@
 //! | watches | the promises of a watch, compared with what happened | `watch` |
 //! | leases | never ended early or late, never renewed after the end, all keys removed together | `lease`, `lease_expiry` |
 //!
-//! The module docs of `linear`, `realtime`, `compare`, `watch` and `lease` list the names of the checks.
-//! There are three more: `history` (the recorder broke its rules), `register` and `serial`.
+//! The module docs of `linear`, `realtime`, `compare`, `watch` and `lease` list the names of the
+//! checks. There are three more: `history` (the recorder broke its rules), `register` and `serial`.
 //!
-//! **Guarantees.** A reported violation is real. Where something is unknown, such as a lost response, the checkers
-//! assume that the store was right. A search that uses up its budget is listed in [`Verdict::undecided`]. The
-//! checkers do not judge liveness, auth and membership. With [`GroundTruth`] (a simulation's apply log), they need
-//! not guess anything.
+//! **Guarantees.** A reported violation is real. Where something is unknown, such as a lost
+//! response, the checkers assume that the store was right. A search that uses up its budget is
+//! listed in [`Verdict::undecided`]. The checkers do not judge liveness, auth and membership. With
+//! [`GroundTruth`] (a simulation's apply log), they need not guess anything.
 //!
 //! ```
 //! use checker::{Options, check, history};

@@ -1,22 +1,25 @@
 //! Checks strict serializability by the order of revisions.
 //!
-//! Every acknowledged write names its revision, which is its place in the order of all writes. So no search for an
-//! order is needed. This module sorts the writes by revision, replays them through the model, and checks:
-//! - No two writes claim the same revision (`revision-unique`), and the order agrees with real time (realtime.rs).
-//! - Each reply is the model's, field by field (the names are in compare.rs). `rejected` means that etcd must have
-//!   rejected the request, and `effect` that keys changed which the reply does not mention.
-//! - Somebody can have made each revision that no write claims (`gap`, `duplicate-apply`, `lease-atomic`;
-//!   explain.rs), and acknowledged revokes removed their keys (`lease-revoke`).
-//! - The members' final states are the model's (`final-state`), and the ground truth agrees, if there is one
-//!   (`ground-truth`).
+//! Every acknowledged write names its revision, which is its place in the order of all writes. So
+//! no search for an order is needed. This module sorts the writes by revision, replays them through
+//! the model, and checks:
+//! - No two writes claim the same revision (`revision-unique`), and the order agrees with real time
+//!   (realtime.rs).
+//! - Each reply is the model's, field by field (the names are in compare.rs). `rejected` means that
+//!   etcd must have rejected the request, and `effect` that keys changed which the reply does not
+//!   mention.
+//! - Somebody can have made each revision that no write claims (`gap`, `duplicate-apply`,
+//!   `lease-atomic`; explain.rs), and acknowledged revokes removed their keys (`lease-revoke`).
+//! - The members' final states are the model's (`final-state`), and the ground truth agrees, if
+//!   there is one (`ground-truth`).
 //!
-//! Only the explanation of gaps involves a choice. After a mismatch, the replay goes back to the latest gap with
-//! another explanation that affects the keys in question (backjumping). If that fails, it tries every explanation.
-//! It reports the mismatch only if no explanation avoids it. If the budget ends first, it reports the mismatch as
-//! undecided.
+//! Only the explanation of gaps involves a choice. After a mismatch, the replay goes back to the
+//! latest gap with another explanation that affects the keys in question (backjumping). If that
+//! fails, it tries every explanation. It reports the mismatch only if no explanation avoids it. If
+//! the budget ends first, it reports the mismatch as undecided.
 //!
-//! Invariant: after each turn of the loop, the store is at some revision r and contains every acknowledged write
-//! up to r. `choices` has one entry for each gap up to r, in ascending order.
+//! Invariant: after each turn of the loop, the store is at some revision r and contains every
+//! acknowledged write up to r. `choices` has one entry for each gap up to r, in ascending order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +46,8 @@ pub(crate) struct Replayed {
     pub store: Etcd,
     pub violations: Vec<Violation>,
     pub undecided: Vec<Violation>,
-    /// Leases whose keys were removed neither by an acknowledged revoke nor by one with an unknown outcome.
+    /// Leases whose keys were removed neither by an acknowledged revoke nor by one with an unknown
+    /// outcome.
     pub lease_ends: Vec<LeaseEnd>,
     /// Gaps that somebody else may have made, with the keys that this may affect.
     pub guessed: BTreeMap<i64, BTreeSet<Keys>>,
@@ -215,7 +219,8 @@ impl<'h> Replay<'_, 'h> {
         }
     }
 
-    /// Checks everything that was returned and shown at a revision. Continues after it if nothing contradicts it.
+    /// Checks everything that was returned and shown at a revision. Continues after it if nothing
+    /// contradicts it.
     fn pass(&mut self, revision: i64) -> Next {
         let next = self.observe(revision);
         if next == Next::GoOn && self.failure.as_ref().is_some_and(|failure| failure.at <= revision)
@@ -325,8 +330,8 @@ impl<'h> Replay<'_, 'h> {
         }
     }
 
-    /// Continues after a gap without an explanation. It uses a candidate that fits if watches are ignored, or the
-    /// ground truth. Without either, the replay ends here.
+    /// Continues after a gap without an explanation. It uses a candidate that fits if watches are
+    /// ignored, or the ground truth. Without either, the replay ends here.
     fn give_up(&mut self, revision: i64) -> Next {
         if let Some((chosen, cursor)) = self.next_candidate(revision, Cursor::LAST_RESORT) {
             self.excused.insert(revision);
@@ -382,8 +387,8 @@ impl<'h> Replay<'_, 'h> {
         if self.truth.is_some() || self.choices.is_empty() {
             return Next::GoOn;
         }
-        // What watches and final states show may contradict a guess. If they are wrong themselves, their own
-        // checkers report it. The messages here are printed only if the search gave up.
+        // What watches and final states show may contradict a guess. If they are wrong themselves,
+        // their own checkers report it. The messages here are printed only if the search gave up.
         if let Some(event) = self.gaps.contradicted(&self.store) {
             let keys = BTreeSet::from([(event.kv.key.clone(), Blob::default())]);
             let words = format!("r{revision} does not fit the event of {}", event.kv.key);
@@ -433,7 +438,8 @@ impl<'h> Replay<'_, 'h> {
         }
         let from = self.gaps.relevant_from(self.ops, &keys);
         let decided = self.choices.last().is_none_or(|choice| choice.revision < from);
-        // Each failed search costs a replay. After this many mismatches, another search is not worth the time.
+        // Each failed search costs a replay. After this many mismatches, another search is not
+        // worth the time.
         let tired = self.budget == 0 || self.condemned.len() >= SEARCHES_MAX;
         if decided || (tired && self.failure.is_none()) {
             self.condemned.insert(subject, (violation, !decided));
@@ -454,8 +460,9 @@ impl<'h> Replay<'_, 'h> {
 
     fn go_back(&mut self, mut keys: BTreeSet<Keys>) {
         let subject = self.failure.as_ref().expect("going back follows a mismatch").subject;
-        // First, this tries only explanations that affect the keys in question, which is nearly always enough.
-        // Other explanations can matter too, because they make a candidate free for another gap.
+        // First, this tries only explanations that affect the keys in question, which is nearly
+        // always enough. Other explanations can matter too, because they make a candidate free for
+        // another gap.
         let narrow = !self.searched.contains(&subject);
         let mut from = self.gaps.relevant_from(self.ops, &keys);
         while self.budget > 0
@@ -475,15 +482,16 @@ impl<'h> Replay<'_, 'h> {
                 self.store.undo_to(revision - 1);
                 cursor = next;
             }
-            // The gaps that used up this gap's candidates, or changed their effect, are involved as well.
+            // The gaps that used up this gap's candidates, or changed their effect, are involved as
+            // well.
             if !narrow {
                 conflict.extend(self.gaps.candidate_keys(self.ops, revision));
             }
             keys = conflict;
             from = self.gaps.relevant_from(self.ops, &keys);
         }
-        // There is no way around the first mismatch, or no budget to find one. So this looks further or reports
-        // it, and continues with the first explanation.
+        // There is no way around the first mismatch, or no budget to find one. So this looks
+        // further or reports it, and continues with the first explanation.
         let first = self.failure.take().expect("going back follows a mismatch");
         while self.pop().is_some() {}
         if !narrow || self.budget == 0 {
@@ -532,7 +540,8 @@ impl<'h> Replay<'_, 'h> {
                 _ => {}
             }
         }
-        // If somebody else made an earlier gap, the key may have left its lease there. Then another lease ended.
+        // If somebody else made an earlier gap, the key may have left its lease there. Then another
+        // lease ended.
         let may_have_left = |key: &Blob, revision: i64| {
             let attached =
                 self.store.timeline().get(key, revision - 1).map_or(0, |kv| kv.mod_revision);
@@ -558,8 +567,8 @@ impl<'h> Replay<'_, 'h> {
     fn final_states(&mut self, states: &[FinalState]) {
         let claimed = self.writes.last().map_or(0, |(revision, _)| *revision);
         let mut found = Vec::new();
-        // Tells whether another explanation of the gaps may still fit a state, because the search for one ended
-        // early.
+        // Tells whether another explanation of the gaps may still fit a state, because the search
+        // for one ended early.
         let open =
             |revision| matches!(self.condemned.get(&Subject::Shown(revision)), Some((_, true)));
         for (number, state) in states.iter().enumerate() {

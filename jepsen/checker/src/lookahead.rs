@@ -1,12 +1,13 @@
 //! Collects what replies say about a key's future. This helps to guess who made a gap's revision.
 //!
-//! If a read at r shows a key with mod revision m, the key did not change in (m, r]. Its version counts the writes
-//! since its create revision. So two such *sights* of one generation tell the number of hidden writes between
-//! them. A candidate that contradicts a sight need not be tried. A candidate without which a sight cannot be
-//! explained is tried first. All this only directs the search in linear.rs, and the replay decides.
+//! If a read at r shows a key with mod revision m, the key did not change in (m, r]. Its version
+//! counts the writes since its create revision. So two such *sights* of one generation tell the
+//! number of hidden writes between them. A candidate that contradicts a sight need not be tried. A
+//! candidate without which a sight cannot be explained is tried first. All this only directs the
+//! search in linear.rs, and the replay decides.
 //!
-//! The members' final states are sights as well. This module follows only keys that may change through an
-//! operation with an unknown outcome or through the end of a lease.
+//! The members' final states are sights as well. This module follows only keys that may change
+//! through an operation with an unknown outcome or through the end of a lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,8 @@ pub(crate) enum Fitness {
 struct Sight {
     /// The last revision at which the key is known to be in this state.
     to: i64,
-    /// The revision that brought the key into this state. For an absent key it is unknown, and `to` stands here.
+    /// The revision that brought the key into this state. For an absent key it is unknown, and `to`
+    /// stands here.
     from: i64,
     /// Create revision and version; none if absent.
     life: Option<(i64, i64)>,
@@ -60,8 +62,8 @@ pub(crate) struct Lookahead<'h> {
     fates: BTreeMap<&'h Blob, Fate>,
     /// The revision of the acknowledged put of each value to each key.
     values: BTreeMap<(&'h Blob, &'h Blob), i64>,
-    /// Values that several puts may give to a key, and keys whose value a put may keep. Such a value does not tell
-    /// since when it exists.
+    /// Values that several puts may give to a key, and keys whose value a put may keep. Such a
+    /// value does not tell since when it exists.
     repeated: BTreeSet<(&'h Blob, &'h Blob)>,
     kept: BTreeSet<&'h Blob>,
     /// Values that a compare found, and the last revision at which one did.
@@ -69,7 +71,8 @@ pub(crate) struct Lookahead<'h> {
 }
 
 impl<'h> Lookahead<'h> {
-    /// Collects everything shown of the keys that `unknown` operations touch, and of the `leased` ones.
+    /// Collects everything shown of the keys that `unknown` operations touch, and of the `leased`
+    /// ones.
     pub fn new(
         ops: &Ops<'h>,
         unknown: &[Unknown],
@@ -166,8 +169,8 @@ impl<'h> Lookahead<'h> {
                     let before = if reply.changed() { revision - 1 } else { revision };
                     txn.compare.iter().for_each(|compare| self.compared(compare, before));
                 }
-                // The reads of a txn may show its own writes. So each of them counts only for the revision that
-                // wrote the key.
+                // The reads of a txn may show its own writes. So each of them counts only for the
+                // revision that wrote the key.
                 reply.each_kv(&mut |kv| self.sight(kv, kv.mod_revision));
             }
             _ => reply.each_kv(&mut |kv| self.sight(kv, revision - 1)),
@@ -277,7 +280,8 @@ impl<'h> Lookahead<'h> {
         }
     }
 
-    /// Returns how well all changes of the store's latest revision fit the future. The worst one decides.
+    /// Returns how well all changes of the store's latest revision fit the future. The worst one
+    /// decides.
     pub fn fitness_of_latest(&self, store: &Etcd) -> Fitness {
         let revision = store.revision();
         let made = store.timeline().at(revision);

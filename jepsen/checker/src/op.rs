@@ -1,8 +1,9 @@
 //! Requests and replies of etcd's API as plain data.
 //!
-//! The fields have the names and meanings of the protocol. The JSON leaves out zero, false and empty fields. A txn
-//! contains the same `Operation`s (only put, range, delete range and txn), and its reply contains the same
-//! `Reply`s. Inner headers have only a revision, and 0 there means that it was not recorded.
+//! The fields have the names and meanings of the protocol. The JSON leaves out zero, false and
+//! empty fields. A txn contains the same `Operation`s (only put, range, delete range and txn), and
+//! its reply contains the same `Reply`s. Inner headers have only a revision, and 0 there means that
+//! it was not recorded.
 
 use serde::{Deserialize, Serialize};
 
@@ -342,7 +343,8 @@ pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
 
 /// Returns whether two ranges can have a key in common.
 pub fn ranges_meet(a: (&[u8], &[u8]), b: (&[u8], &[u8])) -> bool {
-    // One range begins at or below the beginning of the other. They overlap if the other's beginning is inside it.
+    // One range begins at or below the beginning of the other. They overlap if the other's
+    // beginning is inside it.
     in_range(b.0, a.0, a.1) || in_range(a.0, b.0, b.1)
 }
 
@@ -356,8 +358,8 @@ impl Operation {
         }
     }
 
-    /// Returns whether the operation may be served from stale local data. This holds for a serializable range,
-    /// and for a txn that has such ranges and no other operations.
+    /// Returns whether the operation may be served from stale local data. This holds for a
+    /// serializable range, and for a txn that has such ranges and no other operations.
     pub fn serializable(&self) -> bool {
         match self {
             Operation::Range(range) => range.serializable,
@@ -370,7 +372,8 @@ impl Operation {
         }
     }
 
-    /// Calls `each` with every range of keys (start, end) that influences the outcome or the effect.
+    /// Calls `each` with every range of keys (start, end) that influences the outcome or the
+    /// effect.
     pub fn touches<'a>(&'a self, each: &mut dyn FnMut(&'a Blob, &'a [u8])) {
         match self {
             Operation::Put(put) => each(&put.key, b""),

@@ -1,9 +1,10 @@
 //! Pairs records into operations, and finds out what each operation must know.
 //!
-//! The *floor* of an operation is the greatest revision that anybody was shown before the invocation, by any reply
-//! or watch message. The store had reached that revision by then. So a write must get a revision above its floor,
-//! and a linearizable response must not be older than its floor. These two comparisons are all the rules about real
-//! time, and one pass over the records finds the floors.
+//! The *floor* of an operation is the greatest revision that anybody was shown before the
+//! invocation, by any reply or watch message. The store had reached that revision by then. So a
+//! write must get a revision above its floor, and a linearizable response must not be older than
+//! its floor. These two comparisons are all the rules about real time, and one pass over the
+//! records finds the floors.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,8 @@ pub(crate) enum Outcome<'h> {
 pub(crate) struct Op<'h> {
     /// Record of the invocation.
     pub call: usize,
-    /// The record of the response. `None` if the outcome is unknown, because the effect may come at any later time.
+    /// The record of the response. `None` if the outcome is unknown, because the effect may come at
+    /// any later time.
     pub ret: Option<usize>,
     pub call_time: u64,
     pub ret_time: u64,
@@ -135,8 +137,8 @@ pub(crate) fn pair(records: &[Record]) -> Ops<'_> {
             What::Watch(watch) => {
                 let revision = match watch {
                     WatchRecord::Events { events, .. } => {
-                        // The header of a response is at least as new, but it may be wrong, which the checker of
-                        // watches finds out. The events themselves are certain.
+                        // The header of a response is at least as new, but it may be wrong, which
+                        // the checker of watches finds out. The events themselves are certain.
                         events.iter().map(|event| event.kv.mod_revision).max().unwrap_or(0)
                     }
                     WatchRecord::Progress { header, .. } | WatchRecord::Created { header, .. } => {

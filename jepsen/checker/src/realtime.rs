@@ -33,7 +33,8 @@ pub(crate) fn real_time(ops: &Ops<'_>, violations: &mut Vec<Violation>) {
             }
         } else if reads_keys(op.operation) && !op.operation.serializable() && revision < op.floor {
             let message = format!(
-                "a linearizable response at r{revision}, and r{} had been shown before it was asked for",
+                "a linearizable response at r{revision}, and r{} had been shown before it was \
+                 asked for",
                 op.floor
             );
             violations.push(Violation::new("stale-read", message, evidence()));
@@ -41,8 +42,9 @@ pub(crate) fn real_time(ops: &Ops<'_>, violations: &mut Vec<Violation>) {
     }
 }
 
-/// Finds watches that begin before a revision which their member has shown. Their clients would take old events for new ones.
-/// Watches are not linearizable, so the responses of other members do not count.
+/// Finds watches that begin before a revision which their member has shown. Their clients would
+/// take old events for new ones. Watches are not linearizable, so the responses of other members do
+/// not count.
 pub(crate) fn stale_watches(records: &[Record], violations: &mut Vec<Violation>) {
     // For each member, the records in which it first showed a higher revision, with this revision.
     let mut shown: BTreeMap<u64, Vec<(usize, i64)>> = BTreeMap::new();
@@ -69,7 +71,8 @@ pub(crate) fn stale_watches(records: &[Record], violations: &mut Vec<Violation>)
                     && header.revision < floor
                 {
                     let message = format!(
-                        "a watch was created at r{}, and its member had shown r{floor} before it was asked for",
+                        "a watch was created at r{}, and its member had shown r{floor} before it \
+                         was asked for",
                         header.revision
                     );
                     violations.push(Violation::new(
@@ -89,8 +92,8 @@ pub(crate) fn reads_keys(operation: &Operation) -> bool {
     matches!(operation, Operation::Range(_) | Operation::DeleteRange(_) | Operation::Txn(_))
 }
 
-/// Finds linearizable reads below a revision whose compaction was acknowledged before (`compaction`). Also finds
-/// rejections as compacted without such a compaction.
+/// Finds linearizable reads below a revision whose compaction was acknowledged before
+/// (`compaction`). Also finds rejections as compacted without such a compaction.
 pub(crate) fn reads_below_compaction(
     ops: &Ops<'_>,
     options: &Options,

@@ -1,12 +1,14 @@
-//! Judges single keys as registers, by the search in wgl.rs. This search does not look at revisions. So it also
-//! finds a store whose revisions themselves are invented.
+//! Judges single keys as registers, by the search in wgl.rs. This search does not look at
+//! revisions. So it also finds a store whose revisions themselves are invented.
 //!
-//! A key qualifies if each operation on it is a read, write, delete or compare-and-set of one value. Keys with a
-//! lease, in a range or in a larger txn are left to the order of revisions. The check may stop after some
-//! operations and is still right, because an operation that has not returned by then counts as unknown.
+//! A key qualifies if each operation on it is a read, write, delete or compare-and-set of one
+//! value. Keys with a lease, in a range or in a larger txn are left to the order of revisions. The
+//! check may stop after some operations and is still right, because an operation that has not
+//! returned by then counts as unknown.
 //!
-//! An unknown put can be left out if nobody ever saw its value and no failed compare could depend on it. If there
-//! is a valid order with it, there is also one without it. Each such put that stays doubles the search.
+//! An unknown put can be left out if nobody ever saw its value and no failed compare could depend
+//! on it. If there is a valid order with it, there is also one without it. Each such put that stays
+//! doubles the search.
 
 use std::collections::{BTreeMap, BTreeSet};
 

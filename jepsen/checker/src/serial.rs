@@ -1,18 +1,21 @@
 //! Finds cycles between transactions, after Adya and Elle.
 //!
-//! The versions that transactions saw put them in an order, without any comparison of the transactions' revisions:
+//! The versions that transactions saw put them in an order, without any comparison of the
+//! transactions' revisions:
 //! - *ww*: one wrote a version directly after the other's version.
 //! - *wr*: one read what the other wrote.
 //! - *rw*: one overwrote what the other had read.
 //! - *rt*: one ended before the other began.
 //!
-//! A strictly serializable history has no cycle of such edges. Tarjan's strongly connected components find the
-//! cycles. For each component, the check reports a shortest one (`serial`) with its class: G0 (only ww), G1c (ww
-//! and wr), G-single (one rw) or G2 (more). The class ends with "-realtime" if an rt edge is needed.
+//! A strictly serializable history has no cycle of such edges. Tarjan's strongly connected
+//! components find the cycles. For each component, the check reports a shortest one (`serial`) with
+//! its class: G0 (only ww), G1c (ww and wr), G-single (one rw) or G2 (more). The class ends with
+//! "-realtime" if an rt edge is needed.
 //!
-//! The order of a key's versions comes from etcd's mod revisions (a whole history), from lists ([`list_append`]),
-//! or from transactions that read and then write ([`registers`], with unique values). If the writer of a version
-//! is unknown, the edges lead to the next known writer. Such edges are right, but there are fewer of them.
+//! The order of a key's versions comes from etcd's mod revisions (a whole history), from lists
+//! ([`list_append`]), or from transactions that read and then write ([`registers`], with unique
+//! values). If the writer of a version is unknown, the edges lead to the next known writer. Such
+//! edges are right, but there are fewer of them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -30,7 +33,8 @@ pub type Version = u64;
 pub struct Transaction {
     /// When it was invoked.
     pub call: usize,
-    /// When it returned. `None` if its outcome is unknown or it may be stale, because then it has no rt edges.
+    /// When it returned. `None` if its outcome is unknown or it may be stale, because then it has
+    /// no rt edges.
     pub ret: Option<usize>,
     /// The keys that it read, with their versions, except for its own writes.
     pub reads: Vec<(Blob, Version)>,
@@ -48,7 +52,8 @@ pub enum Edge {
     Rt,
 }
 
-/// A cycle: each transaction's place, with the edge to the next (the last one's leads to the first).
+/// A cycle: each transaction's place, with the edge to the next (the last one's leads to the
+/// first).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cycle {
     /// The transactions and edges.
@@ -142,8 +147,8 @@ impl Graph {
         }
     }
 
-    /// Adds the real-time edges that do not follow from others. An edge leads from each transaction that ended
-    /// before, unless another one lies completely between the two.
+    /// Adds the real-time edges that do not follow from others. An edge leads from each transaction
+    /// that ended before, unless another one lies completely between the two.
     fn add_real_time(&mut self, transactions: &[Transaction]) {
         let mut moments: Vec<(usize, bool, usize)> = Vec::new();
         for (at, txn) in transactions.iter().enumerate() {
@@ -183,7 +188,8 @@ impl Graph {
         found
     }
 
-    /// Returns the shortest cycle through some members of a component. Prefers edges of data over edges of time.
+    /// Returns the shortest cycle through some members of a component. Prefers edges of data over
+    /// edges of time.
     fn shortest(&self, wanted: usize, component: &[usize]) -> Cycle {
         let members = (0..component.len()).filter(|&at| component[at] == wanted);
         let found = members.take(64).map(|start| {
@@ -287,8 +293,9 @@ pub struct ListTransaction {
     pub ops: Vec<ListOp>,
 }
 
-/// Judges list-append transactions. `serial` reports cycles, `serial-order` reports lists that are not prefixes of
-/// one another or contain a value twice, and `serial-phantom` reports values that nobody appended.
+/// Judges list-append transactions. `serial` reports cycles, `serial-order` reports lists that are
+/// not prefixes of one another or contain a value twice, and `serial-phantom` reports values that
+/// nobody appended.
 pub fn list_append(transactions: &[ListTransaction]) -> Vec<Violation> {
     let mut orders: BTreeMap<Blob, Vec<Version>> = BTreeMap::new();
     let mut appended: BTreeSet<(&Blob, u64)> = BTreeSet::new();
@@ -343,8 +350,8 @@ fn plain_list(txn: &ListTransaction) -> Transaction {
     plain
 }
 
-/// Judges transactions on registers with unique values, where a version is the value. Only transactions that read
-/// a key and then wrote it determine the order.
+/// Judges transactions on registers with unique values, where a version is the value. Only
+/// transactions that read a key and then wrote it determine the order.
 pub fn registers(transactions: &[Transaction]) -> Vec<Violation> {
     let mut successors = Successors::new();
     for txn in transactions {

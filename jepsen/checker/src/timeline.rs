@@ -1,9 +1,10 @@
-//! All changes ever made, by revision and by key. They determine what a read at any revision must show, and what a
-//! watch must deliver.
+//! All changes ever made, by revision and by key. They determine what a read at any revision must
+//! show, and what a watch must deliver.
 //!
 //! Invariants:
 //! - Revisions are contiguous from `base + 1`. A revision is empty only if nobody could explain it.
-//! - `keys[k]` lists the changes of `k` in ascending order. Each change has its revision as `mod_revision`.
+//! - `keys[k]` lists the changes of `k` in ascending order. Each change has its revision as
+//!   `mod_revision`.
 //!
 //! Left out: compaction. Nothing is ever forgotten here.
 
@@ -28,14 +29,15 @@ impl Default for Timeline {
     }
 }
 
-/// The size of an index into the changes. A history with more than four thousand million of them does not fit into
-/// memory anyway.
+/// The size of an index into the changes. A history with more than four thousand million of them
+/// does not fit into memory anyway.
 fn index(at: usize) -> u32 {
     u32::try_from(at).expect("fewer than 2^32 changes")
 }
 
 impl Timeline {
-    /// Creates an empty timeline whose first revision will be `base + 1`. A fresh store is at revision 1.
+    /// Creates an empty timeline whose first revision will be `base + 1`. A fresh store is at
+    /// revision 1.
     pub fn new(base: i64) -> Self {
         Timeline { base, starts: Vec::new(), changes: Vec::new(), keys: BTreeMap::new() }
     }
@@ -64,7 +66,8 @@ impl Timeline {
         }
     }
 
-    /// The changes of one revision, in the order they were made; none for a revision that is not there.
+    /// The changes of one revision, in the order they were made; none for a revision that is not
+    /// there.
     pub fn at(&self, revision: i64) -> &[Change] {
         &self.changes[self.span(revision)]
     }
@@ -114,8 +117,8 @@ impl Timeline {
         number
     }
 
-    /// Removes the latest revision. Calls `each` with every undone change, the last one first, and with the number
-    /// of the key's previous change.
+    /// Removes the latest revision. Calls `each` with every undone change, the last one first, and
+    /// with the number of the key's previous change.
     pub(crate) fn pop(&mut self, mut each: impl FnMut(Change, Option<u32>)) {
         let start = self.starts.pop().expect("a revision to undo") as usize;
         while self.changes.len() > start {

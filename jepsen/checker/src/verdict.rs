@@ -34,8 +34,8 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What really happened, if that is known. This lists the changes of each revision in ascending order, without
-/// gaps, from the first revision of the history. A simulation passes its apply log.
+/// What really happened, if that is known. This lists the changes of each revision in ascending
+/// order, without gaps, from the first revision of the history. A simulation passes its apply log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroundTruth {
     /// Revision and its changes.
@@ -77,8 +77,8 @@ pub struct Options {
     pub final_states: Vec<FinalState>,
     /// How much too early a lease may end, because clocks have different rates.
     pub lease_slack_ns: u64,
-    /// By how much the rates of clocks may differ, in millionths. With it, leases must not end too late either.
-    /// `None` for stores in which each new leader begins a lease anew.
+    /// By how much the rates of clocks may differ, in millionths. With it, leases must not end too
+    /// late either. `None` for stores in which each new leader begins a lease anew.
     pub lease_late: Option<u64>,
     /// The number of steps to find out who made the revisions that nobody claims.
     pub search_budget: u64,
@@ -120,8 +120,8 @@ pub struct Stats {
     pub records: usize,
     /// Operations invoked.
     pub operations: usize,
-    /// Operations that have a response. The next fields have those that were certainly rejected, and those with an
-    /// unknown outcome.
+    /// Operations that have a response. The next fields have those that were certainly rejected,
+    /// and those with an unknown outcome.
     pub ok: usize,
     /// See `ok`.
     pub failed: usize,
@@ -238,8 +238,8 @@ pub fn check_with_truth(
     verdict
 }
 
-/// Sorts violations by the first record of their evidence, removes duplicates, and keeps the first few of each
-/// check.
+/// Sorts violations by the first record of their evidence, removes duplicates, and keeps the first
+/// few of each check.
 fn limit(violations: &mut Vec<Violation>, most: usize) {
     violations.sort_by(|a, b| (&a.evidence, a).cmp(&(&b.evidence, b)));
     violations.dedup();

@@ -17,11 +17,12 @@
 //! | `watch-header` | a response's header is not older than its events |
 //! | `watch-canceled` | nothing comes after the end of a watch |
 //!
-//! All these checks are in one file, because one comparison decides about them: each event is compared once with
-//! the expected one, and the differences tell which promises it breaks.
+//! All these checks are in one file, because one comparison decides about them: each event is
+//! compared once with the expected one, and the differences tell which promises it breaks.
 //!
-//! The *expected* events of a watch are those of its range, filters and start, in order. `next` is the one after
-//! the last received event. Revisions with only a guessed maker are never demanded (explain.rs).
+//! The *expected* events of a watch are those of its range, filters and start, in order. `next` is
+//! the one after the last received event. Revisions with only a guessed maker are never demanded
+//! (explain.rs).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +50,8 @@ struct Watcher<'h> {
     ended: bool,
     /// The client has asked for the end, and has no response yet.
     cancel_asked: bool,
-    /// The first revision wanted. If the request said "from now on", this is known once the watch is created.
+    /// The first revision wanted. If the request said "from now on", this is known once the watch
+    /// is created.
     start: i64,
     /// The numbers of the changes that it must see, ascending.
     expected: Vec<u32>,
@@ -184,8 +186,8 @@ impl<'h> Run<'_, '_, 'h> {
             What::Watch(WatchRecord::Canceled { compact_revision, .. }) => Some(*compact_revision),
             _ => None,
         };
-        // The client may cancel the watch while the news of a compaction is on its way. Then the server responds
-        // both with "canceled".
+        // The client may cancel the watch while the news of a compaction is on its way. Then the
+        // server responds both with "canceled".
         let completed = canceled == Some(0) && std::mem::take(&mut watcher.cancel_asked);
         if watcher.ended {
             if !completed {
@@ -249,8 +251,8 @@ impl<'h> Run<'_, '_, 'h> {
         watcher.expected = expected;
     }
 
-    /// Judges one event. `before` is the last revision of the previous response, unless this response continues
-    /// that one.
+    /// Judges one event. `before` is the last revision of the previous response, unless this
+    /// response continues that one.
     fn event(
         &mut self,
         watcher: &mut Watcher<'h>,
@@ -332,7 +334,8 @@ impl<'h> Run<'_, '_, 'h> {
         }
     }
 
-    /// Returns whether a compaction that was requested before `record` may have hidden the state at `revision`.
+    /// Returns whether a compaction that was requested before `record` may have hidden the state at
+    /// `revision`.
     fn hidden(&self, record: usize, revision: i64) -> bool {
         self.judge.options.auto_compaction || self.compacted_above(record, revision)
     }
@@ -342,8 +345,9 @@ impl<'h> Run<'_, '_, 'h> {
         compactions.take_while(|known| known.call < record).any(|known| known.revision > revision)
     }
 
-    /// Returns whether a change certainly happened. Somebody else may have made a guessed revision. A later range
-    /// delete removes whatever exists, so it is uncertain as well. A put happens in any case.
+    /// Returns whether a change certainly happened. Somebody else may have made a guessed revision.
+    /// A later range delete removes whatever exists, so it is uncertain as well. A put happens in
+    /// any case.
     fn certain(&self, change: &Change) -> bool {
         let revision = change.kv.mod_revision;
         let mut guesses = self.judge.guessed.range(..=revision);

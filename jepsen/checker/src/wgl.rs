@@ -1,15 +1,17 @@
-//! Checks linearizability without any information about the order. This is the search of Wing and Gong with Lowe's
-//! cache, as in Porcupine.
+//! Checks linearizability without any information about the order. This is the search of Wing and
+//! Gong with Lowe's cache, as in Porcupine.
 //!
-//! All calls and returns are in one list, in the order of real time. The search walks through the list:
-//! - If the model allows a call's effect now, the call is *linearized*. It leaves the list with its return, and
-//!   the walk starts again.
-//! - At the return of an operation that is not linearized yet, the search undoes the last linearized operation and
-//!   continues after it.
+//! All calls and returns are in one list, in the order of real time. The search walks through the
+//! list:
+//! - If the model allows a call's effect now, the call is *linearized*. It leaves the list with its
+//!   return, and the walk starts again.
+//! - At the return of an operation that is not linearized yet, the search undoes the last
+//!   linearized operation and continues after it.
 //! - The search never enters the same pair of linearized operations and state twice.
 //!
-//! An operation with an unknown outcome has no return. It may be linearized at any time after its call, or never.
-//! The search time is exponential in the number of operations that are open at once, so the search has a budget.
+//! An operation with an unknown outcome has no return. It may be linearized at any time after its
+//! call, or never. The search time is exponential in the number of operations that are open at
+//! once, so the search has a budget.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -61,8 +63,8 @@ pub fn search<M: Model>(model: &M, calls: &[Call<M::Op>], budget: u64) -> Outcom
 
 const NONE: usize = usize::MAX;
 
-/// A set of linearized operations and a state. The set is stored as its words and the number of full words before
-/// them.
+/// A set of linearized operations and a state. The set is stored as its words and the number of
+/// full words before them.
 type Noted<State> = (Box<[u64]>, usize, State);
 
 struct Search<'a, M: Model> {
@@ -141,7 +143,8 @@ impl<'a, M: Model> Search<'a, M> {
                 }
                 continue;
             }
-            // This is a return that nothing explains, or the end of the list before all operations have returned.
+            // This is a return that nothing explains, or the end of the list before all operations
+            // have returned.
             if best.1 == NONE || taken.len() > best.0 {
                 best = (taken.len(), i);
             }
@@ -167,8 +170,8 @@ impl<'a, M: Model> Search<'a, M> {
         let mut hasher = DefaultHasher::new();
         state.hash(&mut hasher);
         self.done_hash.hash(&mut hasher);
-        // The full words at the beginning and the empty ones at the end are not stored, so usually one or two
-        // words remain.
+        // The full words at the beginning and the empty ones at the end are not stored, so usually
+        // one or two words remain.
         let first = self.done.iter().take_while(|word| **word == u64::MAX).count();
         let last =
             self.done.iter().rposition(|word| *word != 0).map_or(first, |at| (at + 1).max(first));

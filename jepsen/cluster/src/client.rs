@@ -1,8 +1,8 @@
 //! A client that records each request and its end.
 //!
-//! A client records a request before it sends it, and the end after the response. An error counts as a certain
-//! rejection only if its code says so about the request itself. After any other error, the outcome of a write is
-//! unknown, and the client never sends it again.
+//! A client records a request before it sends it, and the end after the response. An error counts
+//! as a certain rejection only if its code says so about the request itself. After any other error,
+//! the outcome of a write is unknown, and the client never sends it again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -39,7 +39,8 @@ impl Recorder {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a record. This reads the clock under the lock, so that the times grow from line to line.
+    /// Adds a record. This reads the clock under the lock, so that the times grow from line to
+    /// line.
     pub fn note(&self, process: u64, node: u64, what: What) {
         let mut records = self.lock();
         let time = u64::try_from(self.begun.elapsed().as_nanos()).expect("a run is short");
@@ -129,7 +130,8 @@ impl Client {
     /// Waits until the next request is due. Returns `None` if the client must stop.
     pub async fn rest(&mut self) -> Option<()> {
         tokio::time::sleep(self.pace.mul_f64(self.random.random_range(0.2..1.8))).await;
-        // Otherwise, all clients would gather at the members that had no fault for the longest time.
+        // Otherwise, all clients would gather at the members that had no fault for the longest
+        // time.
         if !self.pinned && self.random.random_bool(0.02) {
             self.move_on();
         }
@@ -142,7 +144,8 @@ impl Client {
         self.run(operation).await
     }
 
-    /// Runs one operation, over the present connection or a new one. Returns the reply if it succeeded.
+    /// Runs one operation, over the present connection or a new one. Returns the reply if it
+    /// succeeded.
     pub async fn run(&mut self, operation: Operation) -> Option<Reply> {
         let channel = self.connection().await?;
         self.run_over(channel, operation).await.ok()
@@ -187,7 +190,8 @@ impl Client {
         }
     }
 
-    /// Returns the present connection or a new one. A failure is not recorded, because no request was sent.
+    /// Returns the present connection or a new one. A failure is not recorded, because no request
+    /// was sent.
     pub async fn connection(&mut self) -> Option<Channel> {
         for _ in 0..if self.pinned { 1 } else { 3 } {
             if self.channel.is_some() {

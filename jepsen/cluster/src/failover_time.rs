@@ -1,11 +1,14 @@
-//! Measures how long writes fail after `kill -9` of the leader, and checks that no acknowledged write is lost.
+//! Measures how long writes fail after `kill -9` of the leader, and checks that no acknowledged
+//! write is lost.
 //!
-//! Writers on the two remaining members put as fast as they can. Each put has its own key and a short deadline,
-//! and is never repeated. The failover time is the longest time between two acknowledged puts around the kill. Before the next
-//! round, every member, including the killed one, must have every key whose put was acknowledged.
+//! Writers on the two remaining members put as fast as they can. Each put has its own key and a
+//! short deadline, and is never repeated. The failover time is the longest time between two
+//! acknowledged puts around the kill. Before the next round, every member, including the killed
+//! one, must have every key whose put was acknowledged.
 //!
-//! If several servers are compared, they alternate. Each one has a cluster that stays for all rounds, and each
-//! round begins with another server. So a slow minute of the machine affects all of them.
+//! If several servers are compared, they alternate. Each one has a cluster that stays for all
+//! rounds, and each round begins with another server. So a slow minute of the machine affects all
+//! of them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -127,7 +130,8 @@ async fn write(kv: KvClient<harness::Channel>, name: String, acknowledged: Ackno
                     .unwrap_or_else(PoisonError::into_inner)
                     .push((Instant::now(), key));
             }
-            // A rejection comes at once. Without a pause, the next attempt would only load the machine.
+            // A rejection comes at once. Without a pause, the next attempt would only load the
+            // machine.
             _ => tokio::time::sleep(Duration::from_millis(2)).await,
         }
     }

@@ -1,4 +1,5 @@
-//! Fills the cluster of etcd before its members are replaced: many keys, some with a history, and users with permissions.
+//! Fills the cluster of etcd before its members are replaced: many keys, some with a history, and
+//! users with permissions.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A *job* is the test of one cluster. Each job runs in a process of its own, because it needs its own sandbox.
+//! A *job* is the test of one cluster. Each job runs in a process of its own, because it needs its
+//! own sandbox.
 
 use std::fs::File;
 use std::ops::Range;
@@ -25,8 +26,8 @@ use super::run::Options;
 use super::store::Store;
 use super::workload::Workload;
 
-/// A member that was away for a few seconds needs a snapshot, and passwords are cheap. These are variables instead of flags,
-/// because a server ignores the variables that it does not know.
+/// A member that was away for a few seconds needs a snapshot, and passwords are cheap. These are
+/// variables instead of flags, because a server ignores the variables that it does not know.
 const SETTINGS: [&str; 5] = [
     "ETCD_SNAPSHOT_COUNT=100",
     "ETCD_SNAPSHOT_CATCHUP_ENTRIES=50",
@@ -173,8 +174,9 @@ impl<'a> Job<'a> {
         Ok(())
     }
 
-    /// Returns the faults in their order. The clusters of a server begin at different places of one shuffled list, so that a
-    /// short run has as many kinds as possible. The upgrade comes first, and only once.
+    /// Returns the faults in their order. The clusters of a server begin at different places of one
+    /// shuffled list, so that a short run has as many kinds as possible. The upgrade comes first,
+    /// and only once.
     fn faults(&self) -> impl Iterator<Item = Fault> {
         let mut faults = self.options.faults.clone();
         if faults.is_empty() {

@@ -24,7 +24,8 @@ use super::outcome::Finding;
 use super::watcher;
 use super::workload::{Workload, lists, prefix, update};
 
-/// How long a cluster without faults may need for anything. The limit is generous, because the machine may be busy.
+/// How long a cluster without faults may need for anything. The limit is generous, because the
+/// machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running clients and watchers.
@@ -75,7 +76,8 @@ impl Load {
         Ok(findings)
     }
 
-    /// Demands that all leases expire, each member accepts a write, and the watchers catch up. Returns the members' data.
+    /// Demands that all leases expire, each member accepts a write, and the watchers catch up.
+    /// Returns the members' data.
     pub async fn finish(&mut self, members: &Members) -> Result<Vec<FinalState>> {
         let mut client = Client::new(999, members.endpoints(), 0, self.recorder.clone());
         let mut revision = 0;

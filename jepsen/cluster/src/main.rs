@@ -1,20 +1,26 @@
-//! Tests real clusters under faults. The simulator tests the code, and these tests add the processes, the kernel and TCP.
+//! Tests real clusters under faults. The simulator tests the code, and these tests add the
+//! processes, the kernel and TCP.
 //!
 //! Several clusters run side by side, each one as a [`job`]:
-//! 1. The [`members`] start on [`hosts`] with their own addresses, disks and clocks. Without root, they share loopback, and
-//!    only some faults are possible.
-//! 2. Clients run each [`workload`], and watchers watch all keys. Meanwhile, the [`nemesis`] injects one fault after the other.
-//! 3. At the end, the members must agree on every key and on the hash of the store. The `checker` crate judges the history.
+//! 1. The [`members`] start on [`hosts`] with their own addresses, disks and clocks. Without root,
+//!    they share loopback, and only some faults are possible.
+//! 2. Clients run each [`workload`], and watchers watch all keys. Meanwhile, the [`nemesis`]
+//!    injects one fault after the other.
+//! 3. At the end, the members must agree on every key and on the hash of the store. The `checker`
+//!    crate judges the history.
 //!
 //! The server can be Mainstay or etcd, and [`results`] compares them.
 //!
-//! With `--replace-etcd`, the cluster begins as one of etcd, with many keys. Instead of the faults, its members are replaced by
-//! the server under test, one after the other. At the end, etcd continues from a backup of that server.
+//! With `--replace-etcd`, the cluster begins as one of etcd, with many keys. Instead of the faults,
+//! its members are replaced by the server under test, one after the other. At the end, etcd
+//! continues from a backup of that server.
 //!
 //! The program has three more subcommands:
 //! - [`abuse`] attacks members that have little memory with many abusive clients at once.
-//! - [`differential`] sends one random stream of requests to Mainstay and to etcd, and compares the responses.
-//! - `corrupt` changes a value in a stopped member's store, for the end-to-end test of corruption checks.
+//! - [`differential`] sends one random stream of requests to Mainstay and to etcd, and compares the
+//!   responses.
+//! - `corrupt` changes a value in a stopped member's store, for the end-to-end test of corruption
+//!   checks.
 
 mod abuse;
 mod client;
@@ -56,7 +62,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Attack three members in small cgroups with abusive clients. A well-behaved client must see no error.
+    /// Attack three members in small cgroups with abusive clients. A well-behaved client must see
+    /// no error.
     Abuse(abuse::Options),
     /// Send one random stream of requests to Mainstay and to an etcd. The responses must be equal.
     Differential(differential::Options),
@@ -64,7 +71,8 @@ enum Command {
     Cluster(run::Options),
     /// Write the tables of jepsen/RESULTS.md from the output of `cluster`.
     Results(results::Options),
-    /// Change a value in the store of a stopped member, so that only a comparison with other members finds it.
+    /// Change a value in the store of a stopped member, so that only a comparison with other
+    /// members finds it.
     Corrupt {
         /// The member's data directory.
         data_dir: PathBuf,

@@ -43,9 +43,11 @@ impl<'a> Setup<'a> {
     }
 }
 
-/// A cluster. A *place* is the addresses and the data directory for one member. Places are numbered from 0.
+/// A cluster. A *place* is the addresses and the data directory for one member. Places are numbered
+/// from 0.
 pub struct Members {
-    /// NB: This field is dropped before the processes, because a process cannot end while its disk hangs.
+    /// NB: This field is dropped before the processes, because a process cannot end while its disk
+    /// hangs.
     pub hosts: Option<Hosts>,
     pub plans: Vec<Plan>,
     pub processes: Vec<Option<Process>>,

@@ -1,4 +1,5 @@
-//! The outcome of one cluster's test. It is stored as JSON, so that tables can combine several runs.
+//! The outcome of one cluster's test. It is stored as JSON, so that tables can combine several
+//! runs.
 
 use std::ops::Range;
 use std::path::Path;
@@ -108,7 +109,8 @@ impl Finding {
     }
 }
 
-/// Marks an error as the server's, and names the check. An error without this context is a failure of the test itself.
+/// Marks an error as the server's, and names the check. An error without this context is a failure
+/// of the test itself.
 #[derive(Debug)]
 pub struct Broken(pub &'static str);
 

@@ -1,8 +1,10 @@
-//! Replaces the members of a running etcd cluster by Mainstay, one after the other, while clients read and write.
+//! Replaces the members of a running etcd cluster by Mainstay, one after the other, while clients
+//! read and write.
 //!
-//! Each step is what an operator does: ask `mainstayctl replace-etcd`, stop etcd, and start Mainstay
-//! with the same flags. After the first step, the two remaining etcd members serve. After the second one, the two Mainstay
-//! members serve. Leases must survive too, with their keys, and users with their permissions.
+//! Each step is what an operator does: ask `mainstayctl replace-etcd`, stop etcd, and start
+//! Mainstay with the same flags. After the first step, the two remaining etcd members serve. After
+//! the second one, the two Mainstay members serve. Leases must survive too, with their keys, and
+//! users with their permissions.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -27,7 +29,8 @@ const READY_LIMIT: Duration = Duration::from_secs(180);
 const LEASES: i64 = 20;
 const LEASE_SECONDS: i64 = 3_600;
 
-/// Replaces all members, beginning with the one at `first`. `mainstayctl` must be beside the server.
+/// Replaces all members, beginning with the one at `first`. `mainstayctl` must be beside the
+/// server.
 pub async fn replace(
     members: &mut Members,
     recorder: &Recorder,
@@ -70,7 +73,8 @@ pub async fn replace(
     check_leases(members).await.context("leases after the replacement")
 }
 
-/// Runs `mainstayctl replace-etcd` until it says what is expected. It may ask to wait until a member has the state.
+/// Runs `mainstayctl replace-etcd` until it says what is expected. It may ask to wait until a
+/// member has the state.
 async fn guided(ctl: &Path, members: &Members, names: &[&str], expected: &str) -> Result<()> {
     let until = Instant::now() + READY_LIMIT;
     let urls: Vec<String> =

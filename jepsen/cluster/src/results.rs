@@ -15,12 +15,16 @@ const NOTES: &str = "## Notes";
 
 const INTRODUCTION: &str = "# Real processes under real faults
 
-`jepsen results` has made these tables from runs of `scripts/jepsen`. The notes at the end describe the runs.
+`jepsen results` has made these tables from runs of `scripts/jepsen`. The notes at the end \
+                            describe the runs.
 
-- *Minutes* add up the episodes of all clusters. An episode is a fault of a few seconds, its repair, and the recovery.
-- *Errors* are requests without success. They include intended rejections, and the requests of clients that stay at a faulty member.
+- *Minutes* add up the episodes of all clusters. An episode is a fault of a few seconds, its \
+                            repair, and the recovery.
+- *Errors* are requests without success. They include intended rejections, and the requests of \
+                            clients that stay at a faulty member.
 - A *pause* is a time in which no client got a write acknowledged by any member.
-- *Violations* count reports, and one defect can cause many. *Undecided* counts searches that used up the checker's budget.
+- *Violations* count reports, and one defect can cause many. *Undecided* counts searches that used \
+                            up the checker's budget.
 
 ";
 
@@ -51,7 +55,8 @@ pub fn tables(outcomes: &[Outcome]) -> String {
     for outcome in outcomes.iter().filter(|outcome| outcome.mutant.is_none()) {
         servers.entry((outcome.store, &outcome.server)).or_default().push(outcome);
     }
-    let totals = "server | members | seeds | kinds of faults | episodes | minutes | operations | errors | watch events | longest pause | violations | failed checks | undecided";
+    let totals = "server | members | seeds | kinds of faults | episodes | minutes | operations | \
+                  errors | watch events | longest pause | violations | failed checks | undecided";
     // Pauses depend on the load of the machine, so only servers of the same run can be compared.
     let of_etcd =
         |run: &Outcome| outcomes.iter().any(|it| it.store == Store::Etcd && it.seed == run.seed);
@@ -64,7 +69,12 @@ pub fn tables(outcomes: &[Outcome]) -> String {
         table("Servers", totals, servers.values().map(|clusters| total_row(clusters))),
         pause_table("Pauses beside etcd in the same run", &beside_etcd),
         pause_table("All pauses", &all),
-        table("Mutants", "mutant | what is wrong | faults | minutes run | first evidence at minute | failed checks", outcomes.iter().filter_map(mutant_row)),
+        table(
+            "Mutants",
+            "mutant | what is wrong | faults | minutes run | first evidence at minute | failed \
+             checks",
+            outcomes.iter().filter_map(mutant_row),
+        ),
     ]
     .concat()
 }

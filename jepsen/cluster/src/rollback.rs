@@ -11,8 +11,8 @@ use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use super::fill::{check_users, hash};
 use super::members::Members;
 
-/// Saves a backup, restores it with `etcdutl` for each member, and compares the data. `etcd` is the server's binary, and
-/// `etcdutl` must be beside it.
+/// Saves a backup, restores it with `etcdutl` for each member, and compares the data. `etcd` is the
+/// server's binary, and `etcdutl` must be beside it.
 pub async fn roll_back(members: &mut Members, etcd: &Path, directory: &Path) -> Result<()> {
     let tool = etcd.with_file_name("etcdutl");
     ensure!(tool.exists(), "{} is missing, and etcd restores backups with it", tool.display());
@@ -47,13 +47,15 @@ pub async fn roll_back(members: &mut Members, etcd: &Path, directory: &Path) -> 
         let after = hash(plan.endpoint.connect(Duration::from_secs(5)).await?, revision).await?;
         ensure!(
             after == before,
-            "{} has compact revision and hash {after:?} at revision {revision}, and Mainstay had {before:?}",
+            "{} has compact revision and hash {after:?} at revision {revision}, and Mainstay had \
+             {before:?}",
             plan.endpoint.address
         );
     }
     check_users(members).await?;
     println!(
-        "the way back: backup after {:.1} s; etcd serves it after {:.1} s, with the same hash {} at revision {revision}",
+        "the way back: backup after {:.1} s; etcd serves it after {:.1} s, with the same hash {} \
+         at revision {revision}",
         saved.as_secs_f64(),
         begun.elapsed().as_secs_f64(),
         before.1

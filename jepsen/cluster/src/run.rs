@@ -21,7 +21,10 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', default_value = "target/release/mainstay")]
     pub server: Vec<PathBuf>,
     /// The size of each cluster. All clusters of all servers run side by side.
-    #[arg(long, value_delimiter = ',', default_value = "3,5", value_parser = clap::value_parser!(u8).range(1..=7))]
+    #[arg(
+        long, value_delimiter = ',', default_value = "3,5", value_parser =
+        clap::value_parser!(u8).range(1..=7)
+    )]
     pub members: Vec<u8>,
     /// The faults to draw from. By default, these are all that are possible.
     #[arg(long, value_delimiter = ',')]
@@ -38,7 +41,8 @@ pub struct Options {
     /// An older Mainstay. The clusters begin with it, and their first fault is the upgrade.
     #[arg(long)]
     pub upgrade_from: Option<PathBuf>,
-    /// Mutants of sim/mutants that are built into the server. Each one gets its own clusters, and must be found.
+    /// Mutants of sim/mutants that are built into the server. Each one gets its own clusters, and
+    /// must be found.
     #[arg(long, value_delimiter = ',')]
     pub mutants: Vec<String>,
     /// How often to kill the leader afterwards, to measure the failover time precisely.
@@ -47,7 +51,8 @@ pub struct Options {
     /// An etcd whose failover time is measured in the same run.
     #[arg(long)]
     compare_etcd: Option<PathBuf>,
-    /// An etcd whose running cluster is replaced by the server, member by member. There are no other faults then.
+    /// An etcd whose running cluster is replaced by the server, member by member. There are no
+    /// other faults then.
     #[arg(long)]
     replace_etcd: Option<PathBuf>,
     /// How many keys that cluster of etcd has before.
@@ -93,7 +98,8 @@ async fn faults(options: &Options) -> Result<bool> {
     let hosts = try_hosts();
     if let Err(error) = &hosts {
         println!(
-            "SKIPPED: faults of networks, disks and clocks need root, iproute2 and e2fsprogs ({error:#})"
+            "SKIPPED: faults of networks, disks and clocks need root, iproute2 and e2fsprogs \
+             ({error:#})"
         );
     } else if Clock::library().is_none() {
         println!("SKIPPED: faults of clocks need libfaketime");
@@ -141,7 +147,8 @@ async fn replacement(options: &Options, etcd: &Path, directory: &Path) -> Result
     let begun = Instant::now();
     let initial = Some(fill::fill(&members, options.keys).await.context("filling etcd")?);
     println!(
-        "three members of etcd over mTLS with {} keys and authentication, written in {:.1} s; {} clients, seed {}",
+        "three members of etcd over mTLS with {} keys and authentication, written in {:.1} s; {} \
+         clients, seed {}",
         options.keys,
         begun.elapsed().as_secs_f64(),
         options.clients,
@@ -168,7 +175,8 @@ async fn replacement(options: &Options, etcd: &Path, directory: &Path) -> Result
     Ok(verdict.is_ok())
 }
 
-/// Measures the failover time and prints it. Returns true if the server under test lost no acknowledged write.
+/// Measures the failover time and prints it. Returns true if the server under test lost no
+/// acknowledged write.
 async fn failover_times(options: &Options, directory: &Path) -> Result<bool> {
     let binaries: Vec<&Path> = [options.server.first(), options.compare_etcd.as_ref()]
         .into_iter()
@@ -176,7 +184,8 @@ async fn failover_times(options: &Options, directory: &Path) -> Result<bool> {
         .map(|path| &**path)
         .collect();
     println!(
-        "failover time after kill -9 of the leader under load, three members over mTLS, {} rounds{}:",
+        "failover time after kill -9 of the leader under load, three members over mTLS, {} \
+         rounds{}:",
         options.failovers,
         if binaries.len() > 1 { ", round-robin" } else { "" }
     );

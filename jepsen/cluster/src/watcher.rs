@@ -15,8 +15,8 @@ use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::client::Recorder;
 
-/// Watches until `until`. If it is connected then, it also waits for the revision of the final put. `last` holds
-/// that revision, or 0 while nobody knows it.
+/// Watches until `until`. If it is connected then, it also waits for the revision of the final put.
+/// `last` holds that revision, or 0 while nobody knows it.
 pub async fn watch(
     process: u64,
     endpoints: Vec<Endpoint>,
@@ -90,10 +90,12 @@ async fn once(
             }
             let message = tokio::select! {
                 biased;
-                message = tokio::time::timeout(Duration::from_secs(3), responses.message()) => message,
+                message = tokio::time::timeout(Duration::from_secs(3), responses.message()) =>
+                    message,
                 _ = last.changed() => continue,
             };
-            // The store is so busy that three seconds without an event mean that the member is paused or cut off.
+            // The store is so busy that three seconds without an event mean that the member is
+            // paused or cut off.
             let Ok(Ok(Some(response))) = message else { break };
             if response.canceled {
                 note(WatchRecord::Canceled {
@@ -130,9 +132,11 @@ async fn once(
     complete
 }
 
-/// Checks that each watch gets its events once and in order, and skips no acknowledged write between two of them.
+/// Checks that each watch gets its events once and in order, and skips no acknowledged write
+/// between two of them.
 ///
-/// The checker demands much more, but only where its replay explains every revision. This check needs no replay.
+/// The checker demands much more, but only where its replay explains every revision. This check
+/// needs no replay.
 pub fn check(records: &[Record]) -> Vec<Violation> {
     let written = records.iter().filter_map(|record| match &record.what {
         What::Ok(reply) if reply.changed() => Some(reply.header().revision),

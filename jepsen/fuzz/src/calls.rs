@@ -1,7 +1,8 @@
-//! Well-formed calls to a running member, with a random message. The fuzzer would rarely get past the framing and gzip by itself.
+//! Well-formed calls to a running member, with a random message. The fuzzer would rarely get past
+//! the framing and gzip by itself.
 //!
-//! The first byte of an input chooses the method. The second one says how to blow the rest up, so that a short input can
-//! stand for a long request.
+//! The first byte of an input chooses the method. The second one says how to blow the rest up, so
+//! that a short input can stand for a long request.
 
 use std::io::Write;
 
@@ -14,7 +15,8 @@ use crate::{gateway, peers, ports, requests};
 
 /// The most bytes of messages on one connection. More would exceed the first window of HTTP/2.
 const WINDOW: usize = 65_535;
-/// The most bytes that a message has before it is compressed. This is just within the member's default limit.
+/// The most bytes that a message has before it is compressed. This is just within the member's
+/// default limit.
 const MESSAGE_BYTES_MAX: usize = 2_000_000;
 /// The most bytes in the repeated part of a JSON body.
 const JSON_BYTES_MAX: usize = 256 << 10;
@@ -35,7 +37,8 @@ const SERVICES: &[(&str, &str)] = &[
     ("grpc.health.v1.Health", "Check Watch"),
     (
         PEER,
-        "CopyState Describe Exchange ForwardLeaseKeepAlive ForwardLeaseTimeToLive InstallSnapshot KeyspaceHash",
+        "CopyState Describe Exchange ForwardLeaseKeepAlive ForwardLeaseTimeToLive InstallSnapshot \
+         KeyspaceHash",
     ),
 ];
 const PEER: &str = "mainstay.internal.Peer";
@@ -49,7 +52,8 @@ fn methods() -> Vec<(&'static str, &'static str)> {
 
 /// The bits of an input's second byte.
 mod shape {
-    /// The message is repeated four to the power of this many times. Protobuf merges the copies, so lists grow.
+    /// The message is repeated four to the power of this many times. Protobuf merges the copies, so
+    /// lists grow.
     pub(super) const COPIES: u8 = 0x0f;
     pub(super) const GZIP: u8 = 0x10;
     /// Each copy is a message of its own on the stream.

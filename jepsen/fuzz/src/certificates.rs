@@ -32,8 +32,8 @@ fn der(pem: &[u8]) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem).expect("a certificate")
 }
 
-/// Writes the files of a server and loads them. The revocation list may be empty. Otherwise, the server reads it again for
-/// each client.
+/// Writes the files of a server and loads them. The revocation list may be empty. Otherwise, the
+/// server reads it again for each client.
 fn load(directory: &Path, [certificate, key, authority, revoked]: [&[u8]; 4]) -> Option<ServerTls> {
     let write = |name: &str, content: &[u8]| {
         let path = directory.join(name);

@@ -5,22 +5,31 @@ use std::io::{Seek, SeekFrom, Write};
 
 use mainstay_config::{self as config, Config, LogFormat, LogLine, Url};
 
-/// Returns command lines and environments. Each line is an argument, and the lines after an empty one are variables.
+/// Returns command lines and environments. Each line is an argument, and the lines after an empty
+/// one are variables.
 pub fn flags() -> Vec<Vec<u8>> {
     let lines = [
         "--name=m1\n--data-dir\n/d\n--listen-client-urls=http://0.0.0.0:2379,https://[::1]:1\n\
          --advertise-client-urls=http://h:2379\n--cert-file=c\n--key-file=k",
-        "--listen-peer-urls=http://0.0.0.0:2380\n--listen-client-urls=http://0.0.0.0:2379\n--heartbeat-interval=0x64\n\
+        "--listen-peer-urls=http://0.0.0.0:2380\n--listen-client-urls=http://0.0.0.0:2379\n\
+         --heartbeat-interval=0x64\n\
          --election-timeout=1_000\n--quota-backend-bytes=-1\n--auto-compaction-retention=1h30m",
-        "--initial-cluster=a=http://127.0.0.1:1,b=http://[::1]:2,a=unix:///s\n--name=a\n--initial-cluster-state=existing\n\
+        "--initial-cluster=a=http://127.0.0.1:1,b=http://[::1]:2,a=unix:///s\n--name=a\n\
+         --initial-cluster-state=existing\n\
          --initial-advertise-peer-urls=http://127.0.0.1:1\n-pre-vote=false\n--force-new-cluster",
         "--log-outputs=stdout,/x\n--log-level=debug\n--log-format=console\n--enable-log-rotation\n\
-         --log-rotation-config-json={\"maxsize\": 1, \"maxage\": 2, \"maxbackups\": 3, \"compress\": false}",
-        "--auth-token=jwt,pub-key=a,priv-key=b,sign-method=RS256,ttl=10m\n--bcrypt-cost=31\n--cors=*\n\
-         --cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256\n--tls-min-version=TLS1.3\n--feature-gates=A=true",
-        "\nETCD_NAME=m\nETCD_HEARTBEAT_INTERVAL=0x10\nETCD_MAX_TXN_OPS=18446744073709551615\nETCD_VERSION=1\nPATH=/",
-        "--watch-progress-notify-interval=1.5h\n--grpc-keepalive-min-time=9223372036854775807ns\n--corrupt-check-time=-1s\n\
-         --client-cert-allowed-hostname=a,b\n--compaction-batch-limit=-9223372036854775808\n--snapshot-count=0",
+         --log-rotation-config-json={\"maxsize\": 1, \"maxage\": 2, \"maxbackups\": 3, \
+         \"compress\": false}",
+        "--auth-token=jwt,pub-key=a,priv-key=b,sign-method=RS256,ttl=10m\n--bcrypt-cost=31\n\
+         --cors=*\n\
+         --cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256\n--tls-min-version=TLS1.3\n\
+         --feature-gates=A=true",
+        "\nETCD_NAME=m\nETCD_HEARTBEAT_INTERVAL=0x10\nETCD_MAX_TXN_OPS=18446744073709551615\n\
+         ETCD_VERSION=1\nPATH=/",
+        "--watch-progress-notify-interval=1.5h\n--grpc-keepalive-min-time=9223372036854775807ns\n\
+         --corrupt-check-time=-1s\n\
+         --client-cert-allowed-hostname=a,b\n--compaction-batch-limit=-9223372036854775808\n\
+         --snapshot-count=0",
         "--version\n--",
         "-h",
     ];
@@ -84,13 +93,20 @@ fn check_log(lines: &[LogLine]) -> Result<(), String> {
 /// Returns configuration files.
 pub fn files() -> Vec<Vec<u8>> {
     let texts = [
-        "name: m1\ndata-dir: '/d'\nlisten-client-urls: http://127.0.0.1:1,http://127.0.0.1:2\nadvertise-client-urls: http://h:1\n\
-         heartbeat-interval: 100\nelection-timeout: 1000\npre-vote: yes\nquota-backend-bytes: 0x10\n",
-        "client-transport-security:\n  cert-file: c\n  key-file: k\n  client-cert-auth: on\n  allowed-cn: [a, b]\n\
-         peer-transport-security: {auto-tls: true, allowed-hostname: [\"x\"]}\nlog-outputs: [stderr]\ncors: '*'\n",
-        "a: &a [x, x, x, x, x, x, x, x]\nb: &b [*a, *a, *a, *a, *a, *a, *a, *a]\nc: &c [*b, *b, *b, *b, *b, *b, *b, *b]\nlog-outputs: *c\n",
-        "%YAML 1.2\n---\n# A comment.\nname: !!str |\n  long\n  text\ndiscovery-config:\n  client:\n    dial-timeout: 5000000000\n...\n---\nb: 1\n",
-        "? {a: 1}\n: [b, {c: ~}]\ninitial-cluster: >-\n  a=http://h:1,\n  b=http://i:1\nauto-compaction-retention: \"1\"\n",
+        "name: m1\ndata-dir: '/d'\nlisten-client-urls: \
+         http://127.0.0.1:1,http://127.0.0.1:2\nadvertise-client-urls: http://h:1\n\
+         heartbeat-interval: 100\nelection-timeout: 1000\npre-vote: yes\nquota-backend-bytes: \
+         0x10\n",
+        "client-transport-security:\n  cert-file: c\n  key-file: k\n  client-cert-auth: on\n  \
+         allowed-cn: [a, b]\n\
+         peer-transport-security: {auto-tls: true, allowed-hostname: [\"x\"]}\nlog-outputs: \
+         [stderr]\ncors: '*'\n",
+        "a: &a [x, x, x, x, x, x, x, x]\nb: &b [*a, *a, *a, *a, *a, *a, *a, *a]\nc: &c [*b, *b, \
+         *b, *b, *b, *b, *b, *b]\nlog-outputs: *c\n",
+        "%YAML 1.2\n---\n# A comment.\nname: !!str |\n  long\n  text\ndiscovery-config:\n  \
+         client:\n    dial-timeout: 5000000000\n...\n---\nb: 1\n",
+        "? {a: 1}\n: [b, {c: ~}]\ninitial-cluster: >-\n  a=http://h:1,\n  \
+         b=http://i:1\nauto-compaction-retention: \"1\"\n",
     ];
     texts.map(|text| text.as_bytes().to_vec()).into()
 }
@@ -123,7 +139,8 @@ pub fn urls() -> Vec<Vec<u8>> {
     texts.map(|text| text.as_bytes().to_vec()).into()
 }
 
-/// Reads a URL. Its string form must lead to the same URL, because the membership stores URLs as strings.
+/// Reads a URL. Its string form must lead to the same URL, because the membership stores URLs as
+/// strings.
 pub fn read_url(input: &[u8]) -> Result<(), String> {
     let Ok(url) = Url::parse(&String::from_utf8_lossy(input)) else { return Ok(()) };
     let again = Url::parse(url.as_str())

@@ -1,16 +1,18 @@
 //! Damages files of etcd, and reads them with the readers of `mainstayutl`.
 //!
-//! The input of a case is only the seed of the damage. A case takes a sound file, flips bits, cuts the file, swaps or copies parts of it, or writes
-//! huge numbers into it. Some cases then correct the checksums, as somebody would who wants to harm the reader.
+//! The input of a case is only the seed of the damage. A case takes a sound file, flips bits, cuts
+//! the file, swaps or copies parts of it, or writes huge numbers into it. Some cases then correct
+//! the checksums, as somebody would who wants to harm the reader.
 //!
 //! # What a reader must do
 //! - It ends, and it does not panic.
-//! - It reads a few times the length of the file at most, and never asks for more memory than the file has bytes.
-//! - It returns an error or the right result. For a log, an earlier state of the log is right too, because a log that was cut
-//!   between two records looks like one.
+//! - It reads a few times the length of the file at most, and never asks for more memory than the
+//!   file has bytes.
+//! - It returns an error or the right result. For a log, an earlier state of the log is right too,
+//!   because a log that was cut between two records looks like one.
 //!
-//! A database has no checksums. So each damaged place may change one row without a notice. Backups end with a hash, which must
-//! reveal every change.
+//! A database has no checksums. So each damaged place may change one row without a notice. Backups
+//! end with a hash, which must reveal every change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -197,7 +199,8 @@ const NUMBERS: [u64; 12] = [
     0xffff_ffff_ffff_ffff,
 ];
 
-/// Damages a file at a few places, and returns their number. `important` draws a position that matters.
+/// Damages a file at a few places, and returns their number. `important` draws a position that
+/// matters.
 fn damage(
     bytes: &mut Vec<u8>,
     random: &mut StdRng,
@@ -262,7 +265,8 @@ fn rows(image: &Image) -> Result<Vec<Row>, String> {
 struct Sound {
     bytes: Vec<u8>,
     rows: BTreeSet<(Vec<u8>, Vec<u8>)>,
-    /// Whether it has no pages from earlier transactions. A wrong pointer could lead to such a page.
+    /// Whether it has no pages from earlier transactions. A wrong pointer could lead to such a
+    /// page.
     is_packed: bool,
 }
 
@@ -503,7 +507,8 @@ fn log(random: &mut StdRng) -> Result<bool, String> {
     }
 }
 
-/// Damages the content of a record and corrects all checksums. The reader cannot know the truth then, but it must end.
+/// Damages the content of a record and corrects all checksums. The reader cannot know the truth
+/// then, but it must end.
 fn forged_log(random: &mut StdRng, sound: &SoundLog) -> Result<bool, String> {
     let mut records = sound.records.clone();
     for _ in 0..random.random_range(1..4) {

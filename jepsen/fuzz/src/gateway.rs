@@ -1,5 +1,5 @@
-//! The bodies of the JSON gateway. The first byte of an input chooses the path, and the second one the length of the pieces
-//! in which the body arrives.
+//! The bodies of the JSON gateway. The first byte of an input chooses the path, and the second one
+//! the length of the pieces in which the body arrives.
 //!
 //! A message that the gateway has read must be the same after another round through JSON.
 

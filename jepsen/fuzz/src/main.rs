@@ -1,15 +1,19 @@
 //! Fuzzes every decoder that reads bytes from outside, and the ports of a running member.
 //!
-//! Each target has a few valid inputs. libFuzzer changes them, guided by the code that they reach. An input fails if one of
-//! these things happens:
+//! Each target has a few valid inputs. libFuzzer changes them, guided by the code that they reach.
+//! An input fails if one of these things happens:
 //! - The code panics, or the process dies.
-//! - The input costs much more CPU time or memory than its length explains. For a running member, [`member`] has the rules.
-//! - The target finds that the meaning has changed, for example after another round through the encoder.
+//! - The input costs much more CPU time or memory than its length explains. For a running member,
+//!   [`member`] has the rules.
+//! - The target finds that the meaning has changed, for example after another round through the
+//!   encoder.
 //!
-//! `scripts/fuzz` builds this program with the feature `libfuzzer`, which needs a C++ compiler. Without the feature, the program
-//! replays files: `jepsen-fuzz TARGET FILE…`. The tests run the valid inputs, damaged copies of them, and past failures.
+//! `scripts/fuzz` builds this program with the feature `libfuzzer`, which needs a C++ compiler.
+//! Without the feature, the program replays files: `jepsen-fuzz TARGET FILE…`. The tests run the
+//! valid inputs, damaged copies of them, and past failures.
 //!
-//! A new decoder needs one function for its valid inputs, one that reads an input, and a row in [`TARGETS`].
+//! A new decoder needs one function for its valid inputs, one that reads an input, and a row in
+//! [`TARGETS`].
 
 #![cfg_attr(feature = "libfuzzer", no_main)]
 
@@ -32,7 +36,8 @@ use std::time::Duration;
 /// The most CPU time that the calling thread may take for one input.
 const TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The most memory that the calling thread may need for one input: a fixed part, and a part for each byte.
+/// The most memory that the calling thread may need for one input: a fixed part, and a part for
+/// each byte.
 const MEMORY_MAX: (usize, usize) = (32 << 20, 256);
 
 /// A decoder or a port.
@@ -55,8 +60,10 @@ const TARGETS: &[Target] = &[
     Target { name: "urls", corpus: config::urls, read: config::read_url },
     Target { name: "tokens", corpus: tokens::corpus, read: tokens::read },
     Target { name: "token-keys", corpus: tokens::keys, read: tokens::read_key },
-    Target { name: "certificate-files", corpus: certificates::files, read: certificates::read_file },
-    Target { name: "client-certificates", corpus: certificates::chains, read: certificates::read_chain },
+    Target { name: "certificate-files", corpus: certificates::files,
+        read: certificates::read_file },
+    Target { name: "client-certificates", corpus: certificates::chains,
+        read: certificates::read_chain },
     Target { name: "requests", corpus: requests::corpus, read: requests::read },
     Target { name: "entries", corpus: requests::entries, read: requests::read_entry },
     Target { name: "peer-messages", corpus: peers::messages, read: peers::read_message },
@@ -116,7 +123,8 @@ fn cpu_time(clock: libc::clockid_t) -> Duration {
     Duration::new(seconds.unwrap_or(0), nanos.unwrap_or(0))
 }
 
-/// libFuzzer has the `main` function and reads the command line. So the target's name is in the variable `FUZZ_TARGET`.
+/// libFuzzer has the `main` function and reads the command line. So the target's name is in the
+/// variable `FUZZ_TARGET`.
 #[cfg(feature = "libfuzzer")]
 mod libfuzzer {
     use std::sync::LazyLock;
@@ -158,7 +166,8 @@ fn main() -> std::process::ExitCode {
     harness::exit_code(passed)
 }
 
-/// Makes a panic in any thread end the process, as libFuzzer does. Otherwise, nobody would notice one in a task of the member.
+/// Makes a panic in any thread end the process, as libFuzzer does. Otherwise, nobody would notice
+/// one in a task of the member.
 #[cfg(not(feature = "libfuzzer"))]
 fn abort_on_panic() {
     let print = std::panic::take_hook();

@@ -1,8 +1,8 @@
-//! A member in this process, and the oracle for amplification: no input may cost much more than its size explains, unless the
-//! member charges that to its memory budget.
+//! A member in this process, and the oracle for amplification: no input may cost much more than its
+//! size explains, unless the member charges that to its memory budget.
 //!
-//! The oracle limits the growth of the heap, the number of allocations and the CPU time. It measures all other threads of the
-//! process, so nothing else may run in it.
+//! The oracle limits the growth of the heap, the number of allocations and the CPU time. It
+//! measures all other threads of the process, so nothing else may run in it.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -18,11 +18,13 @@ use tokio::sync::oneshot;
 
 use crate::{cpu_time, memory};
 
-/// A member is replaced after this many inputs, because some inputs change it for good. They turn authentication on, for example.
+/// A member is replaced after this many inputs, because some inputs change it for good. They turn
+/// authentication on, for example.
 const INPUTS_MAX: usize = 500;
 /// The time between two checks whether the member still works on an input.
 const POLL: Duration = Duration::from_millis(1);
-/// How long the member may work on an input, or take for the next request. Other programs may need the CPU meanwhile.
+/// How long the member may work on an input, or take for the next request. Other programs may need
+/// the CPU meanwhile.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// The most bytes that are read from a connection. Some requests have an endless response.
 const READ_MAX: usize = 1 << 20;
@@ -41,7 +43,8 @@ static MEMBER: Mutex<Option<Member>> = Mutex::new(None);
 pub fn send(port: Port, bytes: &[u8]) -> Result<(), String> {
     let mut slot = MEMBER.lock().unwrap_or_else(PoisonError::into_inner);
     let mut verdict = Ok(());
-    // The cost may come from what earlier inputs have stored. So an input fails only if it also fails twice on a new member.
+    // The cost may come from what earlier inputs have stored. So an input fails only if it also
+    // fails twice on a new member.
     for attempt in 0..3 {
         if attempt == 1 || slot.as_ref().is_some_and(|member| member.inputs >= INPUTS_MAX) {
             slot.take().into_iter().for_each(Member::stop);
@@ -159,7 +162,8 @@ impl Member {
         let _ = self.thread.join();
     }
 
-    /// Sends bytes, and waits until the member is idle again. Fails if it does not serve afterwards.
+    /// Sends bytes, and waits until the member is idle again. Fails if it does not serve
+    /// afterwards.
     fn measure(&mut self, port: Port, bytes: &[u8]) -> Result<Cost, String> {
         let probe = if matches!(port, Port::Metrics) { "GET /livez" } else { "GET /version" };
         let port = self.ports[port as usize];
@@ -212,8 +216,8 @@ fn converse(port: u16, bytes: &[u8], received: &mut usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until twice in a row `step` has made no progress and all other threads sleep. Unlike a fixed time, that does not depend
-/// on the load of the machine.
+/// Waits until twice in a row `step` has made no progress and all other threads sleep. Unlike a
+/// fixed time, that does not depend on the load of the machine.
 fn until_idle(mut step: impl FnMut() -> bool) {
     let (began, mut idle) = (Instant::now(), 0);
     loop {
@@ -222,7 +226,8 @@ fn until_idle(mut step: impl FnMut() -> bool) {
         let states =
             threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
         let awake = states.filter(|state| state.contains(") R ") || state.contains(") D ")).count();
-        // Threads that wake each other may all seem to sleep, because they are not looked at together.
+        // Threads that wake each other may all seem to sleep, because they are not looked at
+        // together.
         let has_allocated = memory::allocations_of_others() != allocations;
         idle = if step() || awake > 1 || has_allocated { 0 } else { idle + 1 };
         if idle == 2 || began.elapsed() > PATIENCE {

@@ -1,14 +1,16 @@
-//! Counts the memory that each thread and the whole process have allocated, so that the fuzzer can see what an input costs.
+//! Counts the memory that each thread and the whole process have allocated, so that the fuzzer can
+//! see what an input costs.
 //!
-//! Every program that contains this module uses this allocator. It passes each call on to the system's allocator.
+//! Every program that contains this module uses this allocator. It passes each call on to the
+//! system's allocator.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering::Relaxed};
 
 thread_local! {
-    /// The bytes that this thread has allocated and not freed since [`begin`], and the largest number so far. The first one
-    /// is negative if the thread frees older memory.
+    /// The bytes that this thread has allocated and not freed since [`begin`], and the largest
+    /// number so far. The first one is negative if the thread frees older memory.
     static BYTES: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
     /// The number of this thread's allocations.
     static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };

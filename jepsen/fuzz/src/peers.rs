@@ -1,4 +1,5 @@
-//! The messages between members, and the parts of snapshots. Both must read back from what the reader writes itself.
+//! The messages between members, and the parts of snapshots. Both must read back from what the
+//! reader writes itself.
 
 use mainstay_proto::{internal as wire, raftpb};
 use mainstay_raft::{Envelope, Message as RaftMessage, SnapshotMeta};

@@ -1,5 +1,5 @@
-//! The ports of a running member. An input contains all bytes that a client sends on one connection: HTTP/1, WebSocket, and
-//! HTTP/2 with gRPC.
+//! The ports of a running member. An input contains all bytes that a client sends on one
+//! connection: HTTP/1, WebSocket, and HTTP/2 with gRPC.
 //!
 //! [`member`] judges what an input costs.
 
@@ -33,9 +33,9 @@ pub fn http1(head: &str, headers: &str, body: &[u8]) -> Vec<u8> {
 
 /// Returns a WebSocket connection with one text frame, whose mask is zero.
 fn websocket(text: &str) -> Vec<u8> {
-    let head = "GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
-                Sec-WebSocket-Version: 13\r\nSec-WebSocket-Protocol: Bearer, t.1\r\n\
-                Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+    let head = "GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: \
+                websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Protocol: Bearer, \
+                t.1\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
     let length = u8::try_from(text.len()).expect("a short text");
     let frame = [&[0x81, 0x80 | length, 0, 0, 0, 0][..], text.as_bytes()].concat();
     let close = [0x88, 0x80, 0, 0, 0, 0];
@@ -77,7 +77,8 @@ fn grpc(calls: &[(&str, Vec<u8>)]) -> Vec<u8> {
     bytes
 }
 
-/// Returns an HTTP/2 connection with many requests that have only headers. HPACK lets one byte stand for a remembered header.
+/// Returns an HTTP/2 connection with many requests that have only headers. HPACK lets one byte
+/// stand for a remembered header.
 fn repeated_headers() -> Vec<u8> {
     let mut bytes = preface();
     // The header `x` has 3,000 bytes, and gets index 62.
@@ -116,7 +117,8 @@ pub fn for_clients() -> Vec<Vec<u8>> {
     let authenticate =
         pb::AuthenticateRequest { name: "root".to_owned(), password: "p".to_owned() };
     let grant = pb::LeaseGrantRequest { ttl: 5, id: 0 };
-    let chunked = "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"key\r\n8\r\n\":\"aw\"} \r\n0\r\n\r\n";
+    let chunked = "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: \
+                   chunked\r\n\r\n5\r\n{\"key\r\n8\r\n\":\"aw\"} \r\n0\r\n\r\n";
     vec![
         http1("GET /health?serializable=true", "", b""),
         http1("GET /metrics", "Accept-Encoding: gzip\r\nConnection: keep-alive\r\n", b""),
@@ -156,7 +158,8 @@ pub fn for_scrapers() -> Vec<Vec<u8>> {
     vec![get("/metrics"), get("/health"), get("/readyz?verbose").repeat(20), repeated_headers()]
 }
 
-/// Returns the connections of peers. They know the cluster's id, because the member tells it to everybody.
+/// Returns the connections of peers. They know the cluster's id, because the member tells it to
+/// everybody.
 pub fn for_peers() -> Vec<Vec<u8>> {
     let cluster_id = member::cluster_id();
     let hello = wire::PeerHello {

@@ -1,7 +1,7 @@
 //! The messages of clients, and the entries that they become.
 //!
-//! A member stores a request in the log of all members. So each command that comes from a request must read back from its
-//! stored form.
+//! A member stores a request in the log of all members. So each command that comes from a request
+//! must read back from its stored form.
 
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;

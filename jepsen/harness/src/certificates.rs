@@ -1,4 +1,5 @@
-//! The certificates of a cluster. They are valid for centuries, so they also work on hosts with wrong clocks.
+//! The certificates of a cluster. They are valid for centuries, so they also work on hosts with
+//! wrong clocks.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,8 +42,8 @@ impl Authority {
         Ok(certificate.der().to_vec())
     }
 
-    /// Returns the flags with which a server presents the certificate `name` and requires one of this authority. The prefix
-    /// is empty for the client port, and `peer-` for the peer port.
+    /// Returns the flags with which a server presents the certificate `name` and requires one of
+    /// this authority. The prefix is empty for the client port, and `peer-` for the peer port.
     pub fn server_flags(&self, prefix: &str, name: &str) -> Vec<String> {
         let [own, ca] = [name, "ca"].map(|name| self.file(name).display().to_string());
         flags(&[

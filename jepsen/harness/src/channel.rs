@@ -1,8 +1,8 @@
 //! A client's connection: one HTTP/2 connection to one server, with or without mTLS.
 //!
-//! It is a `tower` service, which is all that tonic's generated clients need. It does not reconnect. After the
-//! connection breaks, every request fails with `Unavailable`, and the caller decides whether to connect again. A
-//! request is never sent twice.
+//! It is a `tower` service, which is all that tonic's generated clients need. It does not
+//! reconnect. After the connection breaks, every request fails with `Unavailable`, and the caller
+//! decides whether to connect again. A request is never sent twice.
 
 use std::future::Future;
 use std::io;
@@ -166,7 +166,8 @@ where
     }
 }
 
-/// A tokio stream in hyper's terms. Reads go through `scratch`, which avoids `unsafe` and costs a copy.
+/// A tokio stream in hyper's terms. Reads go through `scratch`, which avoids `unsafe` and costs a
+/// copy.
 struct Io<T> {
     stream: T,
     scratch: Box<[u8]>,

@@ -36,9 +36,11 @@ pub fn write(output: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[
     output.extend_from_slice(payload);
 }
 
-/// Returns the header block of a gRPC call without TLS. Each name and value must be shorter than 127 bytes.
+/// Returns the header block of a gRPC call without TLS. Each name and value must be shorter than
+/// 127 bytes.
 pub fn grpc_headers(path: &str, authority: &str, more: &[(&str, &str)]) -> Vec<u8> {
-    // HPACK: Indexed fields have the highest bit set. The others have an index or a name, and are not remembered.
+    // HPACK: Indexed fields have the highest bit set. The others have an index or a name, and are
+    // not remembered.
     fn text(block: &mut Vec<u8>, before: &[u8], text: &str) {
         block.extend_from_slice(before);
         block.push(u8::try_from(text.len()).expect("the text is short"));

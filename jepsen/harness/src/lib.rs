@@ -1,10 +1,10 @@
 //! What all tests with real servers share.
 //!
-//! A [`Plan`] describes a server, starts its [`Process`] and checks that it is ready. An [`Authority`] issues certificates.
-//! An [`Endpoint`] opens a [`Channel`] for gRPC clients.
+//! A [`Plan`] describes a server, starts its [`Process`] and checks that it is ready. An
+//! [`Authority`] issues certificates. An [`Endpoint`] opens a [`Channel`] for gRPC clients.
 //!
-//! This crate shares only the generated messages with the server. With the server's own HTTP/2 or TLS code on both ends of a
-//! connection, a mistake in that code could stay hidden.
+//! This crate shares only the generated messages with the server. With the server's own HTTP/2 or
+//! TLS code on both ends of a connection, a mistake in that code could stay hidden.
 
 mod certificates;
 mod channel;
@@ -53,7 +53,8 @@ pub async fn interrupted() {
     }
 }
 
-/// Returns 0 if a test passed and 1 if it failed. If it could not run, prints the error and returns 2.
+/// Returns 0 if a test passed and 1 if it failed. If it could not run, prints the error and
+/// returns 2.
 pub fn exit_code(passed: anyhow::Result<bool>) -> ExitCode {
     match passed {
         Ok(true) => ExitCode::SUCCESS,

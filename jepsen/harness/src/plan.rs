@@ -37,8 +37,9 @@ impl Plan {
         Self::local("default", binary, directory, extra)
     }
 
-    /// Plans a member on free loopback ports, without TLS. Its data and its log are under `directory`. It is the only member
-    /// of its cluster, unless [`Plan::set_initial_cluster`] adds others.
+    /// Plans a member on free loopback ports, without TLS. Its data and its log are under
+    /// `directory`. It is the only member of its cluster, unless [`Plan::set_initial_cluster`] adds
+    /// others.
     pub fn local(name: &str, binary: &Path, directory: &Path, extra: &[String]) -> Result<Self> {
         std::fs::create_dir_all(directory)?;
         let ports = free_ports(2)?;
@@ -88,7 +89,8 @@ impl Plan {
             .with_context(|| format!("{} does not start", self.binary.display()))
     }
 
-    /// Starts the process and waits until it is ready, at most for `limit`. Returns the process and its startup time.
+    /// Starts the process and waits until it is ready, at most for `limit`. Returns the process and
+    /// its startup time.
     pub async fn start_and_wait(&self, limit: Duration) -> Result<(Process, Duration)> {
         let mut process = self.start()?;
         let started = process.started();
@@ -96,7 +98,8 @@ impl Plan {
         Ok((process, started.elapsed()))
     }
 
-    /// Polls this plan's process until it is ready. Fails if the process exits or the deadline passes.
+    /// Polls this plan's process until it is ready. Fails if the process exits or the deadline
+    /// passes.
     pub async fn wait_until_ready(
         &self,
         process: &mut Process,

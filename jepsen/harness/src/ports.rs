@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, bail};
 
-/// The default ports are below the kernel's ephemeral range, so a killed server finds its port free again.
+/// The default ports are below the kernel's ephemeral range, so a killed server finds its port free
+/// again.
 const DEFAULT_PORTS: RangeInclusive<u16> = 11_000..=30_999;
 
 static PORTS: OnceLock<RangeInclusive<u16>> = OnceLock::new();
@@ -41,8 +42,8 @@ fn parse(range: &str) -> Result<RangeInclusive<u16>> {
     parsed.filter(|range| !range.is_empty()).context("expected FIRST-LAST")
 }
 
-/// Finds ports that nobody listens on. If another process takes one before the server does, the run fails with a
-/// message.
+/// Finds ports that nobody listens on. If another process takes one before the server does, the run
+/// fails with a message.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let range = PORTS.get_or_init(|| DEFAULT_PORTS);

@@ -21,7 +21,8 @@ pub const ENDS_WITH_PARENT: [&str; 2] = ["setpriv", "--pdeathsig=KILL"];
 /// Returns the CPU time that a process has used so far. `self` means this process.
 pub fn cpu_time(process: &str) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    // The name in parentheses may hold blanks; fields 14 and 15 (user, system) are counted after it.
+    // The name in parentheses may hold blanks; fields 14 and 15 (user, system) are counted after
+    // it.
     let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
     ticks(after.split_whitespace().skip(11).take(2))
 }
@@ -34,7 +35,8 @@ pub fn cpu_time_of_all() -> Duration {
     ticks(fields.iter().enumerate().filter(|(place, _)| !matches!(place, 4 | 5)).map(|it| *it.1))
 }
 
-/// Sets the priority of a thread. The number 0 means the calling one. Without the permission, nothing changes.
+/// Sets the priority of a thread. The number 0 means the calling one. Without the permission,
+/// nothing changes.
 pub fn set_priority(thread: libc::id_t, nice: i32) {
     // SAFETY: The call gets no pointers.
     #[allow(unsafe_code)]
@@ -80,7 +82,8 @@ impl Process {
     /// Sends a signal to the process, and to nothing else.
     pub fn signal(&self, signal: i32) {
         let pid = i32::try_from(self.child.id()).expect("process ids are small");
-        // SAFETY: no memory is involved; the child is ours and not yet reaped, so the id is its own.
+        // SAFETY: no memory is involved; the child is ours and not yet reaped, so the id is its
+        // own.
         #[allow(unsafe_code)]
         unsafe {
             libc::kill(pid, signal);

@@ -1,4 +1,5 @@
-//! An application: a deployment with one replica set, its pods, their events, and the endpoints of its service.
+//! An application: a deployment with one replica set, its pods, their events, and the endpoints of
+//! its service.
 
 use crate::dice::{Dice, suffix};
 use crate::meta::{CONTROLLERS, Meta, Time, map, truth};
@@ -148,7 +149,8 @@ impl Application {
             (self.labels(&[("pod-template-hash", &self.hash)]), &self.annotations);
         let owner = &self.singles[1].0;
         let fields = format!(
-            "metadata(annotations(. {annotation_names}) generateName labels(. {label_names}) ownerReferences(. uid={})) {}",
+            "metadata(annotations(. {annotation_names}) generateName labels(. {label_names}) \
+             ownerReferences(. uid={})) {}",
             owner.uid, self.template.fields
         );
         let mut metadata = format!(
@@ -204,8 +206,10 @@ impl Application {
                 if is_ready { "" } else { "message reason" },
             );
             let fields = format!(
-                "status(conditions(type=ContainersReady({first} {why} status type) type=Initialized({first} status type)
-                 type=PodReadyToStartContainers({first} status type) type=Ready({first} {why} status type))
+                "status(conditions(type=ContainersReady({first} {why} status type) \
+                 type=Initialized({first} status type)
+                 type=PodReadyToStartContainers({first} status type) type=Ready({first} {why} \
+                 status type))
                  containerStatuses hostIP hostIPs {ip_fields} startTime)"
             );
             metadata += &meta.managed("kubelet", time(stage.min(Stage::Ready)), "status", &fields);
@@ -259,12 +263,14 @@ impl Application {
         };
         let counted = |host| {
             format!(
-                "5(1'{source}' 2'{host}') 6{now} 7{now} 8=1 9'Normal' 10'' 12'' 14'{source}' 15'{host}'"
+                "5(1'{source}' 2'{host}') 6{now} 7{now} 8=1 9'Normal' 10'' 12'' 14'{source}' \
+                 15'{host}'"
             )
         };
         let counted_fields = |rest| {
             format!(
-                "count firstTimestamp involvedObject lastTimestamp message reason reportingComponent {rest} type"
+                "count firstTimestamp involvedObject lastTimestamp message reason \
+                 reportingComponent {rest} type"
             )
         };
         let (manager, path, rest, fields) = match source {
@@ -272,7 +278,8 @@ impl Application {
                 "kube-scheduler",
                 String::new(),
                 format!(
-                    "5(1'' 2'') 6'' 7'' 8=0 9'Normal' 10{} 12'Binding' 14'{source}' 15'{source}-master'",
+                    "5(1'' 2'') 6'' 7'' 8=0 9'Normal' 10{} 12'Binding' 14'{source}' \
+                     15'{source}-master'",
                     now.with_micros()
                 ),
                 "action eventTime note reason regarding reportingController reportingInstance type"
@@ -297,7 +304,8 @@ impl Application {
         event.put(0, &event.managed(manager, now, "", &fields), &body)
     }
 
-    /// Returns the next version of one of the [`SINGLES`], which describes the pods as they are now.
+    /// Returns the next version of one of the [`SINGLES`], which describes the pods as they are
+    /// now.
     pub fn update(&mut self, kind: Kind, now: Time) -> Write {
         let place =
             SINGLES.iter().position(|it| *it == kind).expect("an application has one of this kind");
@@ -317,7 +325,8 @@ impl Application {
         let (wanted, (live, ready)) = (self.pods.len(), self.counts());
         let applied = format!(
             "metadata(labels({label_names}))
-             spec(replicas selector template(metadata(annotations({annotation_names}) labels({label_names})) {}))",
+             spec(replicas selector template(metadata(annotations({annotation_names}) \
+             labels({label_names})) {}))",
             self.template.applied_fields
         );
         let (available, reason, has, missing) = if ready == wanted {
@@ -327,8 +336,10 @@ impl Application {
         };
         let condition = "(. lastTransitionTime lastUpdateTime message reason status type)";
         let status = format!(
-            "metadata(annotations(. {REVISION})) status(availableReplicas conditions(. type=Available{condition}
-             type=Progressing{condition}) observedGeneration readyReplicas replicas {missing} updatedReplicas)"
+            "metadata(annotations(. {REVISION})) status(availableReplicas conditions(. \
+             type=Available{condition}
+             type=Progressing{condition}) observedGeneration readyReplicas replicas {missing} \
+             updatedReplicas)"
         );
         let (applied, status) = (
             meta.managed("helm", created, "", &applied),
@@ -338,11 +349,14 @@ impl Application {
             "2(1={wanted} 2(1(1'{NAME}' 2'{name}')) 3(1({NO_META} {labels} {annotations}) {})
                4(1'RollingUpdate' 2(1(1=1 2=0 3'25%') 2(1=1 2=0 3'25%'))) 5=0 6=10 7=0 9=600)
              3(1={version} 2={live} 3={live} 4={ready} 5={}
-               6(1'Progressing' 2'True' 4'NewReplicaSetAvailable' 5'ReplicaSet \"{set}\" has successfully progressed.'
+               6(1'Progressing' 2'True' 4'NewReplicaSetAvailable' 5'ReplicaSet \"{set}\" has \
+             successfully progressed.'
                  6{created} 7{created})
-               6(1'Available' 2'{available}' 4'MinimumReplicas{reason}' 5'Deployment {has} minimum availability.'
+               6(1'Available' 2'{available}' 4'MinimumReplicas{reason}' 5'Deployment {has} minimum \
+             availability.'
                  6{now} 7{now}) 7={ready})",
-            self.template.spec(None), wanted - ready
+            self.template.spec(None),
+            wanted - ready
         );
         meta.put(version, &format!("{labels} 12(1'{REVISION}' 2'1') {applied} {status}"), &body)
     }
@@ -363,20 +377,25 @@ impl Application {
             ],
         );
         let spec = format!(
-            "metadata(annotations(. {own_names}) labels(. {label_names}) ownerReferences(. uid={}))
-             spec(replicas selector template(metadata(annotations(. {annotation_names}) labels(. {label_names})) {}))",
+            "metadata(annotations(. {own_names}) labels(. {label_names}) ownerReferences(. \
+             uid={}))
+             spec(replicas selector template(metadata(annotations(. {annotation_names}) labels(. \
+             {label_names})) {}))",
             owner.uid, self.template.fields
         );
-        let status = "status(availableReplicas fullyLabeledReplicas observedGeneration readyReplicas replicas)";
+        let status = "status(availableReplicas fullyLabeledReplicas observedGeneration \
+                      readyReplicas replicas)";
         let (spec, status) = (
             meta.managed(CONTROLLERS, meta.created, "", &spec),
             meta.managed(CONTROLLERS, now, "status", status),
         );
         // A new generation and the status that observes it alternate.
         let body = format!(
-            "2(1={live} 2(1(1'{NAME}' 2'{name}') 1(1'pod-template-hash' 2'{hash}')) 3(1({NO_META} {labels} {annotations}) {}) 4=0)
+            "2(1={live} 2(1(1'{NAME}' 2'{name}') 1(1'pod-template-hash' 2'{hash}')) 3(1({NO_META} \
+             {labels} {annotations}) {}) 4=0)
              3(1={live} 2={live} 3={} 4={ready} 5={ready})",
-            self.template.spec(None), version.div_ceil(2)
+            self.template.spec(None),
+            version.div_ceil(2)
         );
         meta.put(
             version / 2 + 1,
@@ -432,7 +451,8 @@ impl Application {
             ("kubernetes.io/service-name", name),
         ]);
         let fields = format!(
-            "addressType endpoints metadata({annotation_fields} generateName labels(. {names}) ownerReferences(. uid={uid})) ports"
+            "addressType endpoints metadata({annotation_fields} generateName labels(. {names}) \
+             ownerReferences(. uid={uid})) ports"
         );
         let managed = meta.managed(CONTROLLERS, now, "", &fields);
         let endpoints: String = pods(Stage::Running..=Stage::Stopped)

@@ -1,4 +1,5 @@
-//! Random numbers and names. The generator is SplitMix64, so a seed means the same after any update of a dependency.
+//! Random numbers and names. The generator is SplitMix64, so a seed means the same after any update
+//! of a dependency.
 
 /// A stream of random numbers.
 #[derive(Clone, Copy)]
@@ -40,9 +41,11 @@ impl Dice {
     }
 }
 
-const WORDS: &str = "account audit basket billing cache catalog checkout config coupon device export feed fraud gateway geo identity image \
-    import index invoice ledger login mail media metric notify order partner payment price profile quota rank report review risk search \
-    session ship stock stream support tax ticket token trace user video";
+const WORDS: &str = "account audit basket billing cache catalog checkout config coupon device \
+                     export feed fraud gateway geo identity image import index invoice ledger \
+                     login mail media metric notify order partner payment price profile quota \
+                     rank report review risk search session ship stock stream support tax ticket \
+                     token trace user video";
 
 /// Returns five letters, as Kubernetes appends to a name. They repeat only after 27⁵ numbers.
 pub fn suffix(number: u64) -> String {

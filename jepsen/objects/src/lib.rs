@@ -1,15 +1,17 @@
-//! Generates the writes of a Kubernetes cluster, with the keys and values that kube-apiserver 1.34 would store.
+//! Generates the writes of a Kubernetes cluster, with the keys and values that kube-apiserver 1.34
+//! would store.
 //!
-//! A [`Cluster`] first [grows](Cluster::grow), and then yields the [writes](Cluster::write) of its steady state for ever. The
-//! same seed and the same calls give the same bytes. The crate has no dependencies, so any test or benchmark can use it.
+//! A [`Cluster`] first [grows](Cluster::grow), and then yields the [writes](Cluster::write) of its
+//! steady state for ever. The same seed and the same calls give the same bytes. The crate has no
+//! dependencies, so any test or benchmark can use it.
 //!
-//! Each node renews its lease every 10 s and reports its status every 5 min. It has ten pods, which live for an hour. A
-//! started pod causes 17 writes, and a deleted one 10 more. The values are protobuf in Kubernetes' envelope, with managed
-//! fields. Successive versions differ where real ones do. `jepsen/BENCH.md` compares counts, sizes and compression with a
-//! real control plane.
+//! Each node renews its lease every 10 s and reports its status every 5 min. It has ten pods, which
+//! live for an hour. A started pod causes 17 writes, and a deleted one 10 more. The values are
+//! protobuf in Kubernetes' envelope, with managed fields. Successive versions differ where real
+//! ones do. `jepsen/BENCH.md` compares counts, sizes and compression with a real control plane.
 //!
-//! It leaves out secrets, config maps, services, custom resources, and the expiry of events. A pod is replaced within its
-//! replica set, so no deployment gets a new template.
+//! It leaves out secrets, config maps, services, custom resources, and the expiry of events. A pod
+//! is replaced within its replica set, so no deployment gets a new template.
 
 mod application;
 mod dice;
@@ -38,7 +40,8 @@ const STATUSES: usize = 12;
 const HOURLY: usize = RENEWALS + STATUSES + PODS_PER_NODE * STEPS;
 /// The sizes of deployments, used round-robin. Random ones would give each seed another mean.
 const REPLICAS: [usize; 12] = [3, 10, 2, 5, 20, 1, 3, 60, 2, 5, 3, 10];
-/// The most pods that wait between two steps. So the writes to one object do not follow each other at once.
+/// The most pods that wait between two steps. So the writes to one object do not follow each other
+/// at once.
 const WAITING_MAX: usize = 16;
 
 /// One write that the deletion or the start of a pod causes.
@@ -147,8 +150,8 @@ pub struct Write {
 
 /// A cluster, or one of several equal parts of it.
 ///
-/// Each pod is in exactly one of the `queues`. The first has the pods that run, and each other one has those that wait for
-/// that step of their replacement.
+/// Each pod is in exactly one of the `queues`. The first has the pods that run, and each other one
+/// has those that wait for that step of their replacement.
 pub struct Cluster {
     seed: Dice,
     dice: Dice,
@@ -179,7 +182,8 @@ impl Cluster {
         Self::part(seed, 0, 1)
     }
 
-    /// Makes one part of an empty cluster, for one of several writers. The parts have no key in common.
+    /// Makes one part of an empty cluster, for one of several writers. The parts have no key in
+    /// common.
     pub fn part(seed: u64, part: u64, parts: u64) -> Self {
         assert!(part < parts, "there is no part {part} of {parts}");
         let seed = Dice(seed);
@@ -202,10 +206,12 @@ impl Cluster {
         }
     }
 
-    /// Returns the next write on the way to a steady state with this many nodes, or `None` when it is reached.
+    /// Returns the next write on the way to a steady state with this many nodes, or `None` when it
+    /// is reached.
     ///
-    /// Only `complete_nodes` need to have a status and pods. If these are fewer, the store is smaller, and each object changes
-    /// more often. Objects stay when a later call asks for fewer nodes.
+    /// Only `complete_nodes` need to have a status and pods. If these are fewer, the store is
+    /// smaller, and each object changes more often. Objects stay when a later call asks for fewer
+    /// nodes.
     pub fn grow(&mut self, nodes: usize, complete_nodes: usize) -> Option<Write> {
         assert!(nodes > 0 && complete_nodes > 0, "a cluster needs a complete node");
         self.nodes = nodes;
@@ -228,7 +234,8 @@ impl Cluster {
     pub fn write(&mut self) -> Write {
         assert!(self.is_steady, "the cluster has not finished growing");
         self.pass(3_600_000_000_000 / (self.nodes * HOURLY));
-        // This factor is coprime to the number of writes, and spreads each sort evenly over the hour.
+        // This factor is coprime to the number of writes, and spreads each sort evenly over the
+        // hour.
         let place = self.turn(0) % HOURLY * 397 % HOURLY;
         if place < RENEWALS {
             let index = self.turn(1) % self.nodes;
@@ -256,7 +263,8 @@ impl Cluster {
         (self.pods, self.is_steady) = (self.pods + replicas, false);
     }
 
-    /// Does the next step in the replacement of a pod. The steps run round-robin, so any short time has the same mix of writes.
+    /// Does the next step in the replacement of a pod. The steps run round-robin, so any short time
+    /// has the same mix of writes.
     fn replace(&mut self) -> Write {
         let waiting = WAITING_MAX.min(self.pods / (2 * STEPS));
         let (step, pod) = loop {

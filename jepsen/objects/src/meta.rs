@@ -1,4 +1,5 @@
-//! The parts that all objects share: the key, the envelope and `ObjectMeta`. The texts are in the [`notation`].
+//! The parts that all objects share: the key, the envelope and `ObjectMeta`. The texts are in the
+//! [`notation`].
 
 use std::fmt;
 
@@ -44,7 +45,8 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Returns a version of the object. `metadata` has the further fields of `ObjectMeta`, and `body` those of the object.
+    /// Returns a version of the object. `metadata` has the further fields of `ObjectMeta`, and
+    /// `body` those of the object.
     pub fn put(&self, generation: u64, metadata: &str, body: &str) -> Write {
         let Self { kind, namespace, name, uid, created } = self;
         let api = kind.api_version();
@@ -52,7 +54,8 @@ impl Meta {
         let stem = if is_generated { &name[..name.len() - 5] } else { "" };
         let text = format!(
             "1(1'{api}' 2'{kind:?}')
-             2(1(1'{name}' 2'{stem}' 3'{namespace}' 4'' 5'{uid}' 6'' 7={generation} 8{created} {metadata}) {body}) 3'' 4''"
+             2(1(1'{name}' 2'{stem}' 3'{namespace}' 4'' 5'{uid}' 6'' 7={generation} 8{created} \
+             {metadata}) {body}) 3'' 4''"
         );
         let mut value = Vec::with_capacity(text.len() * 3 / 2);
         value.extend(b"k8s\0");
@@ -74,7 +77,8 @@ impl Meta {
             _ => (self.kind.api_version(), "Update"),
         };
         format!(
-            "17(1'{manager}' 2'{operation}' 3'{api}' 4{time} 6'FieldsV1' 7(1[{fields}]) 8'{subresource}')"
+            "17(1'{manager}' 2'{operation}' 3'{api}' 4{time} 6'FieldsV1' 7(1[{fields}]) \
+             8'{subresource}')"
         )
     }
 

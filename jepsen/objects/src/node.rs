@@ -31,7 +31,8 @@ impl Node {
     pub fn lease(self, seed: Dice, now: Time) -> Write {
         let (lease, node) = (self.meta(Kind::Lease, seed), self.meta(Kind::Node, seed));
         let fields = format!(
-            "metadata(ownerReferences(. uid={})) spec(holderIdentity leaseDurationSeconds renewTime)",
+            "metadata(ownerReferences(. uid={})) spec(holderIdentity leaseDurationSeconds \
+             renewTime)",
             node.uid
         );
         let metadata = node.owner() + &lease.managed("kubelet", now, "", &fields);
@@ -76,10 +77,14 @@ impl Node {
             node.managed("kubelet", now, "status", HEARTBEATS),
         ];
         let memory = 64_800_000 + dice.below(9_999);
-        let [capacity, allocatable] = [1, 2].map(|field| format!(
-            "{field}(1'cpu' 2(1'16')) {field}(1'ephemeral-storage' 2(1'104845292Ki')) {field}(1'hugepages-1Gi' 2(1'0'))
-             {field}(1'hugepages-2Mi' 2(1'0')) {field}(1'memory' 2(1'{memory}Ki')) {field}(1'pods' 2(1'110'))"
-        ));
+        let [capacity, allocatable] = [1, 2].map(|field| {
+            format!(
+                "{field}(1'cpu' 2(1'16')) {field}(1'ephemeral-storage' 2(1'104845292Ki')) \
+                 {field}(1'hugepages-1Gi' 2(1'0'))
+             {field}(1'hugepages-2Mi' 2(1'0')) {field}(1'memory' 2(1'{memory}Ki')) {field}(1'pods' \
+                 2(1'110'))"
+            )
+        });
         let conditions = CONDITIONS
             .map(|(kind, reason, message)| {
                 format!(
@@ -99,16 +104,18 @@ impl Node {
             (dice.hex(17), dice.hex(32), dice.uid(), dice.uid());
         let body = format!(
             "2(1'' 2'' 3'cloud:///{zone}/i-{instance}' 4=0)
-             3({capacity} {allocatable} 3'' {conditions} 5(1'InternalIP' 2'{address}') 5(1'Hostname' 2'{name}') 5(1'InternalDNS' 2'{name}')
-               6(1(1=10250)) 7(1'{machine}' 2'{system}' 3'{boot}' 4'6.12.40' 5'Debian GNU/Linux 13' 6'containerd://2.1.4' 7'v1.34.3' 8''
+             3({capacity} {allocatable} 3'' {conditions} 5(1'InternalIP' 2'{address}') \
+             5(1'Hostname' 2'{name}') 5(1'InternalDNS' 2'{name}')
+               6(1(1=10250)) 7(1'{machine}' 2'{system}' 3'{boot}' 4'6.12.40' 5'Debian GNU/Linux \
+             13' 6'containerd://2.1.4' 7'v1.34.3' 8''
                9'linux' 10'amd64') {images})"
         );
         node.put(0, &metadata.concat(), &body)
     }
 }
 
-const HEARTBEATS: &str =
-    "status(conditions(type=DiskPressure(lastHeartbeatTime) type=MemoryPressure(lastHeartbeatTime)
+const HEARTBEATS: &str = "status(conditions(type=DiskPressure(lastHeartbeatTime) \
+                          type=MemoryPressure(lastHeartbeatTime)
     type=PIDPressure(lastHeartbeatTime) type=Ready(lastHeartbeatTime)))";
 
 const CONDITIONS: [(&str, &str, &str); 4] = [

@@ -1,8 +1,10 @@
-//! A short text form of protobuf messages, so that an object is a format string and needs no generated types.
+//! A short text form of protobuf messages, so that an object is a format string and needs no
+//! generated types.
 //!
-//! Each field starts with its number: `1=30` is an integer, `2'text'` a string, and `3(1=30)` a message. `4[spec(. name=web)]`
-//! is a string with the JSON of managed fields, here `{"f:spec":{".":{},"k:{\"name\":\"web\"}":{}}}`.
-//! The texts are ours, so a mistake in one is a panic.
+//! Each field starts with its number: `1=30` is an integer, `2'text'` a string, and `3(1=30)` a
+//! message. `4[spec(. name=web)]` is a string with the JSON of managed fields, here
+//! `{"f:spec":{".":{},"k:{\"name\":\"web\"}":{}}}`. The texts are ours, so a mistake in one is a
+//! panic.
 
 /// Appends the encoded message to `output`.
 pub fn encode(mut text: &str, output: &mut Vec<u8>) {

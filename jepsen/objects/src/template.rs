@@ -1,4 +1,5 @@
-//! The pod template of an application. Its deployment, its replica set and its pods each have a copy.
+//! The pod template of an application. Its deployment, its replica set and its pods each have a
+//! copy.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ pub struct Container {
     cpu: usize,
     /// The fields before and after the place where a pod mounts its token.
     spec: [String; 2],
-    /// The managed fields. A `?` marks those that the apiserver adds, which an applied deployment does not list.
+    /// The managed fields. A `?` marks those that the apiserver adds, which an applied deployment
+    /// does not list.
     fields: String,
 }
 
@@ -89,22 +91,26 @@ impl Container {
         let (cpu, metrics) = (50 + 50 * dice.below(8), port + 1_010);
         let spec = [
             format!(
-                "1'{name}' 2'{}' {args} 5'' 6(1'http' 2=0 3={port} 4'TCP' 5'') 6(1'metrics' 2=0 3={metrics} 4'TCP' 5'')
+                "1'{name}' 2'{}' {args} 5'' 6(1'http' 2=0 3={port} 4'TCP' 5'') 6(1'metrics' 2=0 \
+                 3={metrics} 4'TCP' 5'')
                  {env} 8({}) {mounts}",
                 image.tag,
                 resources(cpu)
             ),
             format!(
-                "10{live} 11{ready} 13'/dev/termination-log' 14'IfNotPresent' 15(1(2'ALL') 6=1 7=0) 16=0 17=0 18=0 20'File'"
+                "10{live} 11{ready} 13'/dev/termination-log' 14'IfNotPresent' 15(1(2'ALL') 6=1 \
+                 7=0) 16=0 17=0 18=0 20'File'"
             ),
         ];
         let ports = [port, metrics]
             .map(|it| format!("containerPort={it},protocol=TCP(. containerPort name ?protocol )"))
             .concat();
         let fields = format!(
-            "name={name}(. args env( ?. {env_fields}) image ?imagePullPolicy livenessProbe{probe} name ports( ?. {ports})
+            "name={name}(. args env( ?. {env_fields}) image ?imagePullPolicy livenessProbe{probe} \
+             name ports( ?. {ports})
              readinessProbe{probe} resources( ?. limits( ?. memory) requests( ?. cpu memory))
-             securityContext( ?. allowPrivilegeEscalation capabilities( ?. drop) readOnlyRootFilesystem)
+             securityContext( ?. allowPrivilegeEscalation capabilities( ?. drop) \
+             readOnlyRootFilesystem)
              ?terminationMessagePath ?terminationMessagePolicy volumeMounts( ?. {mount_fields}))"
         );
         Self { name: name.into(), image, cpu, spec, fields }
@@ -145,8 +151,10 @@ impl Template {
         let mut fields: Vec<_> = containers.iter().map(|it| it.fields.as_str()).collect();
         fields.sort_unstable();
         let fields = format!(
-            "spec(containers({}) ?dnsPolicy nodeSelector ?restartPolicy ?schedulerName securityContext( ?. fsGroup runAsNonRoot)
-             ?terminationGracePeriodSeconds volumes( ?. name=config(. configMap( ?. ?defaultMode name) name)
+            "spec(containers({}) ?dnsPolicy nodeSelector ?restartPolicy ?schedulerName \
+             securityContext( ?. fsGroup runAsNonRoot)
+             ?terminationGracePeriodSeconds volumes( ?. name=config(. configMap( ?. ?defaultMode \
+             name) name)
              name=tls(. name secret( ?. ?defaultMode secretName)) name=tmp(. emptyDir name)))",
             fields.concat()
         );
@@ -167,13 +175,16 @@ impl Template {
             None => ["", "", "8'' 9'' 10''", "24''"].map(String::from),
             Some((token, node)) => [
                 format!(
-                    "1(1'{token}' 2(26(1(4(1'' 2=3607 3'token')) 1(3(1(1'kube-root-ca.crt') 2(1'ca.crt' 2'ca.crt')))
+                    "1(1'{token}' 2(26(1(4(1'' 2=3607 3'token')) 1(3(1(1'kube-root-ca.crt') \
+                     2(1'ca.crt' 2'ca.crt')))
                      1(2(1(1'namespace' 2(1'v1' 2'metadata.namespace')))) 2=420)))"
                 ),
                 format!("9(1'{token}' 2=1 3'{TOKEN_PATH}' 4'' 6'')"),
                 format!("8'default' 9'default' 10'{node}'"),
                 "22(1'node.kubernetes.io/not-ready' 2'Exists' 3'' 4'NoExecute' 5=300)
-                 22(1'node.kubernetes.io/unreachable' 2'Exists' 3'' 4'NoExecute' 5=300) 24'' 25=0 30=1 31'PreemptLowerPriority'".into(),
+                 22(1'node.kubernetes.io/unreachable' 2'Exists' 3'' 4'NoExecute' 5=300) 24'' 25=0 \
+                 30=1 31'PreemptLowerPriority'"
+                    .into(),
             ],
         };
         let name = &self.containers[0].name;
@@ -183,8 +194,10 @@ impl Template {
             .flat_map(|it| ["2(", &it.spec[0], &mount, &it.spec[1], ")"])
             .collect();
         format!(
-            "2(1(1'config' 2(19(1(1'{name}') 3=420))) 1(1'tls' 2(6(1'{name}' 3=420))) 1(1'tmp' 2(2(1''))) {volume} {containers}
-               3'Always' 4=30 6'ClusterFirst' 7(1'kubernetes.io/os' 2'linux') {place} 11=0 12=0 13=0 14(3=1 5=2000) 16'' 17''
+            "2(1(1'config' 2(19(1(1'{name}') 3=420))) 1(1'tls' 2(6(1'{name}' 3=420))) 1(1'tmp' \
+             2(2(1''))) {volume} {containers}
+               3'Always' 4=30 6'ClusterFirst' 7(1'kubernetes.io/os' 2'linux') {place} 11=0 12=0 \
+             13=0 14(3=1 5=2000) 16'' 17''
                19'default-scheduler' {defaults})"
         )
     }

@@ -1,7 +1,8 @@
-//! The generated servers must have exactly etcd's method paths and kinds of streaming, plus the health and peer
-//! services.
+//! The generated servers must have exactly etcd's method paths and kinds of streaming, plus the
+//! health and peer services.
 //!
-//! The test reads the generated source, because real calls would require compiling every server a second time.
+//! The test reads the generated source, because real calls would require compiling every server a
+//! second time.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,8 @@ const GENERATED: [&str; 6] = [
     include_str!("../../generated/mainstay.internal.rs"),
 ];
 
-/// Each service with its unary methods, its methods that stream responses, and its methods that stream in both
-/// directions.
+/// Each service with its unary methods, its methods that stream responses, and its methods that
+/// stream in both directions.
 const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 10] = [
     ("etcdserverpb.KV", &["Range", "Put", "DeleteRange", "Txn", "Compact"], &["RangeStream"], &[]),
     ("etcdserverpb.Watch", &[], &[], &["Watch"]),
@@ -98,7 +99,8 @@ fn servers_serve_exactly_the_known_methods() {
     assert_eq!(found, expected);
 }
 
-/// Finds the branches that dispatch requests. Each has a path and the trait that shows the kind of streaming.
+/// Finds the branches that dispatch requests. Each has a path and the trait that shows the kind of
+/// streaming.
 fn methods(generated: &'static str) -> Vec<(String, &'static str)> {
     let mut found = Vec::new();
     let mut path = None;

@@ -1,5 +1,6 @@
-//! Expected bytes. A field begins with a varint: its number × 8 + wire type (0 for a varint, 2 for a length
-//! followed by bytes). So `0a` is field 1 with a length, and `10` is field 2 with a number.
+//! Expected bytes. A field begins with a varint: its number × 8 + wire type (0 for a varint, 2 for
+//! a length followed by bytes). So `0a` is field 1 with a length, and `10` is field 2 with a
+//! number.
 
 use bytes::Bytes;
 use prost::Message;
@@ -9,8 +10,8 @@ use crate::proto::{etcdserverpb as pb, internal, *};
 /// -1 as a varint. Negative numbers always need ten bytes.
 const MINUS_ONE: &str = "ff ff ff ff ff ff ff ff ff 01";
 
-/// Asserts that the message is encoded as these bytes (in hex), and that the bytes are decoded to the same
-/// message.
+/// Asserts that the message is encoded as these bytes (in hex), and that the bytes are decoded to
+/// the same message.
 #[track_caller]
 fn golden<M: Message + Default + PartialEq + std::fmt::Debug>(message: M, hex: &str) {
     assert_eq!(to_hex(&message.encode_to_vec()), hex);

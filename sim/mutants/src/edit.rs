@@ -13,7 +13,8 @@ pub struct Edit {
     pub put: String,
 }
 
-/// A text without white space and comment lines. It remembers the position of each byte in the original text.
+/// A text without white space and comment lines. It remembers the position of each byte in the
+/// original text.
 struct Dense {
     text: Vec<u8>,
     places: Vec<usize>,
@@ -51,8 +52,8 @@ impl Dense {
             && self.places[at - 1] + 1 == self.places[at]
     }
 
-    /// Returns the range in the original text that remains of `part` without its first `before` bytes and its last
-    /// `after` bytes.
+    /// Returns the range in the original text that remains of `part` without its first `before`
+    /// bytes and its last `after` bytes.
     fn between(&self, part: Range<usize>, before: usize, after: usize) -> Range<usize> {
         let start = match before {
             0 => self.places[part.start],
@@ -77,7 +78,8 @@ pub fn apply(source: &str, edits: &[(&str, &Edit)]) -> Result<String, Vec<String
             Err(times) => wrong.push(format!("{id}.edit: `{}` occurs {times} times in", edit.find)),
         }
     }
-    // The sort is stable, so mutants that insert text at the same place do so in the order of their names.
+    // The sort is stable, so mutants that insert text at the same place do so in the order of their
+    // names.
     changes.sort_by_key(|(place, ..)| (place.start, place.end));
     let mut text = String::new();
     let mut done = 0;
@@ -96,8 +98,8 @@ pub fn apply(source: &str, edits: &[(&str, &Edit)]) -> Result<String, Vec<String
     if wrong.is_empty() { Ok(text) } else { Err(wrong) }
 }
 
-/// Returns the range of the source that an edit replaces, and the new text. The text to find must occur exactly
-/// once. Otherwise, the error is the number of its occurrences.
+/// Returns the range of the source that an edit replaces, and the new text. The text to find must
+/// occur exactly once. Otherwise, the error is the number of its occurrences.
 fn change<'e>(source: &Dense, edit: &'e Edit) -> Result<(Range<usize>, &'e str), usize> {
     let (find, put) = (Dense::new(&edit.find), Dense::new(&edit.put));
     if find.len() == 0 || put.len() == 0 {

@@ -101,8 +101,9 @@ fn judge(mutant: &Mutant) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "description: a thing is wrong\nlevels: L0 unit\nchecks: one, two\ntests: mainstay_server::a::b\n\n\
-        @ src/a.rs\n- one\n-   two\n+ if crate::mutants::active(\"X1\") {\n+ }\n- three\n+ four\n";
+    const GOOD: &str = "description: a thing is wrong\nlevels: L0 unit\nchecks: one, two\ntests: \
+                        mainstay_server::a::b\n\n@ src/a.rs\n- one\n-   two\n+ if \
+                        crate::mutants::active(\"X1\") {\n+ }\n- three\n+ four\n";
 
     #[test]
     fn a_file_says_what_is_wrong_and_where() {

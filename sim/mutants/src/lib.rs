@@ -1,8 +1,9 @@
-//! Mutants: known defects, each in a file `edits/SUBJECT/NAME.edit`. A test suite proves something only if it fails on code
-//! that is known to be wrong.
+//! Mutants: known defects, each in a file `edits/SUBJECT/NAME.edit`. A test suite proves something
+//! only if it fails on code that is known to be wrong.
 //!
-//! The server's source contains no defect. `scripts/mutation` copies the source, applies all mutants to the copy, and
-//! builds the copy once. Each mutant has a switch there, because one build per mutant would take too long.
+//! The server's source contains no defect. `scripts/mutation` copies the source, applies all
+//! mutants to the copy, and builds the copy once. Each mutant has a switch there, because one build
+//! per mutant would take too long.
 //!
 //! `R16.edit` describes the mutant R16:
 //!
@@ -19,19 +20,22 @@
 //!
 //! The header has one fact per line:
 //! - `description`: what is wrong.
-//! - `levels`: where the mutant is tested. A mutant without levels has no edits, and `note` says why.
+//! - `levels`: where the mutant is tested. A mutant without levels has no edits, and `note` says
+//!   why.
 //! - `checks`: the simulator's checks that describe exactly this defect.
 //! - `tests`: the unit tests that must fail with the mutant. They belong to the level `unit`.
-//! - `draws`: the rare situations without which no seed of the level L1 can show the defect, such as `users`. A trial
-//!   runs only seeds that draw them. With a situation such as `gzip-watches`, the seeds have plans
-//!   with limits.
+//! - `draws`: the rare situations without which no seed of the level L1 can show the defect, such
+//!   as `users`. A trial runs only seeds that draw them. With a situation such as `gzip-watches`,
+//!   the seeds have plans with limits.
 //! - `missed`: why seeds did not find it at first, for a mutant that once survived.
 //! - `note`: anything else that a reader of `sim/MUTANTS.md` should know.
 //!
 //! An edit names a file, the text to find (`-`), and the text that replaces it (`+`):
-//! - The text to find must occur exactly once in the file. White space and lines of comments do not count.
-//! - Only the difference between the two texts changes the file, so the texts of several mutants may overlap.
-//!   Several mutants may insert text at the same place. They do so in the order of their names.
+//! - The text to find must occur exactly once in the file. White space and lines of comments do not
+//!   count.
+//! - Only the difference between the two texts changes the file, so the texts of several mutants
+//!   may overlap. Several mutants may insert text at the same place. They do so in the order of
+//!   their names.
 //! - With every switch off, the copy must behave like the source.
 
 mod edit;
@@ -70,9 +74,10 @@ impl Level {
 /// One mutant: a known defect and the edits that cause it.
 #[derive(Clone, Debug, Default)]
 pub struct Mutant {
-    /// The name of its file and of its switch. The first letter tells the origin: E is a mistake that etcd had, R
-    /// is one of Raft implementations, S is one of disks, A is one of authentication, L is a missing limit, and M and Q are mistakes that are
-    /// specific to Mainstay.
+    /// The name of its file and of its switch. The first letter tells the origin: E is a mistake
+    /// that etcd had, R is one of Raft implementations, S is one of disks, A is one of
+    /// authentication, L is a missing limit, and M and Q are mistakes that are specific to
+    /// Mainstay.
     pub id: String,
     /// What is wrong.
     pub description: String,
@@ -146,9 +151,10 @@ mod tests {
         assert!(mutants.len() > 80, "{} edit files", mutants.len());
         if let Err(errors) = mutate(&here.join("../.."), &mutants) {
             panic!(
-                "mutants no longer fit the source:\n{errors}\n\
-                 Change the lines with `-` in these files of sim/mutants to what the source says now, and the lines \
-                 with `+` so that they still cause the defect. Then run `scripts/mutation --mutant` with their names."
+                "mutants no longer fit the source:\n{errors}\nChange the lines with `-` in these \
+                 files of sim/mutants to what the source says now, and the lines with `+` so that \
+                 they still cause the defect. Then run `scripts/mutation --mutant` with their \
+                 names."
             );
         }
     }

@@ -1,7 +1,7 @@
 //! `mutants FOLDER` copies the source to FOLDER and applies all mutants to the copy.
 //!
-//! It writes only files whose content changed, so that cargo builds the copy incrementally. The files of
-//! `sim/mutants/copy/` are added to the copy, or replace the file of the same name there.
+//! It writes only files whose content changed, so that cargo builds the copy incrementally. The
+//! files of `sim/mutants/copy/` are added to the copy, or replace the file of the same name there.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -63,7 +63,8 @@ fn copy(folder: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads the files in a folder that belong to a copy. Returns them by their paths relative to the folder.
+/// Reads the files in a folder that belong to a copy. Returns them by their paths relative to the
+/// folder.
 fn read(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>, String> {
     let mut files = BTreeMap::new();
     let mut left: Vec<PathBuf> = COPIED.iter().map(|name| folder.join(name)).collect();

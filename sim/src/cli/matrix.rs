@@ -108,8 +108,8 @@ fn power(args: &CrashMatrix) -> bool {
         broken: Vec::new(),
     });
     println!(
-        "\n\"fresh\" is a disk that holds no member yet; images count once a call; the recovery of {} of {} \
-         images was crashed in each of its calls",
+        "\n\"fresh\" is a disk that holds no member yet; images count once a call; the recovery \
+         of {} of {} images was crashed in each of its calls",
         sum(|r| r.crashed_again),
         sum(|r| r.images)
     );

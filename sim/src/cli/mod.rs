@@ -14,11 +14,11 @@ use sim::plan::Plan;
 use sim::runtime::recording::Recorder;
 use sim::{raft_sim, run, scenarios};
 
-/// Runs Mainstay in a deterministic simulation: the seed decides everything, and the same seed replays the same
-/// run.
+/// Runs Mainstay in a deterministic simulation: the seed decides everything, and the same seed
+/// replays the same run.
 ///
-/// Level 0 (`raft_sim`) runs the bare Raft core. Level 1 (`run`, `swarm`) runs whole production servers on a
-/// simulated network, disk and clock.
+/// Level 0 (`raft_sim`) runs the bare Raft core. Level 1 (`run`, `swarm`) runs whole production
+/// servers on a simulated network, disk and clock.
 #[derive(Parser)]
 #[command(name = "sim", version)]
 struct Cli {
@@ -38,21 +38,25 @@ enum What {
     Swarm(swarm::Swarm),
     /// Run seeds of the bare Raft core.
     RaftSim(RaftSim),
-    /// Record a run of the bare Raft core as a trace for a public TLA+ spec of Raft (see sim/TLA.md).
+    /// Record a run of the bare Raft core as a trace for a public TLA+ spec of Raft (see
+    /// sim/TLA.md).
     Trace(Trace),
     /// Run a seed in two fresh processes and compare their event hashes.
     Twice(Twice),
-    /// Run seeds, and print how often each fault took effect and how much work the cluster did meanwhile.
+    /// Run seeds, and print how often each fault took effect and how much work the cluster did
+    /// meanwhile.
     Faults(Faults),
     /// Run seeds, and print how often they passed and took each rare code path.
     Buggify(Faults),
-    /// Run seeds of both levels, and print all statistics: faults, work, rare code paths, checks, speed.
+    /// Run seeds of both levels, and print all statistics: faults, work, rare code paths, checks,
+    /// speed.
     Report(Report),
     /// Print every check: its level, its name, its source, and what must hold.
     Invariants,
     /// Test the mutants: which check kills each one, and after how many seeds.
     Mutation(mutation::Mutation),
-    /// Take the power in every disk call of every operation of a member, and flip a bit of every byte.
+    /// Take the power in every disk call of every operation of a member, and flip a bit of every
+    /// byte.
     CrashMatrix(matrix::CrashMatrix),
     /// For the sweep's own use: starts on flipped bits, and may crash.
     #[command(hide = true)]
@@ -131,7 +135,8 @@ struct Trace {
     /// The file to write (JSON lines); without it, the trace goes to the terminal.
     #[arg(long, value_name = "FILE")]
     out: Option<std::path::PathBuf>,
-    /// End the trace soon after this many lines, because TLC's time grows faster than the number of lines.
+    /// End the trace soon after this many lines, because TLC's time grows faster than the number of
+    /// lines.
     #[arg(long, default_value_t = 2_000)]
     lines: usize,
 }
@@ -399,7 +404,8 @@ fn write_trace(args: &Trace) -> bool {
     true
 }
 
-/// Returns the CPU time that this process has used. Other processes on the same core do not change it.
+/// Returns the CPU time that this process has used. Other processes on the same core do not change
+/// it.
 fn cpu_seconds() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes the struct it is given.
@@ -410,7 +416,8 @@ fn cpu_seconds() -> f64 {
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
-/// Runs each seed in two processes at once: both of this program, or one of this program and one of another build.
+/// Runs each seed in two processes at once: both of this program, or one of this program and one of
+/// another build.
 fn run_twice(args: &Twice) -> bool {
     let Ok(program) = std::env::current_exe() else {
         println!("the program cannot find its own file");

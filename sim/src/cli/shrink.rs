@@ -1,4 +1,5 @@
-//! `sim run` and `sim shrink`: runs one whole-server seed, as a whole or with cuts, and makes it small.
+//! `sim run` and `sim shrink`: runs one whole-server seed, as a whole or with cuts, and makes it
+//! small.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +11,8 @@ use sim::run::shrink::{self, Cuts};
 /// What to leave out of a seed.
 #[derive(Args, Default)]
 pub struct Less {
-    /// Only deal these kinds of faults (names as `sim faults` prints them, or `none`), and wait instead of dealing
-    /// others.
+    /// Only deal these kinds of faults (names as `sim faults` prints them, or `none`), and wait
+    /// instead of dealing others.
     #[arg(long, value_delimiter = ',', value_name = "FAULTS")]
     only_faults: Option<Vec<String>>,
     /// Only make these injections, by their number in the run, from 0 (or `none`).
@@ -35,13 +36,15 @@ pub struct Less {
     /// The number of members at the beginning.
     #[arg(long)]
     members: Option<u32>,
-    /// End with the faults: skip the healing and the liveness checks, and judge the history until then.
+    /// End with the faults: skip the healing and the liveness checks, and judge the history until
+    /// then.
     #[arg(long)]
     no_liveness_checks: bool,
     /// Let the code take no rare paths.
     #[arg(long)]
     no_buggify: bool,
-    /// Wait only this long for the liveness checks after healing, such as `3s`. A cluster that needs longer fails.
+    /// Wait only this long for the liveness checks after healing, such as `3s`. A cluster that
+    /// needs longer fails.
     #[arg(long, value_parser = duration)]
     max_wait: Option<Duration>,
 }

@@ -14,7 +14,8 @@ use sim::run::{self, Report};
 /// The options of `sim swarm`.
 #[derive(Args)]
 pub struct Swarm {
-    /// Run for this many seconds. Raft seeds get a tenth of the time, and whole-server seeds the rest.
+    /// Run for this many seconds. Raft seeds get a tenth of the time, and whole-server seeds the
+    /// rest.
     #[arg(long, conflicts_with_all = ["seeds", "raft_seeds"])]
     seconds: Option<u64>,
     /// The number of whole-server seeds.
@@ -35,7 +36,8 @@ pub struct Swarm {
     /// Only run whole-server seeds whose members use TLS: one in sixteen.
     #[arg(long)]
     mtls: bool,
-    /// Give every whole-server seed a plan with limits and abusive clients. Otherwise, one in fifty has such a plan.
+    /// Give every whole-server seed a plan with limits and abusive clients. Otherwise, one in fifty
+    /// has such a plan.
     #[arg(long, conflicts_with = "mtls")]
     limits: bool,
 }
@@ -203,8 +205,8 @@ impl Campaign {
         let seconds = self.began.elapsed().as_secs_f64().max(0.001);
         let hours = |d: Duration| d.as_secs_f64() / 3600.0;
         let mut text = format!(
-            "{:.0} s: {} whole-server seeds ({} over mTLS, {:.1}/s, {:.1} simulated hours, {:.2} h a minute), \
-             {} Raft seeds ({:.1} h), {} operations, {} packets",
+            "{:.0} s: {} whole-server seeds ({} over mTLS, {:.1}/s, {:.1} simulated hours, {:.2} \
+             h a minute), {} Raft seeds ({:.1} h), {} operations, {} packets",
             seconds,
             sums.seeds,
             sums.mtls,
@@ -340,7 +342,8 @@ fn share(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64 * 100.0
 }
 
-/// Runs seeds, and prints how often they passed and took each rare code path. Fails if one was never taken.
+/// Runs seeds, and prints how often they passed and took each rare code path. Fails if one was
+/// never taken.
 pub fn buggify(from: u64, seeds: u64) -> bool {
     let campaign = Campaign::new(from, true);
     supervise(&campaign, 2, seeds, 0, None);
@@ -373,7 +376,8 @@ fn print_sites(sums: &Sums) -> bool {
 
 fn campaign_end(campaign: &Campaign, sums: &Sums) -> String {
     format!(
-        "{} seeds, {} over mTLS, {} with open questions, {} failed; {:.1} simulated minutes in {:.0} s",
+        "{} seeds, {} over mTLS, {} with open questions, {} failed; {:.1} simulated minutes in \
+         {:.0} s",
         sums.seeds,
         sums.mtls,
         sums.undecided.len(),
@@ -383,7 +387,8 @@ fn campaign_end(campaign: &Campaign, sums: &Sums) -> String {
     )
 }
 
-/// Runs seeds, and prints how often each fault took effect and how much work the cluster did meanwhile.
+/// Runs seeds, and prints how often each fault took effect and how much work the cluster did
+/// meanwhile.
 pub fn faults(from: u64, seeds: u64) -> bool {
     let campaign = Campaign::new(from, true);
     supervise(&campaign, 2, seeds, 0, None);

@@ -1,13 +1,13 @@
-//! Flips one bit of every byte in a small member's files. After each flip, it starts the member, asks it
-//! everything, gives it its last entries, and starts it again.
+//! Flips one bit of every byte in a small member's files. After each flip, it starts the member,
+//! asks it everything, gives it its last entries, and starts it again.
 //!
-//! A flip may be *harmless*: then every response is right. Or it is *noticed*: the start rejects, a read is rejected,
-//! or the member stops. There must never be a *wrong* response. A flip that the start skips in
-//! the log is harmless.
+//! A flip may be *harmless*: then every response is right. Or it is *noticed*: the start rejects, a
+//! read is rejected, or the member stops. There must never be a *wrong* response. A flip that the
+//! start skips in the log is harmless.
 //!
-//! LMDB reads its pages without checksums, and may follow a damaged page number even out of its map. So each test
-//! runs in a process of its own, which may crash ([`probe`]). A crash is noticed as well, but it explains nothing,
-//! so it is counted separately.
+//! LMDB reads its pages without checksums, and may follow a damaged page number even out of its
+//! map. So each test runs in a process of its own, which may crash ([`probe`]). A crash is noticed
+//! as well, but it explains nothing, so it is counted separately.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -91,8 +91,8 @@ pub struct Sweep {
     pub places: Vec<(u64, Verdict, String)>,
 }
 
-/// Flips bits in the files of a small member, one in every `step`-th byte of the store and the log. `program` is
-/// this program, whose hidden command runs [`probe`].
+/// Flips bits in the files of a small member, one in every `step`-th byte of the store and the log.
+/// `program` is this program, whose hidden command runs [`probe`].
 pub fn sweep(program: &Path, step: u64) -> Vec<Sweep> {
     let dir = crate::temporary_dir();
     let mut sweeps = Vec::new();
@@ -112,8 +112,8 @@ pub fn sweep(program: &Path, step: u64) -> Vec<Sweep> {
     sweeps
 }
 
-/// Creates the member to be damaged. The store holds most of the history, the log holds all of it, and the member
-/// was closed in an orderly way.
+/// Creates the member to be damaged. The store holds most of the history, the log holds all of it,
+/// and the member was closed in an orderly way.
 fn prepare(root: &Path, level: FormatLevel) {
     super::in_simulation(|| {
         let reference = Reference::new();
@@ -255,8 +255,8 @@ enum Seen {
     Wrong(String),
 }
 
-/// Starts the member and asks it everything. With `goes_on`, it then applies the rest of the history and writes it
-/// to the file. `Err` is a panic, which means that the member stops.
+/// Starts the member and asks it everything. With `goes_on`, it then applies the rest of the
+/// history and writes it to the file. `Err` is a panic, which means that the member stops.
 fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::thread::Result<Seen> {
     let disk = computer.host.boot();
     let paths = DataDirPaths::new(&Files, &computer.root().join("data"), None);

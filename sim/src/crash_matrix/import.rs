@@ -1,11 +1,13 @@
-//! The import of a stopped etcd member, with a power loss in every disk call. The member comes from [`Cluster`].
-//! Its operator has tried Mainstay before and gone back to etcd, so there is a stale conversion.
+//! The import of a stopped etcd member, with a power loss in every disk call. The member comes from
+//! [`Cluster`]. Its operator has tried Mainstay before and gone back to etcd, so there is a stale
+//! conversion.
 //!
 //! After each power loss, this checks:
 //! - etcd's files are unchanged. At most, the whole barrier was added to them.
-//! - If the directory counts as that of a Mainstay member, then it is complete. So nothing starts on a half import.
-//! - The next import succeeds, and its result is that of an import that nobody interrupted: the same log, the same
-//!   promises, the same data, a barrier in front of etcd, and nothing else.
+//! - If the directory counts as that of a Mainstay member, then it is complete. So nothing starts
+//!   on a half import.
+//! - The next import succeeds, and its result is that of an import that nobody interrupted: the
+//!   same log, the same promises, the same data, a barrier in front of etcd, and nothing else.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,8 +30,8 @@ use crate::runtime::rng::Rng;
 /// The name of the row.
 pub const NAME: &str = "import from etcd";
 
-/// An import makes many more disk calls than the other operations. So of this many images that would be crashed again, only
-/// one is.
+/// An import makes many more disk calls than the other operations. So of this many images that
+/// would be crashed again, only one is.
 const DEEPER_EACH: u64 = 300;
 
 /// The seed of the cluster. Its first member is imported.

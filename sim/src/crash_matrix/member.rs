@@ -1,5 +1,5 @@
-//! A member for the crash matrix: the real log, the real store and the real start. It lives through a history, which
-//! is a fixed list of entries, and records what it has promised.
+//! A member for the crash matrix: the real log, the real store and the real start. It lives through
+//! a history, which is a fixed list of entries, and records what it has promised.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -121,8 +121,8 @@ impl Reference {
     }
 }
 
-/// Returns everything that a client can learn from a machine: its tables, every key at every revision, and the
-/// hashes.
+/// Returns everything that a client can learn from a machine: its tables, every key at every
+/// revision, and the hashes.
 pub(super) fn image(machine: &Machine) -> Vec<String> {
     let reader = machine.reader();
     let store = reader.store();
@@ -276,7 +276,8 @@ impl<'a> Stage<'a> {
         self.machine.as_mut().expect("the member is open")
     }
 
-    /// Appends entries and syncs them, like the log's writer. First, this truncates the log if that is needed.
+    /// Appends entries and syncs them, like the log's writer. First, this truncates the log if that
+    /// is needed.
     pub(super) fn append(&mut self, entries: &[Entry], hard: Option<HardState>) -> Act {
         self.pend(entries, hard)?;
         self.sync()
@@ -367,7 +368,8 @@ pub(super) enum RecoveryResult {
     Rejected(String),
 }
 
-/// Starts on an image twice, and compares the result with what was promised. An error means a broken promise.
+/// Starts on an image twice, and compares the result with what was promised. An error means a
+/// broken promise.
 pub(super) fn recover(
     host: &Arc<HostDisk>,
     reference: &Reference,
@@ -456,7 +458,8 @@ fn judge(
         return Err(format!("the store is at {applied}, which is not between {from} and {to}"));
     }
     compare(reference, applied.index, machine)?;
-    // Only committed entries are replayed. The history does not contain the entries that lost a conflict.
+    // Only committed entries are replayed. The history does not contain the entries that lost a
+    // conflict.
     let entries: Vec<Entry> = found
         .entries
         .iter()

@@ -1,25 +1,27 @@
 //! The crash matrix takes the power of a member in *every* disk call of every operation.
 //!
-//! First, it counts the calls that an [operation](operations) makes on the simulated disk. These are the calls of
-//! the log, and the `pwrite`, `fdatasync` and so on of LMDB. Then it repeats the operation for each call and each
-//! [`Persistence`] model, on a fresh copy of the member, and takes the power in that call. What is on the disk
-//! then is an *image*. The matrix starts a member on the image with the server's own code
-//! (`datadir::boot`), and checks:
+//! First, it counts the calls that an [operation](operations) makes on the simulated disk. These
+//! are the calls of the log, and the `pwrite`, `fdatasync` and so on of LMDB. Then it repeats the
+//! operation for each call and each [`Persistence`] model, on a fresh copy of the member, and takes
+//! the power in that call. What is on the disk then is an *image*. The matrix starts a member on
+//! the image with the server's own code (`datadir::boot`), and checks:
 //!
 //! - The log holds exactly what was synced, or that and the whole batch that was being written.
-//! - The store stands at an entry between the last one acknowledged as stored and the last one written. Clients
-//!   see exactly what a machine shows that has applied these entries.
+//! - The store stands at an entry between the last one acknowledged as stored and the last one
+//!   written. Clients see exactly what a machine shows that has applied these entries.
 //! - After a replay, the log brings the store to the state of the log's last entry.
 //! - A second start finds the same, so the first one returned only durable data.
 //!
-//! The matrix also takes the power in every call of the recovery of some images, and checks the same.
+//! The matrix also takes the power in every call of the recovery of some images, and checks the
+//! same.
 //!
-//! A power loss damages nothing, so no image may be rejected. A rejection is counted and fails the matrix.
+//! A power loss damages nothing, so no image may be rejected. A rejection is counted and fails the
+//! matrix.
 //!
 //! The [import](import) of a stopped etcd member is tried in the same way.
 //!
-//! Left out: I/O errors and full disks, which the whole-server runs inject, and flipped bits, which [`bit_rot`]
-//! covers.
+//! Left out: I/O errors and full disks, which the whole-server runs inject, and flipped bits, which
+//! [`bit_rot`] covers.
 
 pub mod bit_rot;
 mod import;
@@ -206,8 +208,8 @@ trait Trial {
     /// The name of the row.
     fn name(&self) -> &'static str;
 
-    /// Begins on a copy of the prepared machine, and takes the power in one of the disk calls. Returns what was promised
-    /// until then, and the number of calls.
+    /// Begins on a copy of the prepared machine, and takes the power in one of the disk calls.
+    /// Returns what was promised until then, and the number of calls.
     fn begin(&self, machine: &Machine, call: Option<u64>) -> (Self::Promise, u64);
 
     /// Continues on an image. An error means a broken promise.

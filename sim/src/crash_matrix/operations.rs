@@ -1,5 +1,5 @@
-//! The operations of the crash matrix. For each one, this says how the member is prepared, and what it does when
-//! the power goes.
+//! The operations of the crash matrix. For each one, this says how the member is prepared, and what
+//! it does when the power goes.
 
 use std::path::Path;
 
@@ -114,7 +114,8 @@ fn nearly_full(stage: &mut Stage<'_>) {
     shut(stage);
 }
 
-/// Fills the segment and continues in the next one, first without a preallocated segment and then with one.
+/// Fills the segment and continues in the next one, first without a preallocated segment and then
+/// with one.
 fn rotate(stage: &mut Stage<'_>) -> Act {
     let first = stage.log().size().0;
     let mut index = 25;
@@ -218,7 +219,8 @@ fn all_logged(stage: &mut Stage<'_>) {
     shut(stage);
 }
 
-/// A member whose log holds the whole history, and whose store holds most of it. It was closed in an orderly way.
+/// A member whose log holds the whole history, and whose store holds most of it. It was closed in
+/// an orderly way.
 pub(super) fn mostly_stored(stage: &mut Stage<'_>) {
     let end = u64::try_from(stage.reference.entries.len()).expect("few");
     logged(stage, end);
@@ -336,8 +338,9 @@ fn install(stage: &mut Stage<'_>) -> Act {
     stage.mark_installed(position)
 }
 
-/// Replaces the store with a compact copy, piece by piece as in `driver::defragment`. The store writes its last entries
-/// meanwhile. The very last one comes after the last piece, so the copy gets it only as a change.
+/// Replaces the store with a compact copy, piece by piece as in `driver::defragment`. The store
+/// writes its last entries meanwhile. The very last one comes after the last piece, so the copy
+/// gets it only as a change.
 fn defragment(stage: &mut Stage<'_>) -> Act {
     let storage = stage.machine().storage();
     let (old, new) = (storage.dir(), said(generations::fresh(&stage.disk, &stage.paths.stores))?);

@@ -1,4 +1,5 @@
-//! Writes the files of a stopped member in etcd's formats: the write-ahead log, the database and the old snapshots.
+//! Writes the files of a stopped member in etcd's formats: the write-ahead log, the database and
+//! the old snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -213,8 +214,8 @@ fn key_rows(state: &State, is_physically_compacted: bool) -> Rows {
     for revision in (2..=timeline.revision()).rev() {
         for (sub, change) in timeline.at(revision).iter().enumerate().rev() {
             let (kv, is_tombstone) = (&change.kv, change.kind == EventKind::Delete);
-            // A compaction leaves the newest row of each key. Of the deleted keys, it only leaves those that were deleted
-            // in the compact revision itself.
+            // A compaction leaves the newest row of each key. Of the deleted keys, it only leaves
+            // those that were deleted in the compact revision itself.
             if is_physically_compacted && revision <= compacted {
                 let is_newest = seen.insert(kv.key.clone());
                 if !is_newest || (is_tombstone && revision < compacted) {

@@ -1,22 +1,24 @@
 //! The members of an etcd cluster, as they were stopped one after the other to be replaced.
 //!
-//! No etcd runs in the simulator. Mainstay and etcd never understand each other, so only the files of a stopped member
-//! matter. This module makes these files:
-//! - [`raft`] is a small model of Raft. It leaves three members with the logs, terms, votes and commit indexes of a history
-//!   that is possible. The members stop at different times. The last ones go on, as long as they have a majority.
+//! No etcd runs in the simulator. Mainstay and etcd never understand each other, so only the files
+//! of a stopped member matter. This module makes these files:
+//! - [`raft`] is a small model of Raft. It leaves three members with the logs, terms, votes and
+//!   commit indexes of a history that is possible. The members stop at different times. The last
+//!   ones go on, as long as they have a majority.
 //! - [`state`] says what etcd makes of the log: keys, leases, users, members, an alarm.
 //! - [`files`] writes log and database in etcd's formats, which differ between its versions.
 //!
 //! The files vary as those of real members do:
-//! - The log ends in entries that nobody committed, or that others have overwritten. Old segments are missing.
+//! - The log ends in entries that nobody committed, or that others have overwritten. Old segments
+//!   are missing.
 //! - The database is behind the log if etcd was killed, or even ahead of it.
 //! - A compaction was not finished.
 //!
-//! [`Stopped::compare`] says what an import must keep of the log. For the data, the history of the clients begins in etcd
-//! ([`Cluster::completed`]), so the usual checks cover both programs.
+//! [`Stopped::compare`] says what an import must keep of the log. For the data, the history of the
+//! clients begins in etcd ([`Cluster::completed`]), so the usual checks cover both programs.
 //!
-//! Left out, because the import rejects it: a change of the members that etcd has not applied, and damaged files. Also left
-//! out are snapshots that one member of etcd sends to another.
+//! Left out, because the import rejects it: a change of the members that etcd has not applied, and
+//! damaged files. Also left out are snapshots that one member of etcd sends to another.
 
 mod files;
 mod raft;
@@ -96,8 +98,8 @@ pub struct Completed {
     pub reply: Result<Reply, String>,
 }
 
-/// Draws the requests of the clients. No two requests have the same value or grant the same lease, so that the judgement of
-/// the history can tell them apart.
+/// Draws the requests of the clients. No two requests have the same value or grant the same lease,
+/// so that the judgement of the history can tell them apart.
 #[derive(Default)]
 struct Clients {
     requests: u64,
@@ -256,7 +258,8 @@ impl Cluster {
         completed
     }
 
-    /// Returns the operations that are in the logs and were never committed. Mainstay may still commit them.
+    /// Returns the operations that are in the logs and were never committed. Mainstay may still
+    /// commit them.
     pub fn pending(&self) -> Vec<Operation> {
         let mut found = BTreeMap::new();
         for entry in self.stopped.iter().flat_map(|member| &member.log) {
@@ -280,7 +283,8 @@ fn live(group: &mut Group, clients: &mut Clients, rng: &mut Rng, steps_max: u64)
     }
 }
 
-/// An operator adds a learner, and perhaps removes it again. There is a user, and sometimes a full disk.
+/// An operator adds a learner, and perhaps removes it again. There is a user, and sometimes a full
+/// disk.
 fn administrate(group: &mut Group, ids: &[u64], rng: &mut Rng) {
     let mut requests = vec![Request::AddLearner(LEARNER, peer_url("m4"))];
     if rng.chance(700_000) {
@@ -297,8 +301,9 @@ fn administrate(group: &mut Group, ids: &[u64], rng: &mut Rng) {
     }
 }
 
-/// Stops a member. A killed one has not written everything to its database. If the other members have committed more
-/// meanwhile, the database can even be ahead of the log, because etcd applies entries while it still writes them.
+/// Stops a member. A killed one has not written everything to its database. If the other members
+/// have committed more meanwhile, the database can even be ahead of the log, because etcd applies
+/// entries while it still writes them.
 fn stop(group: &Group, i: usize, name: &str, frozen: u64, rng: &mut Rng) -> Stopped {
     let peer = group.peers[i].clone();
     let (commit, all) = (peer.hard.commit, len(&group.committed));

@@ -1,8 +1,9 @@
 //! A small model of Raft, which only knows what a member of etcd writes to its disk.
 //!
-//! There are no messages. A step moves the result of a whole exchange from one member to another, for example an
-//! election or a part of the leader's log. The seed decides which members hear of it. So the logs, terms and votes
-//! that are left are those of a real history, with members that lag and with entries that nobody committed.
+//! There are no messages. A step moves the result of a whole exchange from one member to another,
+//! for example an election or a part of the leader's log. The seed decides which members hear of
+//! it. So the logs, terms and votes that are left are those of a real history, with members that
+//! lag and with entries that nobody committed.
 //!
 //! Invariants, which the model asserts:
 //! - A term has one leader.
@@ -29,7 +30,8 @@ impl Entry {
     }
 }
 
-/// The term, vote and commit index that etcd stores beside its entries. The vote is 0 if there is none.
+/// The term, vote and commit index that etcd stores beside its entries. The vote is 0 if there is
+/// none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hard {
     /// The latest term.

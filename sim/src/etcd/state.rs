@@ -1,5 +1,5 @@
-//! Applies the log as etcd's state machine does. The keys and leases are those of `checker`'s sequential model, so this
-//! state owes nothing to the code of Mainstay.
+//! Applies the log as etcd's state machine does. The keys and leases are those of `checker`'s
+//! sequential model, so this state owes nothing to the code of Mainstay.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,9 +2,10 @@
 //!
 //! - *L0*: the bare Raft core.
 //! - *L1*: whole servers.
-//! - *history*: what clients and watchers recorded. `jepsen/checker` judges it after simulated runs and after real
-//!   ones.
-//! - *disk*: the disk of a stopped member, in the crash matrix and at the end of each run (`storage/`).
+//! - *history*: what clients and watchers recorded. `jepsen/checker` judges it after simulated runs
+//!   and after real ones.
+//! - *disk*: the disk of a stopped member, in the crash matrix and at the end of each run
+//!   (`storage/`).
 
 /// One check.
 #[derive(Clone, Copy, Debug)]

@@ -1,6 +1,7 @@
 //! Election safety (Ongaro's thesis, figure 3.2): at most one leader in a term.
 //!
-//! This check looks from outside. If two members name different leaders for the same term, one of them is wrong.
+//! This check looks from outside. If two members name different leaders for the same term, one of
+//! them is wrong.
 
 use std::collections::BTreeMap;
 
@@ -26,14 +27,15 @@ impl Leaders {
         let (known, by) = *self.by_term.entry(term).or_insert((leader, member));
         (known != leader).then(|| {
             let text = format!(
-                "the leader of t{term} is {known:x} according to {by:x}, and {leader:x} according to {member:x}"
+                "the leader of t{term} is {known:x} according to {by:x}, and {leader:x} according \
+                 to {member:x}"
             );
             Violation::new("one-leader-a-term", text)
         })
     }
 
-    /// Ends a round, in which each of `members` was asked once. All members and links must be healthy. Once all
-    /// members follow a leader, there is no reason for another election.
+    /// Ends a round, in which each of `members` was asked once. All members and links must be
+    /// healthy. Once all members follow a leader, there is no reason for another election.
     pub fn end_healthy_round(&mut self, members: usize) -> Option<Violation> {
         let round = std::mem::take(&mut self.round);
         let newest = round.iter().map(|(term, _)| *term).max()?;

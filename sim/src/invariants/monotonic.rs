@@ -1,7 +1,7 @@
 //! The revisions of one member never go back, not even after a restart.
 //!
-//! A member that has responded at revision r serves every later request, serializable ones too, at r
-//! or above. Later means: sent after the response at r had arrived.
+//! A member that has responded at revision r serves every later request, serializable ones too, at
+//! r or above. Later means: sent after the response at r had arrived.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +24,8 @@ pub fn check(records: &[Record]) -> Option<Violation> {
                 let floor = floors.get(&record.process).and_then(|f| f.get(&header.member));
                 if let Some(floor) = floor.filter(|floor| header.revision < **floor) {
                     let text = format!(
-                        "member {:x} responded at r{} a request sent after its response at r{floor} \
-                         (process {}, {} ns)",
+                        "member {:x} responded at r{} a request sent after its response at \
+                         r{floor} (process {}, {} ns)",
                         header.member, header.revision, record.process, record.time
                     );
                     return Some(Violation::new("member-monotonic", text));

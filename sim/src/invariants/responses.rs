@@ -7,7 +7,8 @@ use checker::history::{Record, What};
 
 use super::Violation;
 
-/// Finds a request that took longer than `limit`. The history must be of a run in which only leadership moved.
+/// Finds a request that took longer than `limit`. The history must be of a run in which only
+/// leadership moved.
 pub fn late_response(records: &[Record], limit: Duration) -> Option<Violation> {
     let mut asked = BTreeMap::new();
     records.iter().find_map(|record| {

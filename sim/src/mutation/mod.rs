@@ -1,13 +1,14 @@
-//! Mutation testing: runs the simulator on code with known defects. A test suite that passes on correct code proves
-//! something only if it fails on wrong code. For each mutant in the [`catalogue`], there are several independent trials
-//! with different seeds. Each trial counts the seeds until a check fails, and records which check it was.
+//! Mutation testing: runs the simulator on code with known defects. A test suite that passes on
+//! correct code proves something only if it fails on wrong code. For each mutant in the
+//! [`catalogue`], there are several independent trials with different seeds. Each trial counts the
+//! seeds until a check fails, and records which check it was.
 //!
-//! A mutant is *killed by name* if the check that failed is one that describes this defect. If another check fails
-//! first, the seeds run again with that check disabled. This shows whether the named check would also find the
-//! defect.
+//! A mutant is *killed by name* if the check that failed is one that describes this defect. If
+//! another check fails first, the seeds run again with that check disabled. This shows whether the
+//! named check would also find the defect.
 //!
-//! Some defects show only in a rare situation. Then a trial runs only the seeds that draw it ([`draws`]). Nothing else
-//! changes in a seed, so `sim run` replays it with its number alone.
+//! Some defects show only in a rare situation. Then a trial runs only the seeds that draw it
+//! ([`draws`]). Nothing else changes in a seed, so `sim run` replays it with its number alone.
 
 pub mod table;
 mod tests_run;
@@ -97,8 +98,8 @@ impl MutantResult {
         sums
     }
 
-    /// Returns the median and the largest number of seeds, or `None` if no trial killed the mutant. A trial without
-    /// success ranks after all successful ones.
+    /// Returns the median and the largest number of seeds, or `None` if no trial killed the mutant.
+    /// A trial without success ranks after all successful ones.
     pub fn seeds(&self) -> Option<(String, String)> {
         if self.kills.is_empty() {
             return None;
@@ -134,13 +135,14 @@ impl MutantResult {
     }
 }
 
-/// Returns the first seed of a trial. The seeds of the trials and of the tests are far apart, so they do not
-/// overlap.
+/// Returns the first seed of a trial. The seeds of the trials and of the tests are far apart, so
+/// they do not overlap.
 fn base(trial: u64) -> u64 {
     (trial + 1) * 10_000_000
 }
 
-/// Tells whether a mutant needs plans with limits. It does if the other plans do not know a situation that it needs.
+/// Tells whether a mutant needs plans with limits. It does if the other plans do not know a
+/// situation that it needs.
 fn needs_limits(mutant: &Mutant) -> bool {
     mutant.draws.iter().any(|name| Rare::default().has(name).is_none())
 }
@@ -158,9 +160,9 @@ fn draws(mutant: &Mutant, seed: u64) -> bool {
     mutant.draws.iter().all(drawn)
 }
 
-/// Tests one mutant at one level. `begin` is called at the start of each trial. It returns an interrupt that is
-/// raised when the trial's time is up. The interrupt also ends a run in the middle of a seed, because a defect
-/// can cause an endless loop.
+/// Tests one mutant at one level. `begin` is called at the start of each trial. It returns an
+/// interrupt that is raised when the trial's time is up. The interrupt also ends a run in the
+/// middle of a seed, because a defect can cause an endless loop.
 pub fn test_mutant(
     mutant: &'static Mutant,
     level: Level,
@@ -220,7 +222,8 @@ fn run_trial(
     Err(run)
 }
 
-/// Runs a seed with a mutant. Returns the check that failed, and the simulated milliseconds until then.
+/// Runs a seed with a mutant. Returns the check that failed, and the simulated milliseconds until
+/// then.
 fn try_seed(
     mutant: &Mutant,
     level: Level,

@@ -70,7 +70,8 @@ pub fn row(result: &MutantResult) -> Row {
     }
 }
 
-/// Returns the row for unit tests. `failed` has the tests that failed because of the mutant, as they should.
+/// Returns the row for unit tests. `failed` has the tests that failed because of the mutant, as
+/// they should.
 pub fn unit_row(mutant: &Mutant, failed: &[&str]) -> Row {
     let killed = failed.len() == mutant.tests.len();
     let name = |test: &&str| format!("test `{}`", test.rsplit("::").next().unwrap_or_default());
@@ -87,16 +88,20 @@ pub fn unit_row(mutant: &Mutant, failed: &[&str]) -> Row {
 const HEAD: &str = "\
 # What kills the mutants
 
-A mutant is a known defect. It is applied to a copy of the source, behind a switch. A trial runs seeds until a check fails.
-The seeds of a trial are far from those of the tests, and no kill needs a scenario written by hand. `scripts/mutation` writes
+A mutant is a known defect. It is applied to a copy of the source, behind a switch. A trial runs \
+                    seeds until a check fails.
+The seeds of a trial are far from those of the tests, and no kill needs a scenario written by \
+                    hand. `scripts/mutation` writes
 this file. With `--anew`, it first removes all rows.
 
 - *level*: L0 is the bare Raft core, L1 are whole servers, and unit are the tests beside the code.
 - *killed*: whether every trial killed the mutant (yes), some did, or none within the seeds shown.
 - *by*: the check that failed first, and in how many trials.
-- *named*: whether a check that describes exactly this defect was among them. If another check always failed first, the
+- *named*: whether a check that describes exactly this defect was among them. If another check \
+                    always failed first, the
   seeds ran again with that check disabled, and the column says how many seeds it took then.
-- *seeds*: how many seeds it took, median and worst of the trials. A trial that ended without a kill has a `>`. If the defect
+- *seeds*: how many seeds it took, median and worst of the trials. A trial that ended without a \
+                    kill has a `>`. If the defect
   shows only in a rare situation, such as a cluster with users, only seeds with that situation run.
 - *time*: the simulated time in the killing seed, median.
 

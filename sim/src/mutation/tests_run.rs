@@ -1,5 +1,6 @@
-//! Runs the unit tests that should kill mutants. The tests do not know about mutants. Each test runs once
-//! without a mutant and must pass. Then it runs with the mutant switched on and must fail.
+//! Runs the unit tests that should kill mutants. The tests do not know about mutants. Each test
+//! runs once without a mutant and must pass. Then it runs with the mutant switched on and must
+//! fail.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -31,7 +32,8 @@ impl Tests {
         Ok(Self(programs(&text)))
     }
 
-    /// Tells whether a test fails because of a mutant. It is an error if the test also fails without the mutant.
+    /// Tells whether a test fails because of a mutant. It is an error if the test also fails
+    /// without the mutant.
     pub fn see(&self, test: &str, id: &str) -> Result<bool, String> {
         if !self.passes(test, None)? {
             return Err(format!("{test} fails without a mutant"));
@@ -46,8 +48,8 @@ impl Tests {
         let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
         let mut run = Command::new(program);
         run.args(["--exact", name]).current_dir(root).env_remove("MUTANT");
-        // A property test may need more cases than usual to kill the mutant. Shrinking or storing a failed case is
-        // useless here.
+        // A property test may need more cases than usual to kill the mutant. Shrinking or storing a
+        // failed case is useless here.
         run.env("PROPTEST_CASES", if id.is_some() { "1000" } else { "10" });
         run.env("PROPTEST_MAX_SHRINK_ITERS", "0").env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
         // Cargo does not start this program, so it does not set the seed either.
@@ -61,15 +63,16 @@ impl Tests {
     }
 }
 
-/// Finds the test programs in what cargo prints: `Executable unittests src/server/src/lib.rs (target/debug/deps/sim-0a1b)`, or without
-/// `unittests` for a program that contains only tests.
+/// Finds the test programs in what cargo prints: `Executable unittests src/server/src/lib.rs
+/// (target/debug/deps/sim-0a1b)`, or without `unittests` for a program that contains only tests.
 fn programs(text: &str) -> BTreeMap<String, PathBuf> {
     let program = |line: &str| {
         let (_, source) = line.split_once("Executable ")?;
         let (_, path) = source.split_once(".rs (")?;
         let path = PathBuf::from(path.trim_end().strip_suffix(')')?);
         let (library, _) = path.file_stem()?.to_str()?.rsplit_once('-')?;
-        // Cargo prints relative paths, but the tests run in another folder. So the path is made absolute here.
+        // Cargo prints relative paths, but the tests run in another folder. So the path is made
+        // absolute here.
         Some((library.to_owned(), std::path::absolute(&path).ok()?))
     };
     text.lines().filter_map(program).collect()
@@ -81,8 +84,9 @@ mod tests {
 
     #[test]
     fn the_test_programs_are_found_in_what_cargo_prints() {
-        let text = "   Compiling sim v0.1.0\n  Executable unittests src/server/src/lib.rs (/t/debug/deps/sim-0a1b)\n  \
-                    Executable tests/a/main.rs (/t/debug/deps/a-2c3d)\n";
+        let text = "   Compiling sim v0.1.0\n  Executable unittests src/server/src/lib.rs \
+                    (/t/debug/deps/sim-0a1b)\n  Executable tests/a/main.rs \
+                    (/t/debug/deps/a-2c3d)\n";
         let found = [("a", "/t/debug/deps/a-2c3d"), ("sim", "/t/debug/deps/sim-0a1b")];
         let found = BTreeMap::from(found.map(|(name, path)| (name.into(), path.into())));
         assert_eq!(programs(text), found);

@@ -6,12 +6,14 @@ use pb::alarm_request::AlarmAction;
 use super::Injection;
 use crate::invariants::Violation;
 
-/// The ids of members that the alarms name. No such members exist, so no member removes these alarms by itself.
-/// Each injection names another id, because a removal without a response may still take effect during a later alarm.
+/// The ids of members that the alarms name. No such members exist, so no member removes these
+/// alarms by itself. Each injection names another id, because a removal without a response may
+/// still take effect during a later alarm.
 pub const ABOUT: std::ops::Range<u64> = 0xA1A2..0xB1A2;
 
 impl Injection {
-    /// Raises an alarm for a while. During the alarm, no put may be acknowledged, and the alarm must be listed.
+    /// Raises an alarm for a while. During the alarm, no put may be acknowledged, and the alarm
+    /// must be listed.
     pub(super) async fn alarm(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
         let mut raised_before = nemesis.alarms.try_lock().ok()?;

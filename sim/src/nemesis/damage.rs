@@ -1,5 +1,5 @@
-//! Faults of disks that break their contract. Each one hits one member of a healthy cluster, and no other fault
-//! happens meanwhile. So the damaged member can repair itself.
+//! Faults of disks that break their contract. Each one hits one member of a healthy cluster, and no
+//! other fault happens meanwhile. So the damaged member can repair itself.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::runtime::trace::lock;
 use crate::world::Phase;
 
 impl Injection {
-    /// Reads fail while a process starts. The process must report this, and must start once reads work again.
+    /// Reads fail while a process starts. The process must report this, and must start once reads
+    /// work again.
     pub(super) async fn read_error(&mut self, i: usize) -> bool {
         // The member may take the errors for damage, and rejoin.
         let nemesis = self.nemesis.clone();
@@ -32,11 +33,11 @@ impl Injection {
         disk.counters().errors > before
     }
 
-    /// The disk damages a member's log without an error. A closed log proves where it ends, so the member must not
-    /// start with less. It repairs itself. If it cannot, an operator replaces it.
+    /// The disk damages a member's log without an error. A closed log proves where it ends, so the
+    /// member must not start with less. It repairs itself. If it cannot, an operator replaces it.
     ///
-    /// A log that was not closed cannot tell a damaged last write from a torn one. So this injection happens alone,
-    /// and a member that crashes during it loses its disk.
+    /// A log that was not closed cannot tell a damaged last write from a torn one. So this
+    /// injection happens alone, and a member that crashes during it loses its disk.
     pub(super) async fn damage(&mut self, fault: Fault) -> Option<bool> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;

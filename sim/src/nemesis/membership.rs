@@ -1,4 +1,5 @@
-//! Faults that change the membership: a lost disk whose member is replaced, and a cluster that moves.
+//! Faults that change the membership: a lost disk whose member is replaced, and a cluster that
+//! moves.
 
 use std::time::Duration;
 
@@ -127,11 +128,11 @@ impl Injection {
     pub(super) async fn join(&mut self, i: usize, others: &[String]) {
         let name = self.world().slots[i].name.clone();
         let url = self.world().peer_url(&name);
-        // Until the new member serves, it may refuse to start. The members that it asks may be down, or not know
-        // it yet.
+        // Until the new member serves, it may refuse to start. The members that it asks may be
+        // down, or not know it yet.
         lock(&self.nemesis.removed).insert(i);
-        // A single member that adds a voter needs that voter for a quorum. Until the voter runs, it cannot even
-        // confirm the change.
+        // A single member that adds a voter needs that voter for a quorum. Until the voter runs, it
+        // cannot even confirm the change.
         let learner =
             self.rng.below(2) == 0 || others.len() == 1 || self.world().has_read_replicas();
         let Some(listed) = self.add(&url, others, learner).await else { return };
@@ -151,8 +152,8 @@ impl Injection {
         if listed.iter().any(|m| m.id == id && m.is_learner) && self.rng.below(2) == 0 {
             self.promote_too_soon(others, id, &url).await;
         }
-        // Another injection may have started the process with its old command line. Then it bootstrapped a directory,
-        // which must go.
+        // Another injection may have started the process with its old command line. Then it
+        // bootstrapped a directory, which must go.
         self.world().wipe(i).await;
         self.world().set_auto_repair(i, true);
         self.world().prepare_to_join(i, cluster.join(","));
@@ -204,8 +205,8 @@ impl Injection {
         }
     }
 
-    /// A learner whose process was never started must not become a voter, neither by a promotion nor by an update
-    /// of its URLs.
+    /// A learner whose process was never started must not become a voter, neither by a promotion
+    /// nor by an update of its URLs.
     async fn promote_too_soon(&mut self, others: &[String], id: u64, url: &str) {
         let mut admin = self.nemesis.admin();
         let through = self.rng.pick(others).clone();

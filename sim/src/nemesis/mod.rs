@@ -1,13 +1,15 @@
 //! The nemesis causes faults: it draws them by the plan, injects them, and undoes faults that last.
 //!
-//! Each injection is a task of its own. The plan says whether injections overlap, or each one waits for the end of the
-//! one before. Membership changes overlap with everything. An injection counts only if it took effect. A scheduled
-//! crash that the process never reached does not count, nor does a membership change that was rejected.
+//! Each injection is a task of its own. The plan says whether injections overlap, or each one waits
+//! for the end of the one before. Membership changes overlap with everything. An injection counts
+//! only if it took effect. A scheduled crash that the process never reached does not count, nor
+//! does a membership change that was rejected.
 //!
-//! The cluster can always recover from the faults of its disks. A power loss takes only unsynced data, and no
-//! committed entry depends on that, so any number of machines may lose their power. Only one disk is lost or
-//! replaced at a time, and only while all other members are well. The next one follows when the replacement has
-//! caught up. So there is always a quorum of copies of every committed entry.
+//! The cluster can always recover from the faults of its disks. A power loss takes only unsynced
+//! data, and no committed entry depends on that, so any number of machines may lose their power.
+//! Only one disk is lost or replaced at a time, and only while all other members are well. The next
+//! one follows when the replacement has caught up. So there is always a quorum of copies of every
+//! committed entry.
 
 mod alarm;
 mod damage;
@@ -49,10 +51,11 @@ pub struct Nemesis {
     fired: Mutex<Fired>,
     /// Until when a slot's process may end by itself, because its disk was made to fail.
     excused: Mutex<BTreeMap<usize, Duration>>,
-    /// Until when a slot's process may end by itself, but not refuse to start, because a sync of its log was made to
-    /// fail.
+    /// Until when a slot's process may end by itself, but not refuse to start, because a sync of
+    /// its log was made to fail.
     failing: Mutex<BTreeMap<usize, Duration>>,
-    /// Slots whose member was removed or is joining. Such a process may end by itself, or refuse to start.
+    /// Slots whose member was removed or is joining. Such a process may end by itself, or refuse to
+    /// start.
     removed: Mutex<BTreeSet<usize>>,
     /// Slots whose data was damaged. In any other slot, a repair is a false alarm.
     damaged: Mutex<BTreeSet<usize>>,
@@ -145,8 +148,9 @@ impl Nemesis {
         sleep(length.min(left)).await;
     }
 
-    /// Injects faults until the time for faults is over, and then heals. Returns when the last injection has ended,
-    /// because a membership change that has begun must be completed by the healed cluster.
+    /// Injects faults until the time for faults is over, and then heals. Returns when the last
+    /// injection has ended, because a membership change that has begun must be completed by the
+    /// healed cluster.
     pub async fn run(self: &Arc<Self>) {
         let plan = self.world.plan.clone();
         let mut rng = Rng::new(plan.seed, "nemesis");
@@ -203,7 +207,8 @@ impl Nemesis {
             };
             number += 1;
             if !plan.mask.deals(number - 1, fault) {
-                // An injection that is left out still takes its time, so that the later ones keep theirs.
+                // An injection that is left out still takes its time, so that the later ones keep
+                // theirs.
                 self.hold(if plan.overlap { Duration::ZERO } else { length }).await;
                 continue;
             }
@@ -213,7 +218,8 @@ impl Nemesis {
                 injections.push(injection);
             } else {
                 let left = self.over().saturating_sub(self.world.time.elapsed());
-                // An injection that takes longer, such as the replacement of a member, needs the others to be healed.
+                // An injection that takes longer, such as the replacement of a member, needs the
+                // others to be healed.
                 if within(left + Duration::from_millis(1), &mut injection).await.is_none() {
                     injections.push(injection);
                 }
@@ -233,7 +239,8 @@ impl Nemesis {
         loop {
             sleep(Duration::from_millis(100)).await;
             for i in 0..self.world.slots.len() {
-                // One unexplained end is enough. A process that refuses to start would do so for ever.
+                // One unexplained end is enough. A process that refuses to start would do so for
+                // ever.
                 if self.found.any() {
                     return;
                 }
@@ -362,8 +369,8 @@ impl Injection {
         fired
     }
 
-    /// Injects the fault, and undoes it if it lasts. Returns whether it took effect. Scheduled crashes are counted
-    /// later, when they happen.
+    /// Injects the fault, and undoes it if it lasts. Returns whether it took effect. Scheduled
+    /// crashes are counted later, when they happen.
     async fn deal(&mut self, fault: Fault) -> bool {
         match fault {
             Fault::IsolateOne => {

@@ -1,5 +1,5 @@
-//! Faults from outside a member: idle connections, callers that disconnect, a port that nobody can connect to,
-//! and another program's files in the data directory.
+//! Faults from outside a member: idle connections, callers that disconnect, a port that nobody can
+//! connect to, and another program's files in the data directory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::Phase;
 
-/// How long a member may take to serve again if it can connect to the others, but nobody can connect to it.
+/// How long a member may take to serve again if it can connect to the others, but nobody can
+/// connect to it.
 const UNDIALLED_LIMIT: Duration = Duration::from_secs(8);
 
 /// How many of a million rare paths may be active if a member has to keep that limit.
@@ -30,8 +31,8 @@ const ELECTION_LIMIT: Duration = Duration::from_secs(5);
 const REJECTION_LIMIT: Duration = Duration::from_secs(5);
 
 impl Nemesis {
-    /// Lets nobody connect to one member, before there are other faults. The faults that the plan has drawn begin after that,
-    /// and last as long as always.
+    /// Lets nobody connect to one member, before there are other faults. The faults that the plan
+    /// has drawn begin after that, and last as long as always.
     pub(super) async fn begin_undialled(self: &Arc<Self>) {
         let rng = Rng::new(self.world.plan.seed, "undialled at first");
         let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
@@ -45,15 +46,16 @@ impl Nemesis {
 }
 
 impl Injection {
-    /// Says whether the faults last for so long, and no other injection disturbs this one meanwhile.
+    /// Says whether the faults last for so long, and no other injection disturbs this one
+    /// meanwhile.
     fn has_to_itself(&self, time: Duration) -> bool {
         let plan = &self.world().plan;
         let left = self.nemesis.over().saturating_sub(self.world().time.elapsed());
         !plan.overlap && plan.fault_level != FaultLevel::Brutal && left > time
     }
 
-    /// Opens more connections to a member than it may have files, and sends nothing on them. The member must
-    /// continue, and must be able to open new files for its log.
+    /// Opens more connections to a member than it may have files, and sends nothing on them. The
+    /// member must continue, and must be able to open new files for its log.
     pub(super) async fn idle_connections(&mut self) -> bool {
         let Some(i) = self.any() else { return false };
         let name = self.world().slots[i].name.clone();
@@ -66,10 +68,11 @@ impl Injection {
         true
     }
 
-    /// A caller asks a member for a write and disconnects without a response. The member is cut off and knows no
-    /// leader. The write must never happen.
+    /// A caller asks a member for a write and disconnects without a response. The member is cut off
+    /// and knows no leader. The write must never happen.
     ///
-    /// The write is not recorded. If it happens all the same, the checker finds a revision that no client claims.
+    /// The write is not recorded. If it happens all the same, the checker finds a revision that no
+    /// client claims.
     pub(super) async fn forsaken_write(&mut self) -> bool {
         let election = Duration::from_millis(self.world().plan.tuning.election);
         let alone = election * 4;
@@ -103,11 +106,14 @@ impl Injection {
     /// No member can connect to one of them, but that one can connect to all others. It must serve.
     pub(super) async fn undialled(&mut self) -> bool {
         let Some(i) = self.any() else { return false };
-        // With most rare paths active, connections break all the time. Then the member may need longer.
+        // With most rare paths active, connections break all the time. Then the member may need
+        // longer.
         let is_steady = self.world().plan.buggify <= STEADY_BUGGIFY;
-        // The leader would have to connect to this member to send it a snapshot. etcd has the same limit.
+        // The leader would have to connect to this member to send it a snapshot. etcd has the same
+        // limit.
         let keeps_log = self.world().plan.tuning.catchup >= MISSED_MAX;
-        // A read barrier waits for all earlier entries. If they are slow, this may take any time on any member.
+        // A read barrier waits for all earlier entries. If they are slow, this may take any time on
+        // any member.
         let applies_fast = self.world().plan.background_load.computing == 0;
         let judged = is_steady
             && keeps_log

@@ -32,8 +32,8 @@ const SYNC_LIMIT: Duration = Duration::from_secs(4);
 const END_LIMIT: Duration = Duration::from_secs(30);
 
 impl Nemesis {
-    /// Another cluster has a member of this cluster in its configuration, by mistake. Two of its three members run, so it
-    /// has a leader, which calls that member. That must have no effect.
+    /// Another cluster has a member of this cluster in its configuration, by mistake. Two of its
+    /// three members run, so it has a leader, which calls that member. That must have no effect.
     pub(super) async fn other_cluster(self: Arc<Self>) {
         let world = &self.world;
         let mut rng = Rng::new(world.plan.seed, "foreign cluster");
@@ -64,7 +64,8 @@ impl Nemesis {
             if let Some(leader) = admin.leader(&own).await
                 && ids.len() == own.len()
             {
-                // Each new leader has a higher term. The member would follow a leader of a higher term.
+                // Each new leader has a higher term. The member would follow a leader of a higher
+                // term.
                 let target = *rng.pick(&ids.iter().copied().collect::<Vec<u64>>());
                 let _ = admin.move_leader(&leader, target).await;
                 self.happened("other-cluster-calls");
@@ -103,9 +104,10 @@ impl Nemesis {
 }
 
 impl Injection {
-    /// A sync of a member's log fails. The member ends, and starts again. Later its machine loses its power. What the
-    /// failed sync was to make durable is lost then, unless it was written again. So the member must still start: a
-    /// log with a gap shows that it went on after the failure.
+    /// A sync of a member's log fails. The member ends, and starts again. Later its machine loses
+    /// its power. What the failed sync was to make durable is lost then, unless it was written
+    /// again. So the member must still start: a log with a gap shows that it went on after the
+    /// failure.
     pub(super) async fn failed_log_sync(mut self) {
         let fault_duration = self.world().plan.fault_duration;
         let wait = self.rng.duration(fault_duration / 8, fault_duration / 2);
@@ -134,8 +136,8 @@ impl Injection {
         self.nemesis.happened("failed-log-sync");
     }
 
-    /// A removed member returns with its old disk. The others were all started anew in the meantime, so they must
-    /// have stored that it was removed.
+    /// A removed member returns with its old disk. The others were all started anew in the
+    /// meantime, so they must have stored that it was removed.
     pub(super) async fn return_removed(&mut self, i: usize) {
         self.world().kill(i).await;
         for other in self.slots() {
@@ -157,8 +159,8 @@ impl Injection {
         self.nemesis.happened("removed-member-returns");
     }
 
-    /// A removed member must end, or refuse to start, soon after it reaches one of the others. When the faults are
-    /// over, it reaches all.
+    /// A removed member must end, or refuse to start, soon after it reaches one of the others. When
+    /// the faults are over, it reaches all.
     async fn learns_of_its_removal(&self, i: usize) {
         let world = self.world();
         let until = world.time.elapsed() + REMOVED_LIMIT;
@@ -175,8 +177,8 @@ impl Injection {
 
     /// Removes a member whose disk is lost, while another one is cut off and misses it.
     ///
-    /// Sometimes, an operator first adds a member at the same URL, never starts it, and removes it again. Then the
-    /// member that lags knows that URL under an id that was never used.
+    /// Sometimes, an operator first adds a member at the same URL, never starts it, and removes it
+    /// again. Then the member that lags knows that URL under an id that was never used.
     pub(super) async fn miss_a_replacement(&mut self, lost: usize, id: u64, others: &[String]) {
         let mut id = id;
         if self.rng.below(3) > 0 {
@@ -191,7 +193,8 @@ impl Injection {
         self.leave(others, id).await;
     }
 
-    /// Cuts off one member from the others for a while. The new member may reach it, and ask it for the members.
+    /// Cuts off one member from the others for a while. The new member may reach it, and ask it for
+    /// the members.
     fn leave_one_behind(&mut self, replaced: usize, others: &[String]) {
         let world = self.world().clone();
         let name = self.rng.pick(others).clone();

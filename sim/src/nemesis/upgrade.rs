@@ -1,6 +1,8 @@
-//! An operator upgrades the members and rolls them back in any order, and at some time finalizes the upgrade. The other faults go on.
+//! An operator upgrades the members and rolls them back in any order, and at some time finalizes
+//! the upgrade. The other faults go on.
 //!
-//! The operator also tries to finalize too early. If that succeeds, a member of the old release stops, and no fault explains its end.
+//! The operator also tries to finalize too early. If that succeeds, a member of the old release
+//! stops, and no fault explains its end.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +20,8 @@ const NEW: FormatLevel = FormatLevel::NEWEST;
 
 impl Injection {
     pub(super) async fn upgrade(mut self) {
-        // A member that bootstraps with the new release belongs to a new cluster, which has no rollback.
+        // A member that bootstraps with the new release belongs to a new cluster, which has no
+        // rollback.
         let mut unborn: BTreeSet<usize> = (0..self.world().plan.members as usize).collect();
         while !unborn.is_empty() {
             unborn.retain(|i| self.world().phase(*i) != Phase::Serving);
@@ -80,7 +83,8 @@ impl Injection {
         }
     }
 
-    /// Tries to finalize. Returns the level of the cluster, or `None` if the request may still take effect.
+    /// Tries to finalize. Returns the level of the cluster, or `None` if the request may still take
+    /// effect.
     async fn finalize(&mut self, i: usize) -> Option<FormatLevel> {
         let world = self.world();
         // No process of the old release may start while the request is open.

@@ -1,4 +1,5 @@
-//! Load that a cluster must bear. It is no fault: nothing breaks, and no message is late. But members have much to do.
+//! Load that a cluster must bear. It is no fault: nothing breaks, and no message is late. But
+//! members have much to do.
 //!
 //! In a healthy cluster, no load may cause an election (`invariants/leaders.rs`).
 
@@ -10,8 +11,8 @@ use crate::runtime::rng::Rng;
 /// The load of a run, in addition to its clients. It is drawn from a random stream of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackgroundLoad {
-    /// The longest time in milliseconds that a member needs to apply an entry or to read many keys; 0 for the usual
-    /// time.
+    /// The longest time in milliseconds that a member needs to apply an entry or to read many keys;
+    /// 0 for the usual time.
     pub computing: u64,
     /// The longest time of a disk job in milliseconds; 0 for the usual time.
     pub disk: u64,
@@ -20,7 +21,8 @@ pub struct BackgroundLoad {
 }
 
 impl BackgroundLoad {
-    /// Draws the load of a run with this election timeout, in milliseconds. A run without faults always has some.
+    /// Draws the load of a run with this election timeout, in milliseconds. A run without faults
+    /// always has some.
     pub(super) fn draw(seed: u64, fault_level: FaultLevel, election: u64) -> Self {
         let rng = &mut Rng::new(seed, "background load");
         let mut background_load = Self::default();

@@ -1,4 +1,5 @@
-//! Plans with limits. They have no faults. But memory, CPUs, disks and links are finite, and something strains them.
+//! Plans with limits. They have no faults. But memory, CPUs, disks and links are finite, and
+//! something strains them.
 
 use std::fmt;
 use std::time::Duration;
@@ -37,7 +38,8 @@ pub enum Trouble {
     Neighbours(Vec<Abuse>),
     /// Polite clients fill the member. They are spread over this many machines.
     Fleet(FleetLoad, usize),
-    /// A few of the largest values are written, and each needs more than an election timeout on the links between members.
+    /// A few of the largest values are written, and each needs more than an election timeout on the
+    /// links between members.
     SlowLinks(Link),
     /// A member was away while this many bytes were written, and needs a snapshot over this link.
     CatchUp(usize, Link),
@@ -79,7 +81,8 @@ kinds! {
 }
 
 impl Plan {
-    /// Draws a plan with limits. It has nothing in common with the plan that [`Plan::draw`] makes of the same seed.
+    /// Draws a plan with limits. It has nothing in common with the plan that [`Plan::draw`] makes
+    /// of the same seed.
     pub fn draw_with_limits(seed: u64) -> Self {
         let rng = &mut Rng::new(seed, "limits");
         let mut budget = *rng.pick(&[32, 32, 32, 48]) << 20;
@@ -105,7 +108,8 @@ impl Plan {
             budget,
             request_max,
             serving_threads: *rng.pick(&[1, 1, 2]),
-            // The slowest CPU is about ten times slower than a real one. So less real work shows the same delay.
+            // The slowest CPU is about ten times slower than a real one. So less real work shows
+            // the same delay.
             work_unit: Duration::from_nanos(*rng.pick(&[200, 1_000, 1_000])),
             disk_rate: *rng.pick(&[1_000, 3_000, 20_000]),
             has_auth: (rng.below(2) == 0 && allows_auth) || refuses,
@@ -162,7 +166,8 @@ impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "  budget {} MiB, requests to {} KiB, {} serving threads, {:?} a unit of work, {} disk operations a second, authentication {}",
+            "  budget {} MiB, requests to {} KiB, {} serving threads, {:?} a unit of work, {} \
+             disk operations a second, authentication {}",
             self.budget >> 20,
             self.request_max >> 10,
             self.serving_threads,

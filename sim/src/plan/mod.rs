@@ -1,12 +1,14 @@
 //! The plan of a run: everything that the seed decides before the first event.
 //!
-//! The plan uses swarm testing (Groce and others, 2012). It does not give all kinds of operations and faults fixed
-//! weights. It first draws which kinds there are, how often they occur, and the ranges of delays and sizes. So
-//! some seeds have only power losses and tiny values, and others only partitions.
+//! The plan uses swarm testing (Groce and others, 2012). It does not give all kinds of operations
+//! and faults fixed weights. It first draws which kinds there are, how often they occur, and the
+//! ranges of delays and sizes. So some seeds have only power losses and tiny values, and others
+//! only partitions.
 //!
-//! If chance alone decided, most runs would have so many faults that no client ever got a response. Such a run proves
-//! nothing. So the plan first draws the run's [`FaultLevel`]. In most runs, the timeouts fit the delays and the disks,
-//! and the cluster can recover between two injections of the nemesis. The other runs have faults all the time.
+//! If chance alone decided, most runs would have so many faults that no client ever got a response.
+//! Such a run proves nothing. So the plan first draws the run's [`FaultLevel`]. In most runs, the
+//! timeouts fit the delays and the disks, and the cluster can recover between two injections of the
+//! nemesis. The other runs have faults all the time.
 //!
 //! A plan can be printed. The report of a failed run begins with it.
 
@@ -48,7 +50,8 @@ pub struct Plan {
     pub faults: Vec<(Fault, u64)>,
     /// Whether a fault may be injected while others last.
     pub overlap: bool,
-    /// The pause between two faults (from the end of the one before, unless they overlap), in milliseconds.
+    /// The pause between two faults (from the end of the one before, unless they overlap), in
+    /// milliseconds.
     pub fault_pause: (u64, u64),
     /// How long a fault lasts, in milliseconds, if it is one that lasts.
     pub fault_length: (u64, u64),
@@ -56,8 +59,8 @@ pub struct Plan {
     pub load: Load,
     /// How many of a million rare code paths are active: see [`crate::runtime::buggify`].
     pub buggify: u32,
-    /// Whether all connections use TLS. That is so in one of sixteen runs, because the handshakes take more
-    /// CPU time than all the rest of a run.
+    /// Whether all connections use TLS. That is so in one of sixteen runs, because the handshakes
+    /// take more CPU time than all the rest of a run.
     pub mtls: bool,
     /// Whether the ids of two members agree in their low 16 bits.
     pub colliding_ids: bool,
@@ -69,14 +72,15 @@ pub struct Plan {
     pub rare: Rare,
     /// The load that members must bear.
     pub background_load: BackgroundLoad,
-    /// The limits of the machines and links, and what strains them; `None` for a run with faults instead.
+    /// The limits of the machines and links, and what strains them; `None` for a run with faults
+    /// instead.
     pub limits: Option<Limits>,
     /// The parts that are left out, to make a failing seed smaller. Usually empty.
     pub mask: Mask,
 }
 
-/// The parts of a failing seed that are left out (see [`crate::run::shrink`]). The run waits instead of dealing a
-/// injection.
+/// The parts of a failing seed that are left out (see [`crate::run::shrink`]). The run waits
+/// instead of dealing a injection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mask {
     /// Only these kinds of faults are injected.
@@ -133,8 +137,8 @@ pub struct Load {
     pub clients: u32,
     /// Clients that watch.
     pub watchers: u32,
-    /// Clients that only read, almost without a pause. So they see what members return right after a change of
-    /// leader.
+    /// Clients that only read, almost without a pause. So they see what members return right after
+    /// a change of leader.
     pub readers: u32,
     /// Keys.
     pub keys: u64,
@@ -278,7 +282,8 @@ kinds! {
         ClockFreeze = "clock-freeze",
         /// A process gets CPU time only now and then.
         SlowCpu = "slow-cpu",
-        /// A machine loses its power in the n-th sync from now, when the data is written but not yet durable.
+        /// A machine loses its power in the n-th sync from now, when the data is written but not
+        /// yet durable.
         PowerLossInSync = "power-loss-in-sync",
         /// Reads fail while a process starts.
         ReadError = "read-error",
@@ -307,8 +312,8 @@ kinds! {
     }
 }
 
-/// The faults that were added last. Each has its own draw, apart from the other faults. So most seeds that once
-/// found something keep their course.
+/// The faults that were added last. Each has its own draw, apart from the other faults. So most
+/// seeds that once found something keep their course.
 const DRAWN_APART: [Fault; 4] =
     [Fault::IdleConnections, Fault::ForsakenWrite, Fault::Undialled, Fault::ForeignData];
 
@@ -407,7 +412,8 @@ impl Plan {
             mtls: Rng::new(seed, "tls").below(16) == 0,
             colliding_ids: machines.below(4) == 0,
             descriptors: (machines.below(3) == 0).then(|| 200 + machines.index(200)),
-            // A single member is always needed, so it must accept writes whatever the size of its disk.
+            // A single member is always needed, so it must accept writes whatever the size of its
+            // disk.
             disk_size: (machines.below(4) == 0 || members == 1)
                 .then(|| machines.between(76, 95) << 20),
             rare: Rare::draw(seed, fault_level),
@@ -438,21 +444,24 @@ impl Plan {
         plan
     }
 
-    /// Leaves out what does not work with authentication. The history of the usual clients could not be judged, because it
-    /// lacks the writes of the users.
+    /// Leaves out what does not work with authentication. The history of the usual clients could
+    /// not be judged, because it lacks the writes of the users.
     fn make_room_for_users(&mut self) {
         (self.load.clients, self.load.readers, self.load.watchers) = (0, 0, 0);
         self.tuning.auto_compaction = None;
-        // This injection requires that a member serves soon, but the operator's token may have ended.
+        // This injection requires that a member serves soon, but the operator's token may have
+        // ended.
         self.faults.retain(|(fault, _)| *fault != Fault::Undialled);
     }
 
-    /// Returns the longest time in milliseconds that a request may take while leadership moves and nothing else happens.
+    /// Returns the longest time in milliseconds that a request may take while leadership moves and
+    /// nothing else happens.
     pub fn response_limit(&self) -> u64 {
         1_000 + 2 * self.tuning.election
     }
 
-    /// Tells whether all members and links are always healthy: there are no faults, and no message is late.
+    /// Tells whether all members and links are always healthy: there are no faults, and no message
+    /// is late.
     pub fn is_healthy(&self) -> bool {
         self.faults.is_empty()
             && self.fault_level == FaultLevel::Calm
@@ -460,7 +469,8 @@ impl Plan {
             && self.network.loss == 0
     }
 
-    /// Returns the largest difference between the rate of a member's clock and the simulation's, in millionths.
+    /// Returns the largest difference between the rate of a member's clock and the simulation's, in
+    /// millionths.
     pub fn drift_max(&self) -> u64 {
         let of = |rate: u32| u64::from(rate.abs_diff(1_000_000));
         let drawn = self.clocks.iter().map(|(_, rate)| of(*rate)).max().unwrap_or(0);
@@ -545,8 +555,8 @@ fn draw_network(rng: &mut Rng, brutal: bool) -> Params {
     }
 }
 
-/// Draws the server's automatic compaction, from its own random stream, so that older seeds keep their course. A
-/// quarter of the runs have it, and it compacts much more often than in production.
+/// Draws the server's automatic compaction, from its own random stream, so that older seeds keep
+/// their course. A quarter of the runs have it, and it compacts much more often than in production.
 fn draw_auto_compaction(seed: u64) -> Option<(&'static str, String)> {
     let rng = &mut Rng::new(seed, "auto-compaction");
     match rng.below(8) {
@@ -565,8 +575,8 @@ impl Tuning {
             heartbeat,
             election: heartbeat * *rng.pick(if least == 0 { &[5, 10, 20] } else { &[10, 10, 20] }),
             snapshot_count: skewed(rng, 5, 10_000),
-            // In a third of the runs, the log keeps so few entries that a member needs a snapshot after a short
-            // absence.
+            // In a third of the runs, the log keeps so few entries that a member needs a snapshot
+            // after a short absence.
             catchup: if rng.below(3) == 0 { rng.between(1, 20) } else { skewed(rng, 1, 5_000) },
             batch_interval: skewed(rng, 5, 500),
             compaction_rows: skewed(rng, 1, 1_000),
@@ -578,7 +588,8 @@ impl Tuning {
             auto_compaction: None,
             quota: 0,
         };
-        // With few trims, the log would usually hold many entries, even where it may keep only a few.
+        // With few trims, the log would usually hold many entries, even where it may keep only a
+        // few.
         if tuning.catchup <= 20 {
             tuning.snapshot_count = tuning.snapshot_count.min(20);
         }
@@ -628,9 +639,9 @@ impl fmt::Display for Plan {
         let Tuning { heartbeat, election, snapshot_count, catchup, .. } = self.tuning;
         writeln!(
             f,
-            "seed {}: {}, {} members, {:?} of faults; heartbeat {heartbeat} ms, election {election} ms, \
-             snapshot every {snapshot_count}, catch-up {catchup}, commit every {} ms, compact {} rows \
-             every {} ms, progress every {} ms, pre-vote {}, log files of {} B",
+            "seed {}: {}, {} members, {:?} of faults; heartbeat {heartbeat} ms, election \
+             {election} ms, snapshot every {snapshot_count}, catch-up {catchup}, commit every {} \
+             ms, compact {} rows every {} ms, progress every {} ms, pre-vote {}, log files of {} B",
             self.seed,
             self.fault_level,
             self.members,
@@ -671,8 +682,8 @@ impl fmt::Display for Plan {
         let load = &self.load;
         write!(
             f,
-            "\n  {} clients, {} watchers, {} readers, {} keys, values to {} B, think {:?} ms, timeout {} ms, \
-             wander {} ppm, lulls {:?} ms, TTL {:?} s: ",
+            "\n  {} clients, {} watchers, {} readers, {} keys, values to {} B, think {:?} ms, \
+             timeout {} ms, wander {} ppm, lulls {:?} ms, TTL {:?} s: ",
             load.clients,
             load.watchers,
             load.readers,

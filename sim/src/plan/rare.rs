@@ -5,8 +5,8 @@ use std::fmt;
 use super::{Fault, FaultLevel};
 use crate::runtime::rng::Rng;
 
-/// The rare situations of a run. They are drawn from random streams of their own, so a new one changes nothing else
-/// in a seed's plan.
+/// The rare situations of a run. They are drawn from random streams of their own, so a new one
+/// changes nothing else in a seed's plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rare {
     /// How many watches one client opens at once that need compacted history; 0 for none.
@@ -17,7 +17,8 @@ pub struct Rare {
     pub returning: bool,
     /// One member is cut off while another one is replaced at the same URL.
     pub lagging: bool,
-    /// Machines lose their power in syncs of the log, and any sectors of the last batch are on the disk.
+    /// Machines lose their power in syncs of the log, and any sectors of the last batch are on the
+    /// disk.
     pub torn_log: bool,
     /// A client opens watches that it never reads, and announces messages that it never sends.
     pub abusive_client: bool,
@@ -25,11 +26,13 @@ pub struct Rare {
     pub failed_sync: bool,
     /// A member needs a snapshot when the faults are over, and nobody compacts after that.
     pub late_snapshot: bool,
-    /// The cluster has authentication, and users and their permissions change. The usual clients are absent.
+    /// The cluster has authentication, and users and their permissions change. The usual clients
+    /// are absent.
     pub users: bool,
     /// The seconds for which a token lives when nobody uses it; 0 without users.
     pub token_ttl: u64,
-    /// Before the other faults, no member can connect to one of them. Nothing else disturbs that member.
+    /// Before the other faults, no member can connect to one of them. Nothing else disturbs that
+    /// member.
     pub undialled: bool,
     /// Leadership moves again and again in a cluster without faults.
     pub restless: bool,
@@ -101,7 +104,8 @@ impl Rare {
         self.situations().into_iter().find(|(known, ..)| *known == name).map(|(_, on, _)| on)
     }
 
-    /// Returns the faults without which nothing comes of these situations. Each of them is injected at least once.
+    /// Returns the faults without which nothing comes of these situations. Each of them is injected
+    /// at least once.
     pub fn faults(&self, members: u32) -> Vec<Fault> {
         let needed = [
             (self.returning, Fault::Grow),

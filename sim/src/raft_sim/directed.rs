@@ -1,17 +1,18 @@
-//! Directed situations. Each one needs several coincidences in a row, which chance brings about once in thousands
-//! of seeds. A share of the seeds arranges them on purpose.
+//! Directed situations. Each one needs several coincidences in a row, which chance brings about
+//! once in thousands of seeds. A share of the seeds arranges them on purpose.
 //!
-//! - *Late responses*. The responses to a leader's heartbeats take very long. Then the leader is cut off, another one
-//!   is elected, and clients go on reading at the old one. The late responses keep the old leader in power, but
-//!   they must not confirm these reads.
-//! - *Old tails*. A leader is cut off with many entries that nobody else has. It comes back when the others have
-//!   trimmed their logs, so it has to install a snapshot that ends before its own log does. Meanwhile the term
-//!   changes, so the old leader hands the end of its log to the disk once more.
-//! - *Returns*. After the faults, a follower is cut off and comes back. The final liveness checks contain this
-//!   one.
+//! - *Late responses*. The responses to a leader's heartbeats take very long. Then the leader is
+//!   cut off, another one is elected, and clients go on reading at the old one. The late responses
+//!   keep the old leader in power, but they must not confirm these reads.
+//! - *Old tails*. A leader is cut off with many entries that nobody else has. It comes back when
+//!   the others have trimmed their logs, so it has to install a snapshot that ends before its own
+//!   log does. Meanwhile the term changes, so the old leader hands the end of its log to the disk
+//!   once more.
+//! - *Returns*. After the faults, a follower is cut off and comes back. The final liveness checks
+//!   contain this one.
 //!
-//! All draws come from a random stream of their own. A run without a directed situation is the same run
-//! as it would be without this file.
+//! All draws come from a random stream of their own. A run without a directed situation is the same
+//! run as it would be without this file.
 
 use mainstay_raft::{Envelope, Input, Message, Random};
 use mainstay_types::NodeId;
@@ -19,8 +20,8 @@ use mainstay_types::NodeId;
 use super::plan::Draw;
 use super::world::{Event, Outcome, World};
 
-/// The name of the random stream. With this one, the seeds that `seeds_that_once_failed_hold` lists draw
-/// no situation that would change their course.
+/// The name of the random stream. With this one, the seeds that `seeds_that_once_failed_hold` lists
+/// draw no situation that would change their course.
 const STREAM: u64 = u64::from_be_bytes(*b"direct-2");
 
 /// The situations that a run arranges.
@@ -174,7 +175,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Gives a node its links back when no other log reaches back to where its own log ends in agreement.
+    /// Gives a node its links back when no other log reaches back to where its own log ends in
+    /// agreement.
     fn return_to_trimmed_logs(&mut self, id: NodeId) -> Outcome {
         for other in self.ids.clone() {
             if other != id && self.members[&other].is_up() {

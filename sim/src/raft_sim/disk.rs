@@ -1,7 +1,7 @@
-//! A disk that is slow and loses unsynced data. Hand-overs queue and are written in order. All hand-overs that are
-//! queued when a write begins become durable together (group commit). A power loss keeps any prefix of the
-//! unfinished writes. It may also tear the first hand-over that it loses, so that any of its parts are on the
-//! disk.
+//! A disk that is slow and loses unsynced data. Hand-overs queue and are written in order. All
+//! hand-overs that are queued when a write begins become durable together (group commit). A power
+//! loss keeps any prefix of the unfinished writes. It may also tear the first hand-over that it
+//! loses, so that any of its parts are on the disk.
 
 use std::collections::VecDeque;
 
@@ -58,7 +58,8 @@ impl Disk {
         self.entries.get(usize::try_from(slot).ok()?).map(|entry| entry.term)
     }
 
-    /// Tells whether the disk holds the entry, either in the log or, if it is older, in the machine's state.
+    /// Tells whether the disk holds the entry, either in the log or, if it is older, in the
+    /// machine's state.
     pub(super) fn holds(&self, position: LogPosition) -> bool {
         position.index < self.base.index || self.term_at(position.index) == Some(position.term)
     }
@@ -67,7 +68,8 @@ impl Disk {
         self.queue.push_back(write);
     }
 
-    /// Begins to write what is queued. Returns false if a write is in progress or nothing is queued.
+    /// Begins to write what is queued. Returns false if a write is in progress or nothing is
+    /// queued.
     pub(super) fn begin(&mut self) -> bool {
         if self.writing > 0 || self.queue.is_empty() {
             return false;
@@ -141,8 +143,8 @@ impl Disk {
                 self.tear(write, rng);
             }
         }
-        // The driver does the same at a start: if the log does not reach the machine's position, the log is
-        // invalid. That happens after a crash in the middle of an installation.
+        // The driver does the same at a start: if the log does not reach the machine's position,
+        // the log is invalid. That happens after a crash in the middle of an installation.
         let position = self.machine.position;
         assert!(position.index >= self.base.index, "the log was trimmed beyond the machine");
         if !self.holds(position) {
@@ -151,8 +153,8 @@ impl Disk {
         self.base != base
     }
 
-    /// Loses power but no data: everything that was handed over is on the disk, with the commit index of the last
-    /// hand-over. The public spec of recorded runs knows no other disk.
+    /// Loses power but no data: everything that was handed over is on the disk, with the commit
+    /// index of the last hand-over. The public spec of recorded runs knows no other disk.
     pub(super) fn keep_all(&mut self, commit: Index) {
         let queue: Vec<Write> = self.queue.drain(..).collect();
         self.writing = 0;

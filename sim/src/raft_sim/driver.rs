@@ -1,6 +1,6 @@
-//! The smallest driver that fulfils the core's contract. It handles the fields of [`Ready`] in their order and
-//! writes in the order of the tickets. It sends promises after their writes, and stages a snapshot before it
-//! announces it.
+//! The smallest driver that fulfils the core's contract. It handles the fields of [`Ready`] in
+//! their order and writes in the order of the tickets. It sends promises after their writes, and
+//! stages a snapshot before it announces it.
 
 use mainstay_raft::{
     AppendResponse, Entry, Envelope, Input, Message, Payload, Ready, SnapshotMeta, SnapshotRequest,
@@ -305,7 +305,8 @@ impl World<'_> {
             return Ok(());
         }
         if let Some(machine) = bytes {
-            // The waiting work goes first, because the next `Ready` must contain this snapshot alone.
+            // The waiting work goes first, because the next `Ready` must contain this snapshot
+            // alone.
             self.drive(id)?;
             let member = self.members.get_mut(&id).expect("a member");
             member.staged = Some(machine);

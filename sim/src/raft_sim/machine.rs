@@ -1,5 +1,5 @@
-//! The smallest replicated state machine: a chained hash of everything that was applied, and the configuration. If
-//! two machines differ at the same index, the cluster is broken.
+//! The smallest replicated state machine: a chained hash of everything that was applied, and the
+//! configuration. If two machines differ at the same index, the cluster is broken.
 
 use mainstay_raft::{ConfChange, ConfState, Entry, Payload};
 use mainstay_types::LogPosition;

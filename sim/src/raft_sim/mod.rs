@@ -1,15 +1,16 @@
-//! The Raft simulation (L0): one to nine nodes of the bare Raft core run in a discrete-event loop, without a runtime
-//! and threads. The seed draws every parameter. The network loses, delays, repeats and reorders messages. Disks are
-//! slow, and lose what was not synced. Nodes crash, pause and are reconfigured.
+//! The Raft simulation (L0): one to nine nodes of the bare Raft core run in a discrete-event loop,
+//! without a runtime and threads. The seed draws every parameter. The network loses, delays,
+//! repeats and reorders messages. Disks are slow, and lose what was not synced. Nodes crash, pause
+//! and are reconfigured.
 //!
-//! After every step, the loop checks every invariant in [`invariants`]. Then all faults end, and the run requires
-//! progress:
+//! After every step, the loop checks every invariant in [`invariants`]. Then all faults end, and
+//! the run requires progress:
 //! - The cluster elects a leader, commits a new entry, and all machines become equal.
 //! - While there are no faults, nobody disturbs the leader.
 //! - The cluster makes progress again when only the links of one node work.
 //!
-//! The seed alone decides the verdict: the same seed gives the same event hash in any process. The whole-server
-//! simulation covers the real driver, disk formats, transport and state machine.
+//! The seed alone decides the verdict: the same seed gives the same event hash in any process. The
+//! whole-server simulation covers the real driver, disk formats, transport and state machine.
 
 mod directed;
 mod disk;
@@ -39,7 +40,8 @@ use self::world::{Outcome, World};
 /// How a run may differ from what its seed says.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Properties that this run does not check. So a trial can find out which later symptom a defect has.
+    /// Properties that this run does not check. So a trial can find out which later symptom a
+    /// defect has.
     pub blind_to: Vec<String>,
     /// A run with more events than this counts as an endless loop; [`EVENTS_MAX`] if it is not set.
     pub events_max: Option<u64>,
@@ -195,7 +197,8 @@ fn weather(world: &mut World) -> Outcome {
     let fault_duration = world.plan.fault_timeouts * world.plan.timeout();
     world.run(fault_duration, |_| false)?;
     clear_up(world)?;
-    // Messages on their way may still arrive late, and be repeated later. No new message is delayed or repeated.
+    // Messages on their way may still arrive late, and be repeated later. No new message is delayed
+    // or repeated.
     let plan = &world.plan;
     let settle = plan.late_delay + plan.echo_longest() + plan.disk_stall_time + plan.snapshot * 2;
     let settled = world.now + settle;
@@ -223,8 +226,8 @@ fn clear_up(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// Liveness: with a connected majority, there is soon a leader, it commits a new command, and every member's
-/// machine reaches that command (Thesis, §3.9 and chapter 9).
+/// Liveness: with a connected majority, there is soon a leader, it commits a new command, and every
+/// member's machine reaches that command (Thesis, §3.9 and chapter 9).
 fn check_progress(
     world: &mut World,
     settle: u64,
@@ -235,7 +238,8 @@ fn check_progress(
     let until = world.now + settle + longest * 30 + world.plan.apply * 4;
     let goal = world.oracle.commit().next();
     while world.now < until {
-        // Proposes another command now and then, because a leader that loses its leadership may lose one.
+        // Proposes another command now and then, because a leader that loses its leadership may
+        // lose one.
         if world.oracle.commit() < goal
             && let Some(leader) = world.some_leader()
         {
@@ -264,8 +268,8 @@ fn has_converged(world: &World, goal: Index) -> bool {
     all && reached(&leader) && conf.members().iter().all(reached)
 }
 
-/// Without a fault, nobody takes the leader's term away. This includes nodes that were removed and do not know it
-/// (Thesis, §4.2.3). Also, every machine contains everything that was ever applied.
+/// Without a fault, nobody takes the leader's term away. This includes nodes that were removed and
+/// do not know it (Thesis, §4.2.3). Also, every machine contains everything that was ever applied.
 fn check_stable_leader(world: &mut World) -> Outcome {
     let settle = world.plan.timeout() * 2;
     world.run(world.now + settle, |_| false)?;
@@ -303,11 +307,13 @@ fn must_still_lead(world: &World, before: Option<Term>) -> Outcome {
     world.judge(Err(Broken { name: "calm", detail }))
 }
 
-/// A follower is cut off, misses some entries and comes back. The others have kept their leader, and the
-/// follower must not depose it (Thesis, §9.6). Then the same happens again, but the leader dies at the moment of
-/// the return. Now the follower is the first to campaign, and it must not begin a term that it cannot win.
+/// A follower is cut off, misses some entries and comes back. The others have kept their leader,
+/// and the follower must not depose it (Thesis, §9.6). Then the same happens again, but the leader
+/// dies at the moment of the return. Now the follower is the first to campaign, and it must not
+/// begin a term that it cannot win.
 ///
-/// Without pre-votes nothing is promised here, because a node that is alone begins one term after another.
+/// Without pre-votes nothing is promised here, because a node that is alone begins one term after
+/// another.
 fn check_stable_leader_when_one_returns(world: &mut World) -> Outcome {
     world.net.heal();
     check_progress(world, 0, "all links are back", has_converged)?;
@@ -345,12 +351,14 @@ fn miss_some_entries(world: &mut World, leader: NodeId, away: NodeId) -> Outcome
     Ok(())
 }
 
-/// One voter, the hub, hears everyone, and the others hear only the hub. So only the hub can lead more than two
-/// nodes, and a leader that has lost its quorum must step down for it. This happened in the Cloudflare outage of
-/// November 2020 (Howard & Abraham, "Raft does not Guarantee Liveness in the face of Network Faults").
+/// One voter, the hub, hears everyone, and the others hear only the hub. So only the hub can lead
+/// more than two nodes, and a leader that has lost its quorum must step down for it. This happened
+/// in the Cloudflare outage of November 2020 (Howard & Abraham, "Raft does not Guarantee Liveness
+/// in the face of Network Faults").
 ///
-/// Pre-votes keep nodes that cannot win from deposing the one that can. Without pre-votes, nothing is promised
-/// here: seven candidates raise the term in turn, and they reject a hub that lacks an entry for ever.
+/// Pre-votes keep nodes that cannot win from deposing the one that can. Without pre-votes, nothing
+/// is promised here: seven candidates raise the term in turn, and they reject a hub that lacks an
+/// entry for ever.
 fn check_progress_through_a_hub(world: &mut World) -> Outcome {
     if !world.plan.pre_vote {
         return Ok(());
@@ -397,8 +405,8 @@ fn lines(world: &World) -> String {
 mod tests {
     use super::*;
 
-    /// Runs seeds and adds up what happened. Panics at the first seed that fails, with the command that replays
-    /// it.
+    /// Runs seeds and adds up what happened. Panics at the first seed that fails, with the command
+    /// that replays it.
     fn hold(seeds: std::ops::Range<u64>) -> Counts {
         let mut total = Counts::default();
         for seed in seeds {
@@ -428,18 +436,19 @@ mod tests {
         assert_enough_faults(&hold(501..1001));
     }
 
-    /// Seeds that once showed a defect. They mean something else as soon as seeds draw something else, so each
-    /// defect has a script as well.
+    /// Seeds that once showed a defect. They mean something else as soon as seeds draw something
+    /// else, so each defect has a script as well.
     #[test]
     fn seeds_that_once_failed_hold() {
-        // - `changes_in_the_log`: a leader of a configuration two changes ago, and no node that took itself for a
-        //   voter.
-        // - The third seed was a false alarm: a repeated message from the fault phase arrived when the faults were
-        //   over.
+        // - `changes_in_the_log`: a leader of a configuration two changes ago, and no node that
+        //   took itself for a voter.
+        // - The third seed was a false alarm: a repeated message from the fault phase arrived when
+        //   the faults were over.
         // - `vote_request_tells_commit`: the nodes that knew of a promotion had shorter logs.
-        // - `rejected_vote_keeps_the_wait`: without pre-votes, nodes that could not win delayed the one that could.
-        // - `rival_with_a_longer_log`: the node with the faster clock campaigned first, and the one with the
-        //   longer log second.
+        // - `rejected_vote_keeps_the_wait`: without pre-votes, nodes that could not win delayed the
+        //   one that could.
+        // - `rival_with_a_longer_log`: the node with the faster clock campaigned first, and the one
+        //   with the longer log second.
         // - `late_rejections`: a leader sent again and again what had overtaken an append.
         let mut seeds = vec![3_065_309, 3_026_917, 3_126_566, 20_107_962, 30_122_920];
         seeds.extend([240_018_913, 200_199_946]);

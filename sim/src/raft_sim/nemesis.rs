@@ -184,8 +184,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Targets a leader right after the step in which it was elected or committed for the first time. None of its
-    /// messages about that step have left yet.
+    /// Targets a leader right after the step in which it was elected or committed for the first
+    /// time. None of its messages about that step have left yet.
     pub(super) fn lie_in_wait(&mut self, id: NodeId, before: (Role, Term), commit: Index) {
         if self.calm {
             return;
@@ -201,8 +201,8 @@ impl World<'_> {
             }
             return;
         }
-        // A commit of the leader's own term also commits everything before it. If the core counts entries that it
-        // must not count, an entry of an older term is committed as well.
+        // A commit of the leader's own term also commits everything before it. If the core counts
+        // entries that it must not count, an entry of an older term is committed as well.
         let first = node.commit() > commit && node.term_at(commit) != Some(term);
         if first && self.rng.chance(targeted_fault.commit) {
             self.counts.targeted_faults += 1;

@@ -33,14 +33,14 @@ impl Network {
         self.echo = None;
     }
 
-    /// Loses all messages of one kind from a node. Single losses would hardly ever coincide like this, and some
-    /// deadlocks begin with it.
+    /// Loses all messages of one kind from a node. Single losses would hardly ever coincide like
+    /// this, and some deadlocks begin with it.
     pub(super) fn mute(&mut self, from: NodeId, name: &'static str) {
         self.muted = Some((from, name));
     }
 
-    /// Repeats everything that this node sends after `delay`, in the same order. So the receiver may hear messages
-    /// to an earlier life of itself.
+    /// Repeats everything that this node sends after `delay`, in the same order. So the receiver
+    /// may hear messages to an earlier life of itself.
     pub(super) fn repeat(&mut self, from: NodeId, delay: u64) {
         self.echo = Some((from, delay));
     }
@@ -69,8 +69,8 @@ impl Network {
         {
             return Vec::new();
         }
-        // A transport must not repeat a proposal. Nor may it repeat a rejection, because the sender proposes again
-        // after each one.
+        // A transport must not repeat a proposal. Nor may it repeat a rejection, because the sender
+        // proposes again after each one.
         let repeats =
             !matches!(envelope.message, Message::Propose { .. } | Message::ProposeRejected { .. });
         let copies = if !self.calm && repeats && rng.chance(plan.duplicate) { 2 } else { 1 };

@@ -1,6 +1,6 @@
-//! Everything that a seed decides before the first step. The seed also draws the ranges (*swarm testing*, Groce et
-//! al. 2012). So most seeds lack some fault, or have a lot of it. If each seed had a little of all faults, the
-//! worst fault would hide the others.
+//! Everything that a seed decides before the first step. The seed also draws the ranges (*swarm
+//! testing*, Groce et al. 2012). So most seeds lack some fault, or have a lot of it. If each seed
+//! had a little of all faults, the worst fault would hide the others.
 
 use mainstay_raft::Random;
 
@@ -116,21 +116,23 @@ pub struct Plan {
     pub targeted_fault: TargetedFault,
     /// The situations that the run arranges; [`Plan::direct`] draws them.
     pub directed: Directed,
-    /// Whether the run is recorded for the public spec ([`Plan::for_spec`]). Then a power loss loses nothing
-    /// that was handed to a disk, and the network loses messages that the spec does not know.
+    /// Whether the run is recorded for the public spec ([`Plan::for_spec`]). Then a power loss
+    /// loses nothing that was handed to a disk, and the network loses messages that the spec does
+    /// not know.
     pub recorded: bool,
 }
 
-/// Faults at the moments that matter. Chance seldom cuts a leader off between its election and its first commit.
-/// The schedule in figure 8 of the Raft paper needs three such leaders in a row. Chances in millionths; most seeds
-/// have none of these faults.
+/// Faults at the moments that matter. Chance seldom cuts a leader off between its election and its
+/// first commit. The schedule in figure 8 of the Raft paper needs three such leaders in a row.
+/// Chances in millionths; most seeds have none of these faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TargetedFault {
     /// Chance that only a few nodes, or none, hear a new leader from its election on.
     pub election: u64,
     /// Chance that a leader is cut off, or dies, at the moment of its first commit.
     pub commit: u64,
-    /// Chance that a voter loses power just after its vote has left, and restarts within a tick or two.
+    /// Chance that a voter loses power just after its vote has left, and restarts within a tick or
+    /// two.
     pub vote: u64,
 }
 
@@ -200,8 +202,8 @@ impl Plan {
         let torn = maybe(&[300_000, 1_000_000]);
         let lazy = maybe(&[50_000, 400_000]);
         let targeted_fault = TargetedFault::draw(rng);
-        // With one entry in each append, a follower can acknowledge the tail of an old term without the new term's
-        // first entry.
+        // With one entry in each append, a follower can acknowledge the tail of an old term without
+        // the new term's first entry.
         let sips = targeted_fault.election > 0 && rng.chance(700_000);
         let kinds = [
             Fault::Split,
@@ -270,15 +272,16 @@ impl Plan {
     pub fn direct(mut self, seed: u64) -> Self {
         self.directed = Directed::draw(seed);
         if self.directed.old_tails {
-            // Without a trimmed log nobody needs a snapshot, and the term must change before it is installed.
+            // Without a trimmed log nobody needs a snapshot, and the term must change before it is
+            // installed.
             self.keep = self.keep.min(2);
             self.disk_stall_time = self.disk_stall_time.max(self.timeout() * 2);
         }
         self
     }
 
-    /// The plan for a run that the public spec can follow: [`super::tla`] lists what is left out, and why. The
-    /// run is short and has few heartbeats, because the spec checks it line by line.
+    /// The plan for a run that the public spec can follow: [`super::tla`] lists what is left out,
+    /// and why. The run is short and has few heartbeats, because the spec checks it line by line.
     pub fn for_spec(rng: &mut Random) -> Self {
         let initial_members = rng.pick(&[1, 3, 3, 3, 3, 3, 3, 5]);
         let mut plan = Self::draw(rng);

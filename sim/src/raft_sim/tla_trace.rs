@@ -27,8 +27,9 @@ impl Trace {
 }
 
 impl fmt::Display for Trace {
-    /// Writes JSON lines, each with a newline at its end. The first fields are those of etcd's log. The script
-    /// beside the spec sorts the lines by the second field, which is the line's place in the trace.
+    /// Writes JSON lines, each with a newline at its end. The first fields are those of etcd's log.
+    /// The script beside the spec sorts the lines by the second field, which is the line's place in
+    /// the trace.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (place, line) in (FIRST_PLACE..).zip(&self.lines) {
             writeln!(f, r#"{{"level":"debug","ts":{place},{line}"#)?;
@@ -40,11 +41,12 @@ impl fmt::Display for Trace {
 /// All places have the same length, so they also sort correctly as text.
 const FIRST_PLACE: u64 = 1_000_000_001;
 
-/// How long the phase without faults lasts at the end, in election timeouts: enough for an election and a commit.
+/// How long the phase without faults lasts at the end, in election timeouts: enough for an election
+/// and a commit.
 const CALM_TIMEOUTS: u64 = 6;
 
-/// Runs a seed in the form for the spec, and records it. The recording contains the phase with faults
-/// and a short phase without. It ends early with the step that exceeds `lines_max` lines.
+/// Runs a seed in the form for the spec, and records it. The recording contains the phase with
+/// faults and a short phase without. It ends early with the step that exceeds `lines_max` lines.
 ///
 /// The run's own properties are checked as well. The same seed gives the same bytes.
 pub fn record(seed: u64, lines_max: usize) -> Result<Trace, Box<Violation>> {

@@ -1,5 +1,6 @@
 //! The event loop: one queue of events in simulated time, and the smallest driver that handles
-//! [`Ready`](mainstay_raft::Ready) like the real one. After every step, the loop checks every invariant.
+//! [`Ready`](mainstay_raft::Ready) like the real one. After every step, the loop checks every
+//! invariant.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -133,7 +134,8 @@ impl Member {
 }
 
 impl Event {
-    /// Returns the node that an event is for, and which of its lives; `None` if the event is for all.
+    /// Returns the node that an event is for, and which of its lives; `None` if the event is for
+    /// all.
     fn node(&self) -> Option<(NodeId, Option<u32>)> {
         match self {
             Event::Tick(id, epoch)
@@ -154,7 +156,8 @@ impl Event {
     }
 }
 
-/// All members. Ids count from one, so a member's place follows from its id. Every event looks some of them up.
+/// All members. Ids count from one, so a member's place follows from its id. Every event looks some
+/// of them up.
 pub(super) struct Members(Vec<Member>);
 
 impl Members {
@@ -289,8 +292,9 @@ impl<'a> World<'a> {
         Ok(false)
     }
 
-    /// Ends a run that has too many events, because an endless run would otherwise never fail. An ordinary seed
-    /// needs about ten thousand events, and a long and busy one a hundred times as many.
+    /// Ends a run that has too many events, because an endless run would otherwise never fail. An
+    /// ordinary seed needs about ten thousand events, and a long and busy one a hundred times as
+    /// many.
     fn must_end(&self) -> Outcome {
         let events = self.counts.events;
         if events % 1_024 == 0 && self.options.interrupt.is_raised() {

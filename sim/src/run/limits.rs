@@ -1,5 +1,6 @@
-//! A run with [`Limits`]. There is no fault. A [well-behaved client](WellBehaved) works all the time, while abusive clients,
-//! slow links or a snapshot strain the members. The run ends at its first violation.
+//! A run with [`Limits`]. There is no fault. A [well-behaved client](WellBehaved) works all the
+//! time, while abusive clients, slow links or a snapshot strain the members. The run ends at its
+//! first violation.
 //!
 //! | checker | rule |
 //! |---|---|
@@ -30,14 +31,16 @@ use crate::world::admin::Admin;
 use crate::world::endpoint::Endpoint;
 use crate::world::{Phase, World};
 
-/// The link of an abusive client. It also bounds the time that the simulation needs for responses without an end.
+/// The link of an abusive client. It also bounds the time that the simulation needs for responses
+/// without an end.
 const NEIGHBOUR_LINK: Link =
     Link { bandwidth: Bandwidth { rate: 20 << 20, window: 256 << 10 }, round_trip: Duration::ZERO };
 
 /// An abusive client gives up after this time.
 const ABUSE_MAX: Duration = Duration::from_secs(20);
 
-/// The time limit of a request that waits for the log. Entries are applied in order, so a long one delays it.
+/// The time limit of a request that waits for the log. Entries are applied in order, so a long one
+/// delays it.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 
 /// The time limit for the start of the cluster.
@@ -286,7 +289,8 @@ impl Run {
 
         let limit = 2 * link.time_for(bytes) + 40 * link.round_trip + Duration::from_secs(10);
         let (name, began) = (self.names[away].clone(), world.time.elapsed());
-        // The bytes that the link had sent at five moments, which span a little less than a round trip.
+        // The bytes that the link had sent at five moments, which span a little less than a round
+        // trip.
         let (mut sent, mut in_flight) = (VecDeque::from([0; 5]), 0);
         let pause = if link.is_long() { link.round_trip / 5 } else { Duration::from_secs(1) };
         while world.phase(away) != Phase::Serving || self.revision(&name).await < revision {

@@ -1,13 +1,15 @@
 //! One run: a time of faults, then healing, liveness checks and the verdict.
 //!
-//! A run has its own thread and its own simulation. First, clients work and the nemesis injects faults. Then all faults
-//! are healed, and the run requires *liveness* within a bounded simulated time. Every member must acknowledge a
-//! put, all members must reach the same applied index, an open membership change must be completed, and every open
-//! watch must have received all its events.
+//! A run has its own thread and its own simulation. First, clients work and the nemesis injects
+//! faults. Then all faults are healed, and the run requires *liveness* within a bounded simulated
+//! time. Every member must acknowledge a put, all members must reach the same applied index, an
+//! open membership change must be completed, and every open watch must have received all its
+//! events.
 //!
-//! After that, the run checks *safety*. The checker judges the recorded history. The members' states must be equal
-//! to one another and to what the history says. A panic anywhere in the server is a violation as well. At the end,
-//! all members are killed and their disks are checked ([`invariants::storage`](crate::invariants::storage)).
+//! After that, the run checks *safety*. The checker judges the recorded history. The members'
+//! states must be equal to one another and to what the history says. A panic anywhere in the server
+//! is a violation as well. At the end, all members are killed and their disks are checked
+//! ([`invariants::storage`](crate::invariants::storage)).
 
 mod limits;
 pub mod shrink;
@@ -222,7 +224,8 @@ where
                 let violations = vec![Violation::new("does-not-end", text)];
                 Outcome { violations, ..Outcome::default() }
             });
-            // Tasks that wait for one another would outlive the runtime, and keep the stores' memory maps open.
+            // Tasks that wait for one another would outlive the runtime, and keep the stores'
+            // memory maps open.
             world.finish().await;
             let on_disk = storage::check(&world.disks());
             (outcome, on_disk)
@@ -329,8 +332,8 @@ pub(crate) fn report_of(world: &World) -> Report {
     }
 }
 
-/// Counts permanent faults of machines and links, and the effects of injections. For each fault, this is how often it
-/// took effect, and for clocks, how many are wrong.
+/// Counts permanent faults of machines and links, and the effects of injections. For each fault,
+/// this is how often it took effect, and for clocks, how many are wrong.
 fn ambient(
     plan: &Plan,
     network: &network::Counters,
@@ -362,8 +365,8 @@ fn ambient(
     ]
 }
 
-/// Counts faults of messages between members. The network's streams cause none of them, but the rare code paths
-/// do.
+/// Counts faults of messages between members. The network's streams cause none of them, but the
+/// rare code paths do.
 fn between_members(sites: &crate::runtime::buggify::Sites) -> [(&'static str, u64); 4] {
     let of = |site| sites.get(site).map_or(0, |passes| passes.fired);
     [
@@ -549,7 +552,8 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
     }
     stop_watchers.store(true, Ordering::SeqCst);
     for watcher in watchers {
-        // Without liveness checks, or after a violation, nobody waits until the watchers have received everything.
+        // Without liveness checks, or after a violation, nobody waits until the watchers have
+        // received everything.
         if plan.mask.no_liveness_checks || base.found.any() {
             watcher.abort();
         }
@@ -621,15 +625,16 @@ fn admit_users(
     tasks
 }
 
-/// The most entries that a member may miss to need a snapshot at the end of a run. If the log is kept for longer,
-/// there is no such snapshot.
+/// The most entries that a member may miss to need a snapshot at the end of a run. If the log is
+/// kept for longer, there is no such snapshot.
 const LATE_ENTRIES_MAX: u64 = 300;
 
 /// How long these entries may take.
 const LATE_LIMIT: Duration = Duration::from_secs(30);
 
-/// Lets one member of a healed cluster miss so many entries that it needs a snapshot. Nobody compacts after that,
-/// because a later compaction could hide what the snapshot got wrong. Returns how many snapshots were sent.
+/// Lets one member of a healed cluster miss so many entries that it needs a snapshot. Nobody
+/// compacts after that, because a later compaction could hide what the snapshot got wrong. Returns
+/// how many snapshots were sent.
 async fn late_snapshot(world: &Arc<World>, names: &[String], shared: ClientContext) -> u64 {
     let plan = &world.plan;
     let entries = plan.tuning.snapshot_count + plan.tuning.catchup + 20;
@@ -734,8 +739,8 @@ async fn observe(
     }
 }
 
-/// Asks two members for the hash of their keys while clients write. At the same revision and after the same
-/// compaction, the hashes must be equal.
+/// Asks two members for the hash of their keys while clients write. At the same revision and after
+/// the same compaction, the hashes must be equal.
 async fn compare_hashes(admin: &mut Admin, rng: &mut Rng, names: &[String]) -> Option<Violation> {
     let (one, other) =
         (names.get(rng.index(names.len().max(1)))?, names.get(rng.index(names.len()))?);
@@ -749,8 +754,9 @@ async fn compare_hashes(admin: &mut Admin, rng: &mut Rng, names: &[String]) -> O
     if !alike(&hash, &same) || hash.hash == same.hash {
         return None;
     }
-    // NB: At exactly a compaction's revision, both responses may be right. A member that has applied the compaction
-    // returns the hash that it remembers from then, which still belongs to the compaction before (seed 31000194).
+    // NB: At exactly a compaction's revision, both responses may be right. A member that has
+    // applied the compaction returns the hash that it remembers from then, which still belongs to
+    // the compaction before (seed 31000194).
     for name in [one, other] {
         let now = admin.hash_kv(name, 0).await.ok()?;
         if now.hash_revision <= revision || now.compact_revision != hash.compact_revision {
@@ -786,7 +792,8 @@ pub(crate) async fn describe(world: &Arc<World>, members: &[String]) -> Vec<Stri
     lines
 }
 
-/// Checks that a healed cluster works and that its members agree, within `limit`. Returns the members' states.
+/// Checks that a healed cluster works and that its members agree, within `limit`. Returns the
+/// members' states.
 pub(crate) async fn check_liveness(
     world: &Arc<World>,
     admin: &mut Admin,
@@ -884,7 +891,8 @@ impl LivenessChecks<'_> {
         }
     }
 
-    /// All members reach the same applied index and have the same leader. Leases still expire meanwhile.
+    /// All members reach the same applied index and have the same leader. Leases still expire
+    /// meanwhile.
     async fn converge(&mut self, until: Duration) -> Result<i64, Violation> {
         let mut last = String::new();
         while self.world.time.elapsed() <= until {
@@ -941,8 +949,8 @@ impl LivenessChecks<'_> {
         Ok(states)
     }
 
-    /// Compares the hashes at one revision. Automatic compaction goes on meanwhile, so a member may already have compacted
-    /// what another one has not. Then the members are asked again.
+    /// Compares the hashes at one revision. Automatic compaction goes on meanwhile, so a member may
+    /// already have compacted what another one has not. Then the members are asked again.
     async fn equal_hashes_at(&mut self, at: i64) -> Result<(), Violation> {
         let mut text = String::new();
         for _ in 0..5 {
@@ -973,7 +981,8 @@ impl LivenessChecks<'_> {
         })
     }
 
-    /// Returns the hash and the compact revision, or `None` if the member has compacted the revision.
+    /// Returns the hash and the compact revision, or `None` if the member has compacted the
+    /// revision.
     async fn ask_unless_compacted(
         &mut self,
         name: &str,

@@ -1,17 +1,21 @@
-//! Makes a failing seed small: it leaves out more and more of the plan, as long as the same check still fails.
+//! Makes a failing seed small: it leaves out more and more of the plan, as long as the same check
+//! still fails.
 //!
-//! A seed draws more than a person can read. [`Cuts`] lists what is left out: injections, kinds of faults, time,
-//! members, clients, watchers, kinds of operations, keys, and the final liveness checks. The rest stays as the seed
-//! drew it. The run waits for as long as an injection that is left out would take, and each client has its own random
-//! stream. So the remaining events happen when they happened before, and the failure often stays.
+//! A seed draws more than a person can read. [`Cuts`] lists what is left out: injections, kinds of
+//! faults, time, members, clients, watchers, kinds of operations, keys, and the final liveness
+//! checks. The rest stays as the seed drew it. The run waits for as long as an injection that is
+//! left out would take, and each client has its own random stream. So the remaining events happen
+//! when they happened before, and the failure often stays.
 //!
-//! [`shrink`] is greedy. It tries one cut after the other, the largest ones first, and keeps each one with which
-//! the same check still fails. It ends when no cut helps or the time is up. It measures the number of *events* in
-//! the run's trace. The result is not minimal, but small, and one command replays it.
+//! [`shrink`] is greedy. It tries one cut after the other, the largest ones first, and keeps each
+//! one with which the same check still fails. It ends when no cut helps or the time is up. It
+//! measures the number of *events* in the run's trace. The result is not minimal, but small, and
+//! one command replays it.
 //!
-//! If the liveness checks fail, most events belong to the long wait for a cluster that never recovers.
-//! [`Cuts::max_wait`] ends that wait early. By itself that would be a new failure, of a cluster that only needs
-//! longer. So a cut with it is kept only if the same check also fails within all of the plan's time.
+//! If the liveness checks fail, most events belong to the long wait for a cluster that never
+//! recovers. [`Cuts::max_wait`] ends that wait early. By itself that would be a new failure, of a
+//! cluster that only needs longer. So a cut with it is kept only if the same check also fails
+//! within all of the plan's time.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,8 +23,8 @@ use std::time::Duration;
 use crate::plan::{Fault, Kind, Plan};
 use crate::run::{self, Failure, Options, Report};
 
-/// The parts of a seed's plan that are left out. The command line has an option for each, such as `--only-faults`
-/// and `--injections`, and [`Cuts`] prints itself as these options.
+/// The parts of a seed's plan that are left out. The command line has an option for each, such as
+/// `--only-faults` and `--injections`, and [`Cuts`] prints itself as these options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cuts {
     /// Only these kinds of faults are injected.
@@ -39,8 +43,8 @@ pub struct Cuts {
     pub keys: Option<u64>,
     /// Members at the beginning.
     pub members: Option<u32>,
-    /// The run ends with its faults. There is no healing and no liveness check, and only the history until then is
-    /// judged.
+    /// The run ends with its faults. There is no healing and no liveness check, and only the
+    /// history until then is judged.
     pub no_liveness_checks: bool,
     /// The code takes no rare paths.
     pub no_buggify: bool,
@@ -138,8 +142,8 @@ pub struct Shrunk {
     pub tries: u64,
 }
 
-/// Shrinks a seed. `run` runs it with cuts and returns how it failed, if it did. `over` tells that the time is up.
-/// Returns `None` if the whole seed holds.
+/// Shrinks a seed. `run` runs it with cuts and returns how it failed, if it did. `over` tells that
+/// the time is up. Returns `None` if the whole seed holds.
 pub fn shrink(
     seed: u64,
     mut run: impl FnMut(&Cuts) -> Option<ShrinkFailure>,
@@ -318,8 +322,8 @@ impl Search<'_> {
         });
     }
 
-    /// Leaves out all elements of a list, then halves, quarters, and so on. This is Zeller's delta debugging,
-    /// without its tests of the complements.
+    /// Leaves out all elements of a list, then halves, quarters, and so on. This is Zeller's delta
+    /// debugging, without its tests of the complements.
     fn without<T: Clone>(&mut self, mut kept: Vec<T>, set: impl Fn(&mut Cuts, Vec<T>)) {
         let mut size = kept.len();
         while size > 0 {

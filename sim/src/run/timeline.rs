@@ -1,7 +1,9 @@
-//! Shows a run as a page for a browser: the members with their roles and terms, the clients' operations, the
-//! faults, log lines, messages between members on demand, and the place of the failure.
+//! Shows a run as a page for a browser: the members with their roles and terms, the clients'
+//! operations, the faults, log lines, messages between members on demand, and the place of the
+//! failure.
 //!
-//! The page is one file that needs nothing else: `timeline.html` with the [`Recorder`]'s events in it as JSON.
+//! The page is one file that needs nothing else: `timeline.html` with the [`Recorder`]'s events in
+//! it as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

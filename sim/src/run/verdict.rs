@@ -10,7 +10,8 @@ impl fmt::Display for Report {
         write!(
             f,
             "seed {}: {:.1} s simulated, {} operations ({} completed, {} rejected, {} unknown), \
-             r{}, {} watch events, {} terms, {} faults, {} packets, {} disk calls, {} steps; {} events, hash {:016x}",
+             r{}, {} watch events, {} terms, {} faults, {} packets, {} disk calls, {} steps; {} \
+             events, hash {:016x}",
             self.seed,
             self.simulated.as_secs_f64(),
             self.score.sent,

@@ -1,12 +1,13 @@
 //! Decides which rare code paths a run takes. This is the simulator's side of `buggify!`.
 //!
-//! There are two steps, as in FoundationDB. When a run first reaches a site, the run decides whether the site is
-//! *active*. An active site then *fires* now and then, at its own rate. So each run has a few kinds of trouble
-//! often, and does not have all kinds hardly ever.
+//! There are two steps, as in FoundationDB. When a run first reaches a site, the run decides
+//! whether the site is *active*. An active site then *fires* now and then, at its own rate. So each
+//! run has a few kinds of trouble often, and does not have all kinds hardly ever.
 //!
-//! Each site draws from its own random stream, which its name and the seed determine. So a new site changes
-//! nothing about the others. The state belongs to the thread of the run. When the run heals, no site fires any
-//! more ([`quiet`]), because only the ordinary code paths must make progress.
+//! Each site draws from its own random stream, which its name and the seed determine. So a new site
+//! changes nothing about the others. The state belongs to the thread of the run. When the run
+//! heals, no site fires any more ([`quiet`]), because only the ordinary code paths must make
+//! progress.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -30,7 +31,8 @@ struct Site {
     rng: Rng,
     /// Of a million passes, how many fire; 0 for a site that is not active.
     rate: u32,
-    /// The rate for the first passes. Without it, a site that a run seldom reaches would hardly ever fire.
+    /// The rate for the first passes. Without it, a site that a run seldom reaches would hardly
+    /// ever fire.
     early_rate: u32,
     passes: Passes,
 }
@@ -43,7 +45,8 @@ struct State {
     /// The sites that fire at half of their passes, whatever the seed draws for them.
     wanted: Vec<&'static str>,
     sites: Vec<Site>,
-    /// The place of each name in `sites`. One name may stand at several addresses, so there are two maps.
+    /// The place of each name in `sites`. One name may stand at several addresses, so there are two
+    /// maps.
     by_name: BTreeMap<&'static str, usize>,
     /// By address and length, because the linker may store one name as a part of another.
     by_address: HashMap<(usize, usize), usize>,
@@ -53,16 +56,16 @@ thread_local! {
     static STATE: RefCell<Option<State>> = const { RefCell::new(None) };
 }
 
-/// How often an active site fires. It never fires always, because some sites are then passed again at once, for
-/// ever.
+/// How often an active site fires. It never fires always, because some sites are then passed again
+/// at once, for ever.
 const RATES: [u32; 5] = [1_000, 5_000, 20_000, 100_000, 300_000];
 
 /// The lowest rate at the first passes of an active site.
 const EARLY_RATE: u32 = 250_000;
 const EARLY_PASSES: u64 = 4;
 
-/// Sites that are active in at least half of the runs that have active sites at all. Their effects only show
-/// together with other rare events.
+/// Sites that are active in at least half of the runs that have active sites at all. Their effects
+/// only show together with other rare events.
 const COMMON: [&str; 4] = [
     "counts_have_small_buckets",
     "counts_have_small_groups",

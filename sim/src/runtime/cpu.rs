@@ -1,18 +1,21 @@
 //! The threads of a process whose work takes time.
 //!
-//! A thread polls one task at a time. After a poll, it is busy for as long as the work of that poll takes, and its other
-//! tasks wait in line. So a long loop delays heartbeats or other clients, as it does in production. Each thread has a
-//! CPU of its own.
+//! A thread polls one task at a time. After a poll, it is busy for as long as the work of that poll
+//! takes, and its other tasks wait in line. So a long loop delays heartbeats or other clients, as
+//! it does in production. Each thread has a CPU of its own.
 //!
 //! Work is measured in *units*, and never by the real clock. It has two sources:
-//! - Each poll, and each call of [`mainstay_runtime::work::count`]. The seed alone decides these units, so they add up.
-//! - Allocations. The first run of a program allocates a little more than later ones, because it fills static variables.
-//!   So these units count only in whole batches within one poll.
+//! - Each poll, and each call of [`mainstay_runtime::work::count`]. The seed alone decides these
+//!   units, so they add up.
+//! - Allocations. The first run of a program allocates a little more than later ones, because it
+//!   fills static variables. So these units count only in whole batches within one poll.
 //!
-//! The clock of a thread advances during a long poll, so code that limits its turns by time works. All effects of the poll
-//! happen at its beginning, though. So a thread's clock may be ahead of the clocks of other threads.
+//! The clock of a thread advances during a long poll, so code that limits its turns by time works.
+//! All effects of the poll happen at its beginning, though. So a thread's clock may be ahead of the
+//! clocks of other threads.
 //!
-//! NB: The optimiser removes some allocations. So another build profile may run the same seed differently.
+//! NB: The optimiser removes some allocations. So another build profile may run the same seed
+//! differently.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -59,7 +62,8 @@ impl Cpu {
 /// One thread of a process.
 pub struct Thread {
     machine: Arc<Mutex<Machine>>,
-    /// The units that have not taken their time yet. The running task holds the lock, which is fair.
+    /// The units that have not taken their time yet. The running task holds the lock, which is
+    /// fair.
     turn: tokio::sync::Mutex<usize>,
 }
 
@@ -79,7 +83,8 @@ impl Thread {
             let cpu = lock(&self.machine).cpu.expect("a machine keeps its limits");
             let meter = Meter { cpu, counted: COUNTED.get(), allocated: cpu.heap.usage().work };
             let polled = poll_fn(|cx| Poll::Ready(meter.during(|| task.as_mut().poll(cx)))).await;
-            // Free work leaves no remainder, because the start of the first run allocates much more than later ones.
+            // Free work leaves no remainder, because the start of the first run allocates much more
+            // than later ones.
             if !cpu.unit.is_zero() {
                 *owed += POLL_UNITS + meter.units();
             }

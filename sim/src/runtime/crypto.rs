@@ -1,9 +1,10 @@
 //! TLS in which the seed decides every byte.
 //!
-//! ring takes its randomness from the kernel and accepts none from its caller. So this module replaces the parts
-//! that draw. Random bytes come from the run's own stream, and the key exchange has no secret, because nobody
-//! eavesdrops in a simulation. ring still provides the rest: cipher suites, hashes, and Ed25519, whose signatures
-//! depend on key and message alone. So all certificates use Ed25519.
+//! ring takes its randomness from the kernel and accepts none from its caller. So this module
+//! replaces the parts that draw. Random bytes come from the run's own stream, and the key exchange
+//! has no secret, because nobody eavesdrops in a simulation. ring still provides the rest: cipher
+//! suites, hashes, and Ed25519, whose signatures depend on key and message alone. So all
+//! certificates use Ed25519.
 //!
 //! The random stream belongs to the thread of the run. [`begin`] starts it.
 

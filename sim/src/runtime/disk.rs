@@ -1,31 +1,34 @@
-//! The simulated disk: real files in a temporary directory, and a record of what was not yet synced.
+//! The simulated disk: real files in a temporary directory, and a record of what was not yet
+//! synced.
 //!
-//! Everything is written to real files at once, because LMDB reads its file through a memory map. For each write
-//! since a file's last sync, the tracker keeps what was there before. A power loss first resets the file to its
-//! last synced content. Then it applies some of the unsynced writes again. The run's [`Persistence`] model chooses
-//! them: none, all, a prefix, any subset, or any subset of 512-byte sectors (torn). The same holds for names. A
-//! created, renamed or removed name is certain only after a sync of its directory, and a power loss may undo the
-//! newest of these changes.
+//! Everything is written to real files at once, because LMDB reads its file through a memory map.
+//! For each write since a file's last sync, the tracker keeps what was there before. A power loss
+//! first resets the file to its last synced content. Then it applies some of the unsynced writes
+//! again. The run's [`Persistence`] model chooses them: none, all, a prefix, any subset, or any
+//! subset of 512-byte sectors (torn). The same holds for names. A created, renamed or removed name
+//! is certain only after a sync of its directory, and a power loss may undo the newest of these
+//! changes.
 //!
-//! The log uses the disk through the runtime's interface, [`SimDisk`]. LMDB calls the C library itself, so
-//! [`intercept`] catches its `pwrite`, `pwritev`, `fdatasync` and so on. So the real LMDB runs under the
-//! same model, with production's flags.
+//! The log uses the disk through the runtime's interface, [`SimDisk`]. LMDB calls the C library
+//! itself, so [`intercept`] catches its `pwrite`, `pwritev`, `fdatasync` and so on. So the real
+//! LMDB runs under the same model, with production's flags.
 //!
 //! Invariants:
-//! - Each handle carries the epoch of the process that opened it. So destructors and late jobs of a killed process
-//!   change nothing on the disk.
-//! - A killed process loses nothing that it wrote, because the kernel has it. Only a power loss loses data.
+//! - Each handle carries the epoch of the process that opened it. So destructors and late jobs of a
+//!   killed process change nothing on the disk.
+//! - A killed process loses nothing that it wrote, because the kernel has it. Only a power loss
+//!   loses data.
 //! - Syncs cost no real I/O, because the tracker decides what is durable.
-//! - A failed sync loses the data that it should have made durable. Processes can still read the data, and later
-//!   syncs succeed without it. The next power loss shows that the disk never had it. Only writing the data again
-//!   helps.
-//! - A removed file takes no space once its removal is certain. So a run's disks stay as small as the members'
-//!   data.
+//! - A failed sync loses the data that it should have made durable. Processes can still read the
+//!   data, and later syncs succeed without it. The next power loss shows that the disk never had
+//!   it. Only writing the data again helps.
+//! - A removed file takes no space once its removal is certain. So a run's disks stay as small as
+//!   the members' data.
 //!
 //! The disk can also break its contract on request (`disk/damage.rs`).
 //!
-//! Left out: writes to different files have no common order. Each file's lost writes are chosen independently,
-//! which covers every order.
+//! Left out: writes to different files have no common order. Each file's lost writes are chosen
+//! independently, which covers every order.
 
 mod caught;
 mod damage;
@@ -83,8 +86,8 @@ pub struct Counters {
     pub power_losses: u64,
     /// Unsynced writes that a power loss removed, as a whole or in part.
     pub lost_writes: u64,
-    /// The same for each model, in the order of [`Persistence::ALL`]. For the model that keeps all, this counts
-    /// the writes that were kept.
+    /// The same for each model, in the order of [`Persistence::ALL`]. For the model that keeps all,
+    /// this counts the writes that were kept.
     pub met: [u64; Persistence::ALL.len()],
     /// Changes of names that a power loss undid.
     pub lost_names: u64,
@@ -129,16 +132,18 @@ impl Counters {
 pub struct HostDisk {
     root: PathBuf,
     epoch: AtomicU64,
-    /// Whether a process is alive. LMDB's calls carry no epoch. But LMDB's environment is closed before the next
-    /// process starts, so the calls belong to the running process.
+    /// Whether a process is alive. LMDB's calls carry no epoch. But LMDB's environment is closed
+    /// before the next process starts, so the calls belong to the running process.
     running: AtomicBool,
     state: Mutex<State>,
-    /// Called when the process dies in the middle of an operation. Its network must stop in the same instant.
-    /// Otherwise the process could still report something that it never did.
+    /// Called when the process dies in the middle of an operation. Its network must stop in the
+    /// same instant. Otherwise the process could still report something that it never did.
     on_crash: Mutex<Option<OnCrash>>,
-    /// How many files and sockets may be open, and a function that counts those that are not in `open`.
+    /// How many files and sockets may be open, and a function that counts those that are not in
+    /// `open`.
     descriptors: Mutex<Option<(usize, CountSockets)>>,
-    /// Each file that is open through [`SimDisk`] holds a clone, so the count of clones is the count of files.
+    /// Each file that is open through [`SimDisk`] holds a clone, so the count of clones is the
+    /// count of files.
     open: Arc<()>,
     trace: Trace,
 }
@@ -177,7 +182,8 @@ struct State {
     write_damage: Option<(WriteDamage, u64)>,
 }
 
-/// Every tracked file of this program, by device and inode. The intercepted calls find their file here.
+/// Every tracked file of this program, by device and inode. The intercepted calls find their file
+/// here.
 static TRACKED: LazyLock<Mutex<HashMap<(u64, u64), Owner>>> = LazyLock::new(Mutex::default);
 
 /// The disks whose directories LMDB may open files in.
@@ -275,7 +281,8 @@ impl HostDisk {
         lock(&self.state).room = room;
     }
 
-    /// Makes the disk a small one. It always reports all of its size as free, so that a run can go on.
+    /// Makes the disk a small one. It always reports all of its size as free, so that a run can go
+    /// on.
     pub fn set_size(&self, bytes: u64) {
         lock(&self.state).size = Some(bytes);
     }
@@ -319,7 +326,8 @@ impl HostDisk {
         lock(&self.state).crash_in_sync = Some(n.max(1));
     }
 
-    /// Lets the process die in its `n`-th sync of a file of the log from now on, before that takes effect.
+    /// Lets the process die in its `n`-th sync of a file of the log from now on, before that takes
+    /// effect.
     pub fn crash_in_log_sync(&self, n: u64) {
         lock(&self.state).crash_in_log_sync = Some(n.max(1));
     }
@@ -340,8 +348,8 @@ impl HostDisk {
         Ok(())
     }
 
-    /// Takes the power of a machine whose process is dead and whose LMDB environment is closed. The persistence
-    /// model decides what remains of the unsynced writes.
+    /// Takes the power of a machine whose process is dead and whose LMDB environment is closed. The
+    /// persistence model decides what remains of the unsynced writes.
     pub fn power_loss(&self, model: Persistence, rng: &mut Rng) {
         self.freeze();
         let mut state = lock(&self.state);

@@ -1,7 +1,7 @@
 //! Captures the members' log lines on the thread of the run.
 //!
-//! If a member logs at ERROR that a peer broke the protocol, that is a violation. Of all other lines, the newest
-//! ones of each member are kept for the report of a failed run.
+//! If a member logs at ERROR that a peer broke the protocol, that is a violation. Of all other
+//! lines, the newest ones of each member are kept for the report of a failed run.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::{self, Write};

@@ -1,10 +1,12 @@
 //! Counts the allocations of a run, so that it can see what a request costs the server.
 //!
-//! Every program that links the simulator uses this allocator. It passes each call on to the system's allocator, and adds a
-//! tag behind each block. The tag names the [`Heap`] that was [entered](Heap::enter) when the block was allocated. So each
-//! member has a heap of its own, whoever frees its blocks. A run has its own thread, so it sees only its own allocations.
+//! Every program that links the simulator uses this allocator. It passes each call on to the
+//! system's allocator, and adds a tag behind each block. The tag names the [`Heap`] that was
+//! [entered](Heap::enter) when the block was allocated. So each member has a heap of its own,
+//! whoever frees its blocks. A run has its own thread, so it sees only its own allocations.
 //!
-//! Left out: what LMDB allocates with `malloc`, its memory map, and the overhead of a real allocator.
+//! Left out: what LMDB allocates with `malloc`, its memory map, and the overhead of a real
+//! allocator.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -23,7 +25,8 @@ thread_local! {
     /// The heap of new blocks.
     static ENTERED: Cell<Heap> = const { Cell::new(Heap::NONE) };
     /// The heaps of this thread.
-    static HEAPS: [Cell<Usage>; HEAPS_MAX] = const { [const { Cell::new(Usage::of(Heap::NONE)) }; HEAPS_MAX] };
+    static HEAPS: [Cell<Usage>; HEAPS_MAX] =
+        const { [const { Cell::new(Usage::of(Heap::NONE)) }; HEAPS_MAX] };
 }
 
 /// The blocks that one member has allocated. It belongs to the thread that made it.
@@ -54,7 +57,8 @@ impl Heap {
 
     /// Makes an empty heap for the machine with this index.
     pub fn new(machine: usize) -> Self {
-        // A block may outlive its run in a static variable. Its tag must not mean a heap of another run then.
+        // A block may outlive its run in a static variable. Its tag must not mean a heap of another
+        // run then.
         static MADE: AtomicU32 = AtomicU32::new(1);
         assert!(machine < HEAPS_MAX, "machine {machine}");
         let tag = MADE.fetch_add(1, Ordering::Relaxed) as usize * HEAPS_MAX + machine;
@@ -155,8 +159,9 @@ unsafe fn origin(block: *mut u8, layout: Layout) -> (Heap, Layout) {
     }
 }
 
-// SAFETY: each method passes its arguments on to the system's allocator, always with room for the tag. The counting
-// allocates nothing, and its thread-local values need neither initialisation nor a destructor.
+// SAFETY: each method passes its arguments on to the system's allocator, always with room for the
+// tag. The counting allocates nothing, and its thread-local values need neither initialisation nor
+// a destructor.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some(whole) = tagged(layout, layout.size()) else { return std::ptr::null_mut() };

@@ -1,15 +1,17 @@
-//! The simulated implementation of the runtime traits: madsim's tasks and time, with a simulated network and disk.
+//! The simulated implementation of the runtime traits: madsim's tasks and time, with a simulated
+//! network and disk.
 //!
-//! One [`SimRuntime`] is one process on one machine. Its tasks belong to the machine's madsim node, so they all
-//! end when the node is killed. Its clocks follow the simulation's time, changed by the machine's [`ClockParams`].
-//! The wall clock has an offset that may jump. The rate of both clocks stays the same until the process ends.
+//! One [`SimRuntime`] is one process on one machine. Its tasks belong to the machine's madsim node,
+//! so they all end when the node is killed. Its clocks follow the simulation's time, changed by the
+//! machine's [`ClockParams`]. The wall clock has an offset that may jump. The rate of both clocks
+//! stays the same until the process ends.
 //!
-//! Workers are tasks that run each job after a delay, which is drawn from the machine's [`DiskParams`]. The job
-//! itself takes no simulated time. So only the disk's count of operations and the crash points decide where a
-//! crash interrupts it.
+//! Workers are tasks that run each job after a delay, which is drawn from the machine's
+//! [`DiskParams`]. The job itself takes no simulated time. So only the disk's count of operations
+//! and the crash points decide where a crash interrupts it.
 //!
-//! A machine may also have limits. Then the work of its tasks and jobs takes time ([`cpu`]), its allocations are counted
-//! ([`memory`]), and its disk has a rate of operations.
+//! A machine may also have limits. Then the work of its tasks and jobs takes time ([`cpu`]), its
+//! allocations are counted ([`memory`]), and its disk has a rate of operations.
 //!
 //! Invariant: nothing here asks the real machine for time, randomness or threads.
 
@@ -50,13 +52,13 @@ use self::trace::lock;
 /// The properties of a machine's clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockParams {
-    /// The difference between the wall clock and the simulation's time, in milliseconds. When it changes, the
-    /// clock jumps.
+    /// The difference between the wall clock and the simulation's time, in milliseconds. When it
+    /// changes, the clock jumps.
     pub offset_ms: i64,
     /// The moment, in the simulation's time, at which the wall clock stopped, if it did.
     pub frozen_at: Option<Duration>,
-    /// The rate of both clocks, in millionths of the right rate. A change takes effect when the next process
-    /// starts.
+    /// The rate of both clocks, in millionths of the right rate. A change takes effect when the
+    /// next process starts.
     pub rate_ppm: u32,
 }
 
@@ -91,7 +93,8 @@ impl Default for DiskParams {
     }
 }
 
-/// The properties of a machine that the nemesis may change while it runs, and what it can see there.
+/// The properties of a machine that the nemesis may change while it runs, and what it can see
+/// there.
 #[derive(Clone, Debug, Default)]
 pub struct Machine {
     /// Its clocks.
@@ -130,14 +133,16 @@ pub struct SimRuntime {
 const ENGINE_THREAD: usize = 0;
 const FIRST_SERVING_THREAD: usize = 1;
 
-/// Tasks that must end with the run. Tasks that wait for one another would otherwise keep each other alive.
+/// Tasks that must end with the run. Tasks that wait for one another would otherwise keep each
+/// other alive.
 pub type Tasks = Arc<Mutex<Vec<AbortHandle>>>;
 
 /// The wall clock starts at 2026-01-01, so that certificates and ids look real.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 
-/// The number of threads that serve clients. All tasks of a run share one thread of the real machine. But each serving thread
-/// gets its responses on a channel of its own, so responses overtake each other as in production.
+/// The number of threads that serve clients. All tasks of a run share one thread of the real
+/// machine. But each serving thread gets its responses on a channel of its own, so responses
+/// overtake each other as in production.
 const SERVING_THREADS: usize = 4;
 
 const RIGHT_RATE: u64 = 1_000_000;
@@ -194,8 +199,9 @@ fn scale(d: Duration, by: u64, of: u64) -> Duration {
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
 }
 
-/// Returns how long the simulation takes until a clock of this rate has advanced by `d`, rounded up. Without the
-/// rounding, a task could wake a nanosecond too early by its own clock, and sleep for zero time again and again.
+/// Returns how long the simulation takes until a clock of this rate has advanced by `d`, rounded
+/// up. Without the rounding, a task could wake a nanosecond too early by its own clock, and sleep
+/// for zero time again and again.
 fn lasting(d: Duration, rate: u64) -> Duration {
     let ns = (d.as_nanos() * u128::from(RIGHT_RATE)).div_ceil(u128::from(rate));
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))

@@ -1,30 +1,33 @@
 //! The simulated network: byte streams between machines. The seed decides every delay and loss.
 //!
-//! madsim's own sockets have one latency for all links, and reject a connection over a cut link at once. The
-//! streams here behave like a kernel's TCP instead. A *link* is one direction between two machines. A *packet* is
-//! the data of one write, the end of a stream (FIN), or its abort (RST). One task, the *pump*, delivers each
-//! packet when it is due:
+//! madsim's own sockets have one latency for all links, and reject a connection over a cut link at
+//! once. The streams here behave like a kernel's TCP instead. A *link* is one direction between two
+//! machines. A *packet* is the data of one write, the end of a stream (FIN), or its abort (RST).
+//! One task, the *pump*, delivers each packet when it is due:
 //!
-//! - A lost packet causes a delay until it is sent again, and never missing bytes. TCP is reliable until it
-//!   resets.
-//! - Over a cut link, a packet is sent again with growing pauses. If a sender hears nothing back for
-//!   [`Params::give_up`], it resets its own side. The other side notices only when it sends.
-//! - A connection over a cut link times out. A connection to a port that nobody listens on is rejected after a
-//!   round trip.
-//! - When a process is killed, its kernel closes its streams by FIN or RST, which travel like all packets.
-//! - A machine without power sends nothing. Its peers hear nothing until it has restarted and they send again.
-//!   Then they get an RST.
-//! - A link may have a [`Bandwidth`]. Then written data waits in the socket's buffer, and the link sends one packet of each
-//!   connection in turn. So a small message waits for the data of its own connection, but hardly for that of others.
+//! - A lost packet causes a delay until it is sent again, and never missing bytes. TCP is reliable
+//!   until it resets.
+//! - Over a cut link, a packet is sent again with growing pauses. If a sender hears nothing back
+//!   for [`Params::give_up`], it resets its own side. The other side notices only when it sends.
+//! - A connection over a cut link times out. A connection to a port that nobody listens on is
+//!   rejected after a round trip.
+//! - When a process is killed, its kernel closes its streams by FIN or RST, which travel like all
+//!   packets.
+//! - A machine without power sends nothing. Its peers hear nothing until it has restarted and they
+//!   send again. Then they get an RST.
+//! - A link may have a [`Bandwidth`]. Then written data waits in the socket's buffer, and the link
+//!   sends one packet of each connection in turn. So a small message waits for the data of its own
+//!   connection, but hardly for that of others.
 //!
 //! Invariants:
-//! - The bytes of a stream arrive in order, once and unchanged. After a reset, nothing more arrives.
+//! - The bytes of a stream arrive in order, once and unchanged. After a reset, nothing more
+//!   arrives.
 //! - A stream never delivers anything that was written after the death of its process.
-//! - In each direction, at most [`Params::window`] bytes are on their way or unread. A writer that has more must
-//!   wait.
+//! - In each direction, at most [`Params::window`] bytes are on their way or unread. A writer that
+//!   has more must wait.
 //!
-//! Left out: datagrams, which no server here uses; slow start; and duplicate packets, which TCP hides. The Raft
-//! simulation at level 0 duplicates messages instead.
+//! Left out: datagrams, which no server here uses; slow start; and duplicate packets, which TCP
+//! hides. The Raft simulation at level 0 duplicates messages instead.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -89,7 +92,8 @@ impl Default for Params {
 pub struct Bandwidth {
     /// The bytes per second, which all connections share.
     pub rate: usize,
-    /// The bytes that each connection may have in its sockets and on their way. It replaces [`Params::window`].
+    /// The bytes that each connection may have in its sockets and on their way. It replaces
+    /// [`Params::window`].
     pub window: usize,
 }
 
@@ -185,8 +189,8 @@ enum Side {
 struct Connection {
     hosts: [Host; 2],
     sides: [Side; 2],
-    /// The listening process has accepted it. Until then, it belongs to the kernel and uses no descriptor of the
-    /// process.
+    /// The listening process has accepted it. Until then, it belongs to the kernel and uses no
+    /// descriptor of the process.
     accepted: bool,
     /// `pipes[i]` leads from side `i` to the other.
     pipes: [Pipe; 2],
@@ -355,7 +359,8 @@ impl State {
         let pipe = &mut connection.pipes[side];
         let Some(packet) = pipe.queue.front_mut() else { return };
         if packet.arrives > now {
-            // This was scheduled for a packet that a reset has removed. The present packet has a time of its own.
+            // This was scheduled for a packet that a reset has removed. The present packet has a
+            // time of its own.
             return;
         }
         if cut {
@@ -604,7 +609,8 @@ impl Network {
         state.end_process(host);
         state.silent.insert(host);
         for (id, side) in state.connections_of(host) {
-            // A connection of a host to itself is listed twice, and may be over after its first side.
+            // A connection of a host to itself is listed twice, and may be over after its first
+            // side.
             let Some(connection) = state.connections.get_mut(&id) else { continue };
             connection.pipes[side].queue.clear();
             connection.pipes[side].unsent.clear();
@@ -630,8 +636,8 @@ impl State {
         self.listeners.retain(|(h, _), _| *h != host);
     }
 
-    /// A SYN arrived. Makes the connection and gives the far side to the listener, or returns the reason against
-    /// it.
+    /// A SYN arrived. Makes the connection and gives the far side to the listener, or returns the
+    /// reason against it.
     fn establish(
         &mut self,
         network: &Network,
@@ -728,7 +734,8 @@ impl Port {
         }
     }
 
-    /// Waits for the packets of the handshake. They do not arrive while the link is cut in either direction.
+    /// Waits for the packets of the handshake. They do not arrive while the link is cut in either
+    /// direction.
     fn handshake(&self, to: Host, port: u16) -> Option<io::Result<SimStream>> {
         let mut state = lock(&self.network.state);
         if state.is_cut(self.host, to) || state.is_cut(to, self.host) {
@@ -737,7 +744,8 @@ impl Port {
         }
         let made = state.establish(&self.network, self.host, to, port);
         let accept = state.listeners.get(&(to, port)).cloned();
-        // NB: If nobody takes the stream, it is dropped here, and its destructor takes the lock again.
+        // NB: If nobody takes the stream, it is dropped here, and its destructor takes the lock
+        // again.
         drop(state);
         let rejected = || io::Error::new(io::ErrorKind::ConnectionRefused, "connection refused");
         Some(match (made, accept) {

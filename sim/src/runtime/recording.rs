@@ -1,7 +1,7 @@
 //! Records the events of a run, for the page that `sim run --timeline` writes.
 //!
-//! The [`Recorder`] is installed for the thread of the run. Without a recorder the calls do nothing, and they never
-//! change the run.
+//! The [`Recorder`] is installed for the thread of the run. Without a recorder the calls do
+//! nothing, and they never change the run.
 
 use std::cell::RefCell;
 use std::sync::{Arc, Mutex};

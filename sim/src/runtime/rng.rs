@@ -1,7 +1,8 @@
 //! The simulator's own random numbers: one seed and many independent streams.
 //!
-//! The generator is xoshiro256** (Blackman & Vigna 2018), seeded by splitmix64. It is not madsim's, because each
-//! purpose has its own stream here. So the network's draws stay the same when a client draws one number more.
+//! The generator is xoshiro256** (Blackman & Vigna 2018), seeded by splitmix64. It is not madsim's,
+//! because each purpose has its own stream here. So the network's draws stay the same when a client
+//! draws one number more.
 
 use std::time::Duration;
 

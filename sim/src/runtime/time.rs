@@ -1,8 +1,8 @@
 //! Sleeps that are exact to the nanosecond and use one timer each.
 //!
-//! madsim rounds sleeps of less than a millisecond up. It also sets one more timer each time a sleep is polled. A
-//! `select!` loop that polls a long timeout with every event would create timers without end. A [`Sleep`] sets its
-//! timer once and stores the newest waker beside it.
+//! madsim rounds sleeps of less than a millisecond up. It also sets one more timer each time a
+//! sleep is polled. A `select!` loop that polls a long timeout with every event would create timers
+//! without end. A [`Sleep`] sets its timer once and stores the newest waker beside it.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,7 +1,7 @@
 //! The hash of a run: every packet, disk call and client operation in order, with its time.
 //!
-//! Two runs of one seed, in two processes, must have the same hash. If they differ, the events as text show the
-//! first difference: set `MAINSTAY_SIM_TRACE` to the name of a file for them.
+//! Two runs of one seed, in two processes, must have the same hash. If they differ, the events as
+//! text show the first difference: set `MAINSTAY_SIM_TRACE` to the name of a file for them.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -11,8 +11,8 @@ use madsim::time::TimeHandle;
 
 use crate::runtime::memory::Heap;
 
-/// Locks a mutex, even after a panic elsewhere. That panic is already the run's verdict, and must not cause a
-/// second one here.
+/// Locks a mutex, even after a panic elsewhere. That panic is already the run's verdict, and must
+/// not cause a second one here.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

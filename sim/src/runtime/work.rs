@@ -1,8 +1,8 @@
 //! Limits the work of a run, so that an endless run has a verdict too.
 //!
-//! A *step* is one poll of a task, or one read of a process's clock. The number of steps depends on the seed
-//! alone, and not on the speed of the machine. A special panic ends a run with more than [`STEPS_MAX`] steps, and
-//! the verdict calls this `does-not-end`.
+//! A *step* is one poll of a task, or one read of a process's clock. The number of steps depends on
+//! the seed alone, and not on the speed of the machine. A special panic ends a run with more than
+//! [`STEPS_MAX`] steps, and the verdict calls this `does-not-end`.
 //!
 //! Left out: a loop that neither awaits anything nor reads a clock. Nothing here can interrupt it.
 
@@ -36,7 +36,8 @@ pub fn steps() -> u64 {
 pub fn step() {
     let (done, most) = STEPS.get();
     STEPS.set((done + 1, most));
-    // NB: This panics only once, because the destructors that run during the panic take steps as well.
+    // NB: This panics only once, because the destructors that run during the panic take steps as
+    // well.
     if done == most {
         resume_unwind(Box::new(DoesNotEnd));
     }

@@ -1,5 +1,5 @@
-//! A user's password changes. Serving threads see the new table of users before the driver has finished the entry. From that moment
-//! on, the user's old token must be rejected.
+//! A user's password changes. Serving threads see the new table of users before the driver has
+//! finished the entry. From that moment on, the user's old token must be rejected.
 
 use std::time::Duration;
 

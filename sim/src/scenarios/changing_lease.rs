@@ -1,5 +1,5 @@
-//! A lease changes while LeaseTimeToLive waits for the worker that reads its keys. The response must not show a key that the user
-//! may not read, or a lease without its keys.
+//! A lease changes while LeaseTimeToLive waits for the worker that reads its keys. The response
+//! must not show a key that the user may not read, or a lease without its keys.
 
 use std::time::Duration;
 

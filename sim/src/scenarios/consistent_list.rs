@@ -1,5 +1,5 @@
-//! A client lists like Kubernetes: it reads the current revision at any member, and waits until its watcher reports it. The report
-//! must come without a request, and after the events that it covers.
+//! A client lists like Kubernetes: it reads the current revision at any member, and waits until its
+//! watcher reports it. The report must come without a request, and after the events that it covers.
 
 use std::time::Duration;
 

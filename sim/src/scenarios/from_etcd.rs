@@ -1,10 +1,11 @@
 //! The three members of an etcd cluster are replaced one after the other. Before that, the operator
-//! tries each one alone, and goes back to etcd. A kill or a power loss interrupts each start, at any
-//! of its disk calls. In the end, one member gets its old directory back.
+//! tries each one alone, and goes back to etcd. A kill or a power loss interrupts each start, at
+//! any of its disk calls. In the end, one member gets its old directory back.
 //!
-//! etcd itself does not run. Its members stop before the scenario begins, at states that a history of Raft can have
-//! ([`crate::etcd`]). The history of the clients begins with the responses of etcd. So the usual judgement covers both
-//! programs: no acknowledged write is lost, and revisions continue.
+//! etcd itself does not run. Its members stop before the scenario begins, at states that a history
+//! of Raft can have ([`crate::etcd`]). The history of the clients begins with the responses of
+//! etcd. So the usual judgement covers both programs: no acknowledged write is lost, and revisions
+//! continue.
 
 use std::time::Duration;
 
@@ -156,7 +157,8 @@ async fn try_and_go_back(scene: &Scene, cluster: &Cluster, member: &Stopped, rng
         .map_err(|text| Violation::new("import-keeps-promises", format!("{}: {text}", member.name)))
 }
 
-/// An operator takes back the alarms of etcd. A member that has space again may have done it already.
+/// An operator takes back the alarms of etcd. A member that has space again may have done it
+/// already.
 async fn clear_alarms(scene: &mut Scene, cluster: &Cluster) -> Act {
     let (name, all) = (scene.names[0].clone(), pb::AlarmMember::default());
     let listed = scene.admin.alarm(&name, AlarmAction::Get, all).await;
@@ -172,7 +174,8 @@ async fn clear_alarms(scene: &mut Scene, cluster: &Cluster) -> Act {
     Ok(())
 }
 
-/// Reads everything that etcd had committed from a member: all keys at all revisions, leases, members and users.
+/// Reads everything that etcd had committed from a member: all keys at all revisions, leases,
+/// members and users.
 async fn compare(scene: &mut Scene, cluster: &Cluster, name: &str, endpoint: &mut Endpoint) -> Act {
     let state = cluster.state();
     let timeline = state.store.timeline();

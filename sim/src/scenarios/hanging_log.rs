@@ -1,4 +1,5 @@
-//! The log of a follower hangs, while its store can be written. The follower still serves current reads, and it survives a power loss.
+//! The log of a follower hangs, while its store can be written. The follower still serves current
+//! reads, and it survives a power loss.
 
 use std::time::Duration;
 

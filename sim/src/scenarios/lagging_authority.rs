@@ -1,5 +1,6 @@
-//! A follower lags while authentication is turned on, and again while an administrator is deleted. It must not act on its old
-//! table of users. Afterwards, a member without a quorum and without authentication must still serve its operator.
+//! A follower lags while authentication is turned on, and again while an administrator is deleted.
+//! It must not act on its old table of users. Afterwards, a member without a quorum and without
+//! authentication must still serve its operator.
 
 use std::time::Duration;
 
@@ -62,7 +63,8 @@ pub(super) fn run(options: &Options) -> Held {
     })
 }
 
-/// Sends all kinds of privileged requests at once, so that the member gets them before it catches up.
+/// Sends all kinds of privileged requests at once, so that the member gets them before it catches
+/// up.
 async fn all_are_denied(client: &mut Endpoint, member: &str, id: u64) -> Result<(), Status> {
     let mut calls = Vec::new();
     macro_rules! call {

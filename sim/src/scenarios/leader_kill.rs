@@ -14,8 +14,8 @@ pub(super) fn run(options: &Options) -> Held {
             must(scene.put(&others[i % 2], "k").await, "a put fails in a cluster without faults")?;
         }
         scene.world.kill(scene.at(&leader)).await;
-        // Each put waits only briefly, so this measures when a new put succeeds. `lost_writes.rs` is about the puts that
-        // were on their way to the dead leader.
+        // Each put waits only briefly, so this measures when a new put succeeds. `lost_writes.rs`
+        // is about the puts that were on their way to the dead leader.
         scene.admin.set_timeout(Duration::from_millis(300));
         let gap = scene.put_until_done(&others[0], "k", Duration::from_secs(10)).await?;
         // The kernel of a killed process closes its connections, so nobody waits for a timeout.

@@ -1,5 +1,5 @@
-//! Clients take a lock through the lock service while leaders change and members die. The lock never has two owners,
-//! and it never stays without a use for long.
+//! Clients take a lock through the lock service while leaders change and members die. The lock
+//! never has two owners, and it never stays without a use for long.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Every member needs five election timeouts to apply one entry. All members and links are healthy. So nobody may
-//! start an election, and members must still serve requests that do not need this entry.
+//! Every member needs five election timeouts to apply one entry. All members and links are healthy.
+//! So nobody may start an election, and members must still serve requests that do not need this
+//! entry.
 
 use std::time::Duration;
 

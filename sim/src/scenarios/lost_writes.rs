@@ -1,6 +1,6 @@
-//! Clients write through the followers while leadership moves, and while leaders die. The leader that a write was sent to may
-//! be gone before it has replicated the write. The member then sends it to the next leader, so its client waits briefly and
-//! gets no error. The same holds for reads.
+//! Clients write through the followers while leadership moves, and while leaders die. The leader
+//! that a write was sent to may be gone before it has replicated the write. The member then sends
+//! it to the next leader, so its client waits briefly and gets no error. The same holds for reads.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ const ROUNDS: u64 = 12;
 /// The longest time that a write may take. It includes an election.
 const LONGEST: Duration = Duration::from_secs(2);
 
-/// Writes through one member until `until`. Returns the number of writes, or why one of them failed or was late.
+/// Writes through one member until `until`. Returns the number of writes, or why one of them failed
+/// or was late.
 fn write(
     scene: &Scene,
     writer: usize,

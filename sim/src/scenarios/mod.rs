@@ -1,7 +1,7 @@
 //! Situations written by hand. Each is minimal and has a name, because chance rarely produces them.
 //!
-//! A scenario runs like a seed, on a fresh thread, in its own simulation and with a judged history. But its events
-//! are written down instead of drawn.
+//! A scenario runs like a seed, on a fresh thread, in its own simulation and with a judged history.
+//! But its events are written down instead of drawn.
 
 pub mod archive;
 mod changed_password;
@@ -278,8 +278,8 @@ impl Scene {
         self.put_padded(name, key, 0).await.is_ok()
     }
 
-    /// Puts a fresh value with this many random bytes before it through a member once. The error says why the put was not
-    /// acknowledged.
+    /// Puts a fresh value with this many random bytes before it through a member once. The error
+    /// says why the put was not acknowledged.
     async fn put_padded(&mut self, name: &str, key: &str, bytes: usize) -> Result<(), String> {
         self.puts += 1;
         let value = format!("{}v{}", padding(self.puts, bytes), self.puts);

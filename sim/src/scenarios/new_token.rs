@@ -1,5 +1,6 @@
-//! A client brings a new token to a follower. The follower's store has the token's entry, but its driver has not added the token
-//! yet. The request must wait for the driver, and must not be rejected.
+//! A client brings a new token to a follower. The follower's store has the token's entry, but its
+//! driver has not added the token yet. The request must wait for the driver, and must not be
+//! rejected.
 
 use std::time::Duration;
 

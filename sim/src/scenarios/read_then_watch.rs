@@ -1,6 +1,6 @@
-//! A client reads a write whose events are not published yet. Then it starts a watch and asks for its progress. Neither
-//! response may be older than the read, and the write must not come as an event. The member's status must contain the
-//! write too.
+//! A client reads a write whose events are not published yet. Then it starts a watch and asks for
+//! its progress. Neither response may be older than the read, and the write must not come as an
+//! event. The member's status must contain the write too.
 
 use std::time::Duration;
 

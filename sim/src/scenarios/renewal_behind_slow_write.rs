@@ -1,5 +1,6 @@
-//! The leader needs several TTLs to apply one entry. Meanwhile, it must serve renewals at once, and correctly: a follower
-//! has already acknowledged a revoke that the leader has not applied, and has rejected a second grant.
+//! The leader needs several TTLs to apply one entry. Meanwhile, it must serve renewals at once, and
+//! correctly: a follower has already acknowledged a revoke that the leader has not applied, and has
+//! rejected a second grant.
 
 use std::time::Duration;
 

@@ -443,7 +443,8 @@ impl Scene {
         self.world.start(i).await;
         let end = self.end_of(i, LIMIT).await;
         self.world.kill(i).await;
-        let has_text = matches!(&end, Phase::Ended(End::Rejected(why) | End::Failed(why)) if why.contains(text));
+        let has_text = matches!(&end, Phase::Ended(End::Rejected(why) | End::Failed(why))
+            if why.contains(text));
         must(has_text, format!("the member does not end with {text:?}: {end:?}"))
     }
 

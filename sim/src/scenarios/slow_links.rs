@@ -1,4 +1,5 @@
-//! Members whose links are slow. A large write must cause no election, and a snapshot must survive broken connections.
+//! Members whose links are slow. A large write must cause no election, and a snapshot must survive
+//! broken connections.
 
 use std::time::Duration;
 
@@ -46,8 +47,8 @@ pub(super) fn large_write(options: &Options) -> Held {
     })
 }
 
-/// The snapshot takes twelve minutes, and its connection breaks every two. The entries that are written meanwhile leave the
-/// leader's memory.
+/// The snapshot takes twelve minutes, and its connection breaks every two. The entries that are
+/// written meanwhile leave the leader's memory.
 pub(super) fn interrupted_snapshot(options: &Options) -> Held {
     const BYTES: usize = 7_000_000;
     let mut plan: Plan = calm(3, 13);

@@ -1,6 +1,6 @@
-//! A follower needs a snapshot over a slow link while others write. The transfer takes longer than the log is
-//! usually kept. The leader must keep the new entries for the follower, or the follower would need another
-//! snapshot for ever.
+//! A follower needs a snapshot over a slow link while others write. The transfer takes longer than
+//! the log is usually kept. The leader must keep the new entries for the follower, or the follower
+//! would need another snapshot for ever.
 
 use std::time::Duration;
 

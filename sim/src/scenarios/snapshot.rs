@@ -1,5 +1,5 @@
-//! A follower is away for so long that the log entries it needs are gone, and history was compacted meanwhile. It
-//! catches up through a snapshot under load, and ends up equal to the others.
+//! A follower is away for so long that the log entries it needs are gone, and history was compacted
+//! meanwhile. It catches up through a snapshot under load, and ends up equal to the others.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! A rolling upgrade with a rollback. It can be finalized only when all members run the new release. The power fails while
-//! the stores are converted. Afterwards, the old release rejects the directory and changes nothing.
+//! A rolling upgrade with a rollback. It can be finalized only when all members run the new
+//! release. The power fails while the stores are converted. Afterwards, the old release rejects the
+//! directory and changes nothing.
 
 use std::time::Duration;
 
@@ -41,7 +42,8 @@ pub(super) fn run(options: &Options) -> Held {
         scene.world.install(i, OLD);
         scene.world.start(i).await;
         let end = scene.end_of(i, LIMIT).await;
-        let is_clear = matches!(&end, Phase::Ended(End::Rejected(why) | End::Failed(why)) if why.contains("supports only level 1"));
+        let is_clear = matches!(&end, Phase::Ended(End::Rejected(why) | End::Failed(why))
+            if why.contains("supports only level 1"));
         must(is_clear, format!("the old release after the upgrade: {end:?}"))?;
         restart(scene, "m2", NEW).await
     })

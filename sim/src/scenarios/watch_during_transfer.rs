@@ -1,5 +1,6 @@
-//! Leaders stop in order, while a client like kube-apiserver opens watches that require a leader at the other members. The short
-//! election must not reject any of them. A member that has been without a leader for long must reject them at once.
+//! Leaders stop in order, while a client like kube-apiserver opens watches that require a leader at
+//! the other members. The short election must not reject any of them. A member that has been
+//! without a leader for long must reject them at once.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! A client that tries to cost a member more than it should. It does two things again and again:
 //!
-//! - It opens a stream with many watches, and reads nothing until the member's queue for the stream is full. Then
-//!   it disconnects.
-//! - It announces large messages and never sends them. The member must not allocate memory for them.
+//! - It opens a stream with many watches, and reads nothing until the member's queue for the stream
+//!   is full. Then it disconnects.
+//! - It announces large messages and never sends them. The member must not allocate memory for
+//!   them.
 //!
 //! Nothing is recorded, because none of this may change a key.
 //!
@@ -69,7 +70,8 @@ impl AbusiveClient {
         }
     }
 
-    /// Opens many watches that begin in the past, reads none of their events, and closes the stream.
+    /// Opens many watches that begin in the past, reads none of their events, and closes the
+    /// stream.
     async fn abandon_watches(&mut self, member: &str) {
         let (send, requests) = Requests::new();
         let compacted = self.shared.compacted.load(Ordering::SeqCst);
@@ -90,7 +92,8 @@ impl AbusiveClient {
         drop(opened);
     }
 
-    /// Announces large messages, sends only their first bytes, and looks at what the members allocated.
+    /// Announces large messages, sends only their first bytes, and looks at what the members
+    /// allocated.
     async fn announce(&mut self, member: &str) {
         let len = self.rng.between(1_100_000, 1_500_000);
         let bytes = usize::try_from(len).expect("a small number");
@@ -115,8 +118,8 @@ impl AbusiveClient {
         calls.into_iter().for_each(|call| call.abort());
         if allocated > COINCIDENCES_MAX {
             let text = format!(
-                "{ANNOUNCED} requests to {member} announced {len} bytes each and sent only 200, but \
-                 the member allocated that much memory {allocated} times"
+                "{ANNOUNCED} requests to {member} announced {len} bytes each and sent only 200, \
+                 but the member allocated that much memory {allocated} times"
             );
             self.found.add(Violation::new("unsent-costs-nothing", text));
         }

@@ -1,7 +1,7 @@
 //! Draws the operations of a client.
 //!
-//! There are few keys, so the clients' operations meet. Each value is unique, so a checker can tell who wrote it.
-//! Each client chooses its own lease ids, and never uses one twice.
+//! There are few keys, so the clients' operations meet. Each value is unique, so a checker can tell
+//! who wrote it. Each client chooses its own lease ids, and never uses one twice.
 
 use std::time::Duration;
 
@@ -68,8 +68,9 @@ impl Draw {
         self.ends.insert(id, now + Duration::from_secs(u64::try_from(ttl).unwrap_or(0)));
     }
 
-    /// Returns how long to wait until a lease is about to end. Only at that moment can a renewal and the end of
-    /// the lease meet. Returns `None` if the client does not want this now, or the end is too far away.
+    /// Returns how long to wait until a lease is about to end. Only at that moment can a renewal
+    /// and the end of the lease meet. Returns `None` if the client does not want this now, or the
+    /// end is too far away.
     pub fn wait_for_end(&mut self, id: i64, now: Duration) -> Option<Duration> {
         let end = *self.ends.get(&id)?;
         let jitter = Duration::from_millis(self.rng.below(250));
@@ -149,8 +150,8 @@ impl Draw {
             Kind::Lease => {
                 self.next += 1;
                 let id = i64::try_from((self.client + 1) << 32 | self.next).unwrap_or(1);
-                // Any number except 0 is a valid id, even a negative one, and must be kept like the others
-                // (etcd#14239).
+                // Any number except 0 is a valid id, even a negative one, and must be kept like the
+                // others (etcd#14239).
                 let id = if self.rng.below(8) == 0 { -id } else { id };
                 let (low, high) = self.load.ttl;
                 let ttl = low
@@ -181,8 +182,8 @@ impl Draw {
                 if self.rng.below(4) > 0 {
                     return self.of_kind(Kind::HistoricalGet);
                 }
-                // Often compacts at the very newest known revision. Only this shows how the rows of that revision
-                // are treated.
+                // Often compacts at the very newest known revision. Only this shows how the rows of
+                // that revision are treated.
                 let most = if self.rng.below(3) == 0 { 1 } else { 60 };
                 let back = i64::try_from(self.rng.below(most)).unwrap_or(0);
                 let physical = self.rng.below(4) == 0;
@@ -322,7 +323,8 @@ impl Draw {
         })
     }
 
-    /// Draws a transaction without writes. Each part of it may be empty. If `serializable` is set, most ranges are.
+    /// Draws a transaction without writes. Each part of it may be empty. If `serializable` is set,
+    /// most ranges are.
     fn read_txn(&mut self, depth: u32, serializable: bool) -> Txn {
         let compare = (0..self.rng.below(3)).map(|_| self.compare()).collect();
         let mut branch = || {
@@ -339,7 +341,8 @@ impl Draw {
         Txn { compare, success: branch(), failure: branch() }
     }
 
-    /// Draws a transaction that writes none of the ranges in `written`, and adds its own writes to them.
+    /// Draws a transaction that writes none of the ranges in `written`, and adds its own writes to
+    /// them.
     fn txn(&mut self, depth: u32, written: &mut Vec<(Blob, Blob)>) -> Txn {
         let compare = (0..self.rng.below(3)).map(|_| self.compare()).collect();
         // Only one branch runs, so both may write the same keys.
@@ -350,7 +353,8 @@ impl Draw {
         Txn { compare, success, failure }
     }
 
-    /// Returns the operations of a transaction. None writes a key twice, because that would be rejected.
+    /// Returns the operations of a transaction. None writes a key twice, because that would be
+    /// rejected.
     fn branch(&mut self, depth: u32, written: &mut Vec<(Blob, Blob)>) -> Vec<Operation> {
         let mut ops = Vec::new();
         for _ in 0..self.rng.below(5) {

@@ -1,8 +1,9 @@
-//! A client that sends many requests at once, again and again. Other clients and the members themselves must not suffer
-//! from that.
+//! A client that sends many requests at once, again and again. Other clients and the members
+//! themselves must not suffer from that.
 //!
-//! Half of the requests are reads. The others are writes that every member rejects when it applies them, because their
-//! key does not exist. So they cost as much as other writes, but they change nothing, and nothing is recorded.
+//! Half of the requests are reads. The others are writes that every member rejects when it applies
+//! them, because their key does not exist. So they cost as much as other writes, but they change
+//! nothing, and nothing is recorded.
 
 use std::time::Duration;
 
@@ -44,7 +45,8 @@ impl Flood {
                 .map(|number| {
                     let mut kv = self.endpoint.kv(&member);
                     madsim::task::spawn_local(async move {
-                        // The outcome does not matter. The member may also reject some of the requests.
+                        // The outcome does not matter. The member may also reject some of the
+                        // requests.
                         if number % 2 == 0 {
                             let get = pb::RangeRequest { key: KEY.into(), ..Default::default() };
                             drop(within(Duration::from_secs(5), kv.range(get)).await);

@@ -1,6 +1,6 @@
-//! A client with requests that nobody else makes: one read in several forms, compares that make no sense, lists of
-//! leases and members, and requests that must be rejected. It changes only a lease of its own, and checks each
-//! respond at once.
+//! A client with requests that nobody else makes: one read in several forms, compares that make no
+//! sense, lists of leases and members, and requests that must be rejected. It changes only a lease
+//! of its own, and checks each respond at once.
 //!
 //! | checker | rule |
 //! |---|---|
@@ -145,7 +145,8 @@ impl Inspector {
             return None;
         }
         let text = format!(
-            "{other} gives {} keys (more {}, count {}) of {ask:?} as {form:?}, and {member} reads {} (more {}, count {})",
+            "{other} gives {} keys (more {}, count {}) of {ask:?} as {form:?}, and {member} reads \
+             {} (more {}, count {})",
             kvs.len(),
             last.more,
             last.count,
@@ -156,7 +157,8 @@ impl Inspector {
         Some(Violation::new(checker, text))
     }
 
-    /// Reads a stream to its end. Returns `None` if the stream broke, because then there is no response.
+    /// Reads a stream to its end. Returns `None` if the stream broke, because then there is no
+    /// response.
     async fn streamed(&mut self, member: &str, ask: pb::RangeRequest) -> Option<Read> {
         let replies = within(self.timeout, self.endpoint.kv(member).range_stream(ask)).await?;
         let mut replies = replies.ok()?.into_inner();
@@ -293,8 +295,8 @@ impl Inspector {
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Internal
         ) || busy.contains(&status.message())
             || !status.message().starts_with("etcdserver: ");
-        // The member may have been removed since it was listed. The server also checks first whether the member is
-        // in sync.
+        // The member may have been removed since it was listed. The server also checks first
+        // whether the member is in sync.
         let not_looked_at = matches!(bad, Bad::PromoteVoter)
             && [
                 "etcdserver: member not found",

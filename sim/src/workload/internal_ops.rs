@@ -1,6 +1,7 @@
-//! Defragments the store now and then. It also proposes operations that no request can cause. A log may contain
-//! them all the same, because another version of the server wrote them, or because a caller did not reject them. Each one is proposed inside a member. Its outcome
-//! does not depend on the keys, and all members must handle it alike.
+//! Defragments the store now and then. It also proposes operations that no request can cause. A log
+//! may contain them all the same, because another version of the server wrote them, or because a
+//! caller did not reject them. Each one is proposed inside a member. Its outcome does not depend on
+//! the keys, and all members must handle it alike.
 //!
 //! # Panics
 //! If the outcome is a different one. That is a violation, and ends the run.
@@ -22,7 +23,8 @@ pub async fn propose_internal_ops(handle: LocalMember, mut rng: Rng) {
     loop {
         sleep(Duration::from_millis(rng.between(300, 8_000))).await;
         if rng.below(6) == 0 {
-            // It fails if the member stops or its disk is full. The checks of the disks find everything else.
+            // It fails if the member stops or its disk is full. The checks of the disks find
+            // everything else.
             let _ = handle.defragment().await;
         }
         let ops = ops(&mut rng);
@@ -35,8 +37,8 @@ pub async fn propose_internal_ops(handle: LocalMember, mut rng: Rng) {
             // The outcome is unknown, but these operations change nothing.
             Err(_) => continue,
         };
-        // If the store is full, or an operator has marked it as corrupt, the machine rejects before it looks at
-        // the operation. With authentication, only users may ask for leases.
+        // If the store is full, or an operator has marked it as corrupt, the machine rejects before
+        // it looks at the operation. With authentication, only users may ask for leases.
         let shut = matches!(
             rejection,
             Some(
@@ -58,8 +60,8 @@ fn ops(rng: &mut Rng) -> Vec<(Op, Option<Rejection>)> {
             Some(Rejection::MemberNotFound),
         ),
     ];
-    // This is rare, because each member logs it as an error. Many such lines would hide the last lines of a failed
-    // run.
+    // This is rare, because each member logs it as an error. Many such lines would hide the last
+    // lines of a failed run.
     if rng.below(12) == 0 {
         ops.push((Op::ClusterVersionSet { version: "three".to_owned() }, None));
     }

@@ -1,7 +1,7 @@
 //! Takes locks through the lock service. No two clients may own the lock at the same time.
 //!
-//! A client owns the lock from the response until it sends the request to unlock. This time always ends before its
-//! lease can end.
+//! A client owns the lock from the response until it sends the request to unlock. This time always
+//! ends before its lease can end.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +15,8 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::endpoint::Endpoint;
 
-/// The TTL of a client's lease, in seconds. The longest wait and the longest use together are shorter.
+/// The TTL of a client's lease, in seconds. The longest wait and the longest use together are
+/// shorter.
 const TTL: i64 = 5;
 
 /// The longest wait for the lock, in milliseconds.

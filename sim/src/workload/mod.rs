@@ -1,8 +1,9 @@
 //! The clients. They read, write and watch over real gRPC, and record everything for the checker in
 //! `jepsen/checker`.
 //!
-//! A client has only one operation open at a time. It never repeats a write whose outcome it does not know. Such a
-//! write could happen twice, and that would be the client's fault and not the store's.
+//! A client has only one operation open at a time. It never repeats a write whose outcome it does
+//! not know. Such a write could happen twice, and that would be the client's fault and not the
+//! store's.
 
 pub mod abusive_client;
 pub mod draw;
@@ -129,7 +130,8 @@ pub async fn client(
             && let Some(wait) = draw.wait_for_end(renewal.id, time.elapsed())
         {
             sleep(wait).await;
-            // Renews the lease several times around that moment. Once the lease is ending, each renewal must fail.
+            // Renews the lease several times around that moment. Once the lease is ending, each
+            // renewal must fail.
             for _ in 0..draw.rng().below(6) {
                 perform(process, &mut endpoint, &to, &op, timeout, &shared, &mut draw).await;
                 let pause = draw.rng().between(1, 40);
@@ -155,8 +157,9 @@ pub async fn client(
     }
 }
 
-/// Sometimes a client deletes a key before a common pause, and compacts right there. The newest revision then
-/// holds only a tombstone. A mistake with that revision shows only until somebody writes a newer one.
+/// Sometimes a client deletes a key before a common pause, and compacts right there. The newest
+/// revision then holds only a tombstone. A mistake with that revision shows only until somebody
+/// writes a newer one.
 async fn last_words(
     process: u64,
     endpoint: &mut Endpoint,
@@ -196,7 +199,8 @@ async fn perform(
     let down = matches!(&response, Response::Rejected(text) if is_unreachable(text));
     let ok = take_in(process, node, response, op, shared, draw);
     if down {
-        // The member is not running. Like a client library, this client waits before it tries again.
+        // The member is not running. Like a client library, this client waits before it tries
+        // again.
         let pause = draw.rng().between(20, 300);
         sleep(Duration::from_millis(pause)).await;
     }

@@ -1,5 +1,6 @@
-//! The abusive clients of a run with limits, one for each [`Abuse`]. Each asks for a multiple of the member's budget, or for
-//! seconds of a thread's time. They speak HTTP/2 themselves, because a gRPC library would not let them do this.
+//! The abusive clients of a run with limits, one for each [`Abuse`]. Each asks for a multiple of
+//! the member's budget, or for seconds of a thread's time. They speak HTTP/2 themselves, because a
+//! gRPC library would not let them do this.
 //!
 //! A member may reject or disconnect them at any time, so they check only one thing:
 //!
@@ -41,7 +42,8 @@ const WINDOW_MAX: u32 = (1 << 31) - 1;
 /// How long a client keeps its requests open after it has sent the last one.
 const HOLD: Duration = Duration::from_secs(2);
 
-/// The bytes that a lagging watch is behind, and how many of them may come before the response to a later request.
+/// The bytes that a lagging watch is behind, and how many of them may come before the response to a
+/// later request.
 const BACKLOG: usize = 12 << 20;
 const BACKLOG_BEFORE_CONTROL_MAX: usize = 3 << 20;
 

@@ -1,7 +1,7 @@
-//! Sends the requests of kubelets, load balancers and Prometheus: plain HTTP/1.1, with a new connection for each
-//! request. They go to the port of `--listen-metrics-urls`, which never uses TLS. If clients do not use TLS
-//! either, some requests go to the clients' port, so that both protocols meet there. Only that port has the JSON
-//! gateway.
+//! Sends the requests of kubelets, load balancers and Prometheus: plain HTTP/1.1, with a new
+//! connection for each request. They go to the port of `--listen-metrics-urls`, which never uses
+//! TLS. If clients do not use TLS either, some requests go to the clients' port, so that both
+//! protocols meet there. Only that port has the JSON gateway.
 //!
 //! | checker | rule |
 //! |---|---|
@@ -139,8 +139,8 @@ fn judge(target: &str, form: Form, status: u16, body: &str) -> Result<(), String
     if right { Ok(()) } else { Err(format!("{status} {body:?}")) }
 }
 
-/// Tells whether a body names a known reason for being unhealthy. It must not name a reason that the request
-/// excluded.
+/// Tells whether a body names a known reason for being unhealthy. It must not name a reason that
+/// the request excluded.
 fn is_reason(target: &str, body: &str) -> bool {
     let reason = body
         .strip_prefix(r#"{"health":"false","reason":""#)
@@ -153,7 +153,8 @@ fn is_reason(target: &str, body: &str) -> bool {
     }
 }
 
-/// If all lines are checks that were asked for, returns whether any of them failed. Otherwise returns `None`.
+/// If all lines are checks that were asked for, returns whether any of them failed. Otherwise
+/// returns `None`.
 fn are_checks(names: &[&str], lines: &str) -> Option<bool> {
     let mut failed = false;
     for line in lines.lines() {

@@ -1,11 +1,13 @@
-//! A client that watches. Its streams come and go, and its watches resume where they were interrupted.
+//! A client that watches. Its streams come and go, and its watches resume where they were
+//! interrupted.
 //!
-//! Like a careful client, it remembers the revision up to which it has received all events. It knows this from
-//! events and progress notices. After a disconnect, it asks for the next revision. Sometimes it reads slowly, so
-//! that the server has to send it history. Sometimes it starts at an old revision or at a future one.
+//! Like a careful client, it remembers the revision up to which it has received all events. It
+//! knows this from events and progress notices. After a disconnect, it asks for the next revision.
+//! Sometimes it reads slowly, so that the server has to send it history. Sometimes it starts at an
+//! old revision or at a future one.
 //!
-//! At the end, when the cluster is healed, it must receive everything. Each watch that was not canceled stays open
-//! until no more events come, so the checker may require all its events.
+//! At the end, when the cluster is healed, it must receive everything. Each watch that was not
+//! canceled stays open until no more events come, so the checker may require all its events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,7 +69,8 @@ pub struct Watcher {
     pub found: Found,
     /// The newest revision that it heard of; 0 at first.
     pub seen: i64,
-    /// How many watches it opens at once, as soon as they need history that was compacted; 0 for none.
+    /// How many watches it opens at once, as soon as they need history that was compacted; 0 for
+    /// none.
     pub crowd: u64,
 }
 
@@ -80,8 +83,8 @@ const CROWD_WAITS: u32 = 3;
 /// The revision that it compacts at.
 const CROWD_COMPACTS_AT: i64 = 5;
 
-/// Its process number in the history grows by this much for the compaction, because a watching process makes no
-/// other requests.
+/// Its process number in the history grows by this much for the compaction, because a watching
+/// process makes no other requests.
 const COMPACTS: u64 = 1_000;
 
 /// How many streams may break after the cluster was healed, because old connections still end then.
@@ -90,11 +93,12 @@ const LAST_STREAMS: u32 = 10;
 /// The pause between two of them.
 const LAST_PAUSE: Duration = Duration::from_secs(1);
 
-/// If nothing arrives for this long, everything has arrived. The keepalive needs less time to notice that the
-/// other end lost its power and has forgotten the connection.
+/// If nothing arrives for this long, everything has arrived. The keepalive needs less time to
+/// notice that the other end lost its power and has forgotten the connection.
 const LAST_QUIET: Duration = Duration::from_secs(18);
 
-/// How long a stream is read at the end after its last event. Progress notices never end, but events do.
+/// How long a stream is read at the end after its last event. Progress notices never end, but
+/// events do.
 const LAST_READ: Duration = Duration::from_secs(30);
 
 /// How the client left a stream.
@@ -146,12 +150,14 @@ impl Watcher {
             }
             self.seen = watches.iter().map(|watch| watch.next).fold(self.seen, i64::max);
             watches.retain(|watch| !watch.over);
-            // A client that only resumes never starts at another revision, so it sometimes begins anew.
+            // A client that only resumes never starts at another revision, so it sometimes begins
+            // anew.
             if !stopped && self.rng.below(4) == 0 {
                 watches.clear();
             }
             let pause = self.rng.between(1, 300);
-            // At the end, a stream that cannot be opened yet counts too. The client then waits longer.
+            // At the end, a stream that cannot be opened yet counts too. The client then waits
+            // longer.
             sleep(if stopped { LAST_PAUSE } else { Duration::from_millis(pause) }).await;
         }
         if watches.iter().any(|watch| !watch.over) {
@@ -214,7 +220,8 @@ impl Watcher {
         Watch { number: 0, next: start_revision, request, id: None, over: false }
     }
 
-    /// Opens one stream to one member. It lasts until it breaks or the client chooses to try another member.
+    /// Opens one stream to one member. It lasts until it breaks or the client chooses to try
+    /// another member.
     async fn stream(&mut self, member: &str, watches: &mut Vec<Watch>) -> Left {
         let node = number(member);
         let stream = self.numbers.next();
@@ -268,7 +275,8 @@ impl Watcher {
                 let _ = send.send(pb::WatchRequest { request_union: Some(union) });
             }
             if turns % 8 == 0 && !stopping {
-                // This read makes the members push progress notices to the watchers whose range begins at its key.
+                // This read makes the members push progress notices to the watchers whose range
+                // begins at its key.
                 let get = pb::RangeRequest { key: "k".into(), limit: 1, ..Default::default() };
                 within(Duration::from_millis(50), self.endpoint.kv(member).range(get)).await;
             }
@@ -348,7 +356,8 @@ fn take_in(
         let Some(watch) = watches.get_mut(*created) else { return };
         *created += 1;
         if reply.canceled {
-            // A rejected watch has no id of its own. Its response has -1, which otherwise means the whole stream.
+            // A rejected watch has no id of its own. Its response has -1, which otherwise means the
+            // whole stream.
             watch.over = true;
             record(WatchRecord::Canceled {
                 watch: watch.number,

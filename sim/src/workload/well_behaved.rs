@@ -1,4 +1,5 @@
-//! The client that must not notice its neighbours in a run with limits. It asks for little, and never repeats a request.
+//! The client that must not notice its neighbours in a run with limits. It asks for little, and
+//! never repeats a request.
 //!
 //! | checker | rule |
 //! |---|---|

@@ -1,5 +1,5 @@
-//! The operator. The nemesis and the final liveness checks ask members through it, over the same gRPC API as clients,
-//! from a machine whose links are never cut.
+//! The operator. The nemesis and the final liveness checks ask members through it, over the same
+//! gRPC API as clients, from a machine whose links are never cut.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ pub struct Admin {
     timeout: Duration,
 }
 
-/// A response, or the message of the error. The message is for people, and it tells one rejection from another.
+/// A response, or the message of the error. The message is for people, and it tells one rejection
+/// from another.
 pub type Outcome<T> = Result<T, String>;
 
 fn flat<T>(response: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
@@ -149,8 +150,8 @@ impl Admin {
         self.send_put(member, request).await
     }
 
-    /// Puts a key with the value that it already has. The member rejects this if there is no such key, but it
-    /// checks first whether it may accept puts at all.
+    /// Puts a key with the value that it already has. The member rejects this if there is no such
+    /// key, but it checks first whether it may accept puts at all.
     pub async fn put_again(&mut self, member: &str, key: &str) -> Outcome<pb::PutResponse> {
         let request = pb::PutRequest {
             key: bytes::Bytes::copy_from_slice(key.as_bytes()),

@@ -1,4 +1,5 @@
-//! Connects a client's machine to the members: one channel to each, with the generated clients on top.
+//! Connects a client's machine to the members: one channel to each, with the generated clients on
+//! top.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -67,8 +68,8 @@ pub enum Response {
     Unknown(String),
 }
 
-/// The token of the operator. All machines of a run share it, so that everything else works as usual while authentication is
-/// on. There is none in most runs.
+/// The token of the operator. All machines of a run share it, so that everything else works as
+/// usual while authentication is on. There is none in most runs.
 #[derive(Clone, Default)]
 pub struct RootToken(Arc<Mutex<Option<http::HeaderValue>>>);
 
@@ -79,7 +80,8 @@ impl RootToken {
     }
 }
 
-/// A channel to a member. Its requests have the operator's token, unless they have one of their own.
+/// A channel to a member. Its requests have the operator's token, unless they have one of their
+/// own.
 #[derive(Clone)]
 pub struct Line {
     channel: Channel,
@@ -109,7 +111,8 @@ pub struct Endpoint {
     runtime: Runtime,
     tls: Option<Arc<ClientTls>>,
     channels: BTreeMap<String, Channel>,
-    /// The bytes that a stream may receive before the client reads them; `None` for the usual window.
+    /// The bytes that a stream may receive before the client reads them; `None` for the usual
+    /// window.
     stream_window: Option<u32>,
     root_token: RootToken,
 }
@@ -144,7 +147,8 @@ impl Endpoint {
         &self.runtime
     }
 
-    /// Makes the streams' windows small, so that a member soon has to wait for a client that does not read.
+    /// Makes the streams' windows small, so that a member soon has to wait for a client that does
+    /// not read.
     #[must_use]
     pub fn with_small_windows(self) -> Self {
         Self { stream_window: Some(65_535), ..self }
@@ -215,7 +219,8 @@ impl Endpoint {
     /// Asks for a path over HTTP/1.1, and returns the response's status and body.
     ///
     /// # Errors
-    /// `InvalidData` if the response has the wrong form, and other errors if it did not arrive completely.
+    /// `InvalidData` if the response has the wrong form, and other errors if it did not arrive
+    /// completely.
     pub async fn get(&self, member: &str, port: u16, target: &str) -> io::Result<(u16, String)> {
         let head = format!("GET {target} HTTP/1.1\r\nHost: {member}\r\nConnection: close\r\n\r\n");
         self.ask(member, port, &head).await
@@ -228,7 +233,8 @@ impl Endpoint {
     pub async fn post(&self, member: &str, path: &str, json: &str) -> io::Result<(u16, String)> {
         let length = json.len();
         let request = format!(
-            "POST {path} HTTP/1.1\r\nHost: {member}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{json}"
+            "POST {path} HTTP/1.1\r\nHost: {member}\r\nConnection: close\r\nContent-Length: \
+             {length}\r\n\r\n{json}"
         );
         self.ask(member, CLIENT_PORT, &request).await
     }
@@ -354,8 +360,8 @@ pub fn is_unreachable(text: &str) -> bool {
 /// Decides from an error whether the operation may have happened.
 fn judge(op: &Operation, status: &Status) -> Response {
     let text = format!("{:?}: {}", status.code(), status.message());
-    // The state machine rejected the operation, or it was rejected before it was proposed. After any other error, it
-    // may have been proposed.
+    // The state machine rejected the operation, or it was rejected before it was proposed. After
+    // any other error, it may have been proposed.
     let rejected = match status.code() {
         Code::InvalidArgument
         | Code::NotFound

@@ -1,16 +1,18 @@
 //! The machines of a run and the processes on them.
 //!
-//! A [`Slot`] is a place for a member: a host name, a machine with a disk and clocks, and at most one process at a
-//! time. The process is the production server, which begins in its own `start`. The world can kill a process, take
-//! its power, stop it like SIGTERM, pause it, and start it again. It also knows which member is in which slot,
-//! because a slot whose disk was wiped gets a new member id.
+//! A [`Slot`] is a place for a member: a host name, a machine with a disk and clocks, and at most
+//! one process at a time. The process is the production server, which begins in its own `start`.
+//! The world can kill a process, take its power, stop it like SIGTERM, pause it, and start it
+//! again. It also knows which member is in which slot, because a slot whose disk was wiped gets a
+//! new member id.
 //!
 //! Invariants:
-//! - Before a process is killed, its disk and its network are frozen. So its destructors change nothing.
-//! - Before the next process starts in a slot, LMDB's environment of the last one is closed. A program may open
-//!   each path only once.
-//! - A power loss takes only unsynced data, so it may hit any number of members. A wipe takes more, so it happens
-//!   only when all members are well (`nemesis`).
+//! - Before a process is killed, its disk and its network are frozen. So its destructors change
+//!   nothing.
+//! - Before the next process starts in a slot, LMDB's environment of the last one is closed. A
+//!   program may open each path only once.
+//! - A power loss takes only unsynced data, so it may hit any number of members. A wipe takes more,
+//!   so it happens only when all members are well (`nemesis`).
 
 pub mod admin;
 pub mod endpoint;
@@ -107,7 +109,8 @@ struct State {
     /// The same for the last process that was started.
     running: FormatLevel,
     stop: Option<oneshot::Sender<()>>,
-    /// The fate of unsynced data in a scheduled crash. `None` means that only the process is killed.
+    /// The fate of unsynced data in a scheduled crash. `None` means that only the process is
+    /// killed.
     crash_model: Option<Persistence>,
     paused: bool,
 }
@@ -142,7 +145,8 @@ pub struct World {
     _dir: tempfile::TempDir,
 }
 
-/// In one of this many runs, the members compare their data all the time. An alarm means that they differ.
+/// In one of this many runs, the members compare their data all the time. An alarm means that they
+/// differ.
 const COMPARING: u64 = 4;
 
 /// The remainder of the seeds of these runs. It is also such a seed itself.
@@ -150,7 +154,8 @@ pub const COMPARING_SEED: u64 = 1;
 
 /// Learners are read replicas in the runs whose seed is a multiple of this one.
 pub const READ_REPLICA_SEED: u64 = 2;
-/// How many members of another cluster call a member of this one, in runs that have them. Together they are three.
+/// How many members of another cluster call a member of this one, in runs that have them. Together
+/// they are three.
 pub(crate) const FOREIGN_MEMBERS: usize = 2;
 
 /// The files that LMDB has open for one environment: the data file twice, and the lock file.
@@ -160,7 +165,8 @@ const STORE_DESCRIPTORS: usize = 3;
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 
 impl World {
-    /// Creates the machines of a plan, a spare one, and those of another cluster. No process runs yet.
+    /// Creates the machines of a plan, a spare one, and those of another cluster. No process runs
+    /// yet.
     pub fn new(plan: Plan, logs: Logs, in_process: InProcess) -> Arc<Self> {
         let foreign_members = if plan.rare.foreign_cluster { FOREIGN_MEMBERS } else { 0 };
         let spares = 1 + u32::try_from(foreign_members).expect("a handful of members");
@@ -211,8 +217,8 @@ impl World {
             let (silenced, crashed) = (network.clone(), state.clone());
             disk.on_crash(move || {
                 let mut state = lock(&crashed);
-                // A machine without power sends nothing more. After a kill, the kernel still closes the
-                // connections.
+                // A machine without power sends nothing more. After a kill, the kernel still closes
+                // the connections.
                 if state.crash_model.is_some() {
                     silenced.power_off(host);
                 } else {
@@ -288,7 +294,8 @@ impl World {
         lock(&self.tasks).push(madsim::task::spawn_local(task).abort_handle());
     }
 
-    /// Opens connections to a member's port for clients. Nothing is sent on them, and they close after a while.
+    /// Opens connections to a member's port for clients. Nothing is sent on them, and they close
+    /// after a while.
     pub fn idle_connections(
         &self,
         member: &str,
@@ -416,7 +423,8 @@ impl World {
         self.end(i, None).await;
     }
 
-    /// Takes the power of a slot's machine. The persistence model decides which unsynced data is lost.
+    /// Takes the power of a slot's machine. The persistence model decides which unsynced data is
+    /// lost.
     pub async fn power_loss(&self, i: usize, model: Persistence) {
         let _turn = self.slots[i].turn.lock().await;
         lock(&self.slots[i].state).wanted = false;
@@ -431,8 +439,8 @@ impl World {
         self.slots[i].disk.wipe();
     }
 
-    /// Asks the process in a slot to stop, as SIGTERM does, and waits for at most `limit`. Returns whether it
-    /// ended in time, and whether it ended in an orderly way, so that its log is closed.
+    /// Asks the process in a slot to stop, as SIGTERM does, and waits for at most `limit`. Returns
+    /// whether it ended in time, and whether it ended in an orderly way, so that its log is closed.
     pub async fn stop(&self, i: usize, limit: Duration) -> (bool, bool) {
         let _turn = self.slots[i].turn.lock().await;
         let stop = {
@@ -474,21 +482,22 @@ impl World {
         }
     }
 
-    /// Schedules a crash: the process dies in its `n`-th disk call from now. With a model, the machine loses its
-    /// power there.
+    /// Schedules a crash: the process dies in its `n`-th disk call from now. With a model, the
+    /// machine loses its power there.
     pub fn die_in_call(&self, i: usize, n: u64, model: Option<Persistence>) {
         lock(&self.slots[i].state).crash_model = model;
         self.slots[i].disk.crash_in(n);
     }
 
-    /// Schedules a power loss in the `n`-th sync from now. The data of this sync is written, but not durable.
+    /// Schedules a power loss in the `n`-th sync from now. The data of this sync is written, but
+    /// not durable.
     pub fn lose_power_in_sync(&self, i: usize, n: u64, model: Persistence) {
         lock(&self.slots[i].state).crash_model = Some(model);
         self.slots[i].disk.crash_in_sync(n);
     }
 
-    /// Schedules a power loss in the `n`-th sync of the log from now. Any sectors of the last batch may be on the
-    /// disk after it.
+    /// Schedules a power loss in the `n`-th sync of the log from now. Any sectors of the last batch
+    /// may be on the disk after it.
     pub fn lose_power_in_log_sync(&self, i: usize, n: u64) {
         lock(&self.slots[i].state).crash_model = Some(Persistence::Torn);
         self.slots[i].disk.crash_in_log_sync(n);
@@ -508,8 +517,8 @@ impl World {
         lock(&self.slots[i].machine).crash_at = Some((point.to_owned(), passes));
     }
 
-    /// Cleans up after a process that ended by itself. Like an init system, it starts the process again if one
-    /// should run. Returns how a process ended, if one did.
+    /// Cleans up after a process that ended by itself. Like an init system, it starts the process
+    /// again if one should run. Returns how a process ended, if one did.
     pub async fn supervise(&self, i: usize) -> Option<End> {
         let slot = &self.slots[i];
         let Phase::Ended(end) = self.phase(i) else { return None };
@@ -747,8 +756,8 @@ fn peer_url(plan: &Plan, name: &str) -> String {
     format!("{}://{name}:{PEER_PORT}", scheme(plan))
 }
 
-/// Tokens with which the ids of two initial members agree in their low 16 bits, by the number of members and whether
-/// they use TLS.
+/// Tokens with which the ids of two initial members agree in their low 16 bits, by the number of
+/// members and whether they use TLS.
 const COLLIDING_TOKENS: [(u32, bool, &str); 4] =
     [(3, false, "sim11121"), (5, false, "sim953"), (3, true, "sim39741"), (5, true, "sim11196")];
 

@@ -15,7 +15,8 @@ pub struct Object {
     pub stored_ms: u64,
 }
 
-/// An object store with atomic writes. After an error, an operation may still take effect, even later.
+/// An object store with atomic writes. After an error, an operation may still take effect, even
+/// later.
 #[tonic::async_trait]
 pub trait Bucket: Send + Sync {
     /// Stores an object durably, unless one has this name. Returns whether this call has stored it.
@@ -24,8 +25,8 @@ pub trait Bucket: Send + Sync {
     /// Returns an object, or `None` if there is none.
     async fn get(&self, name: &str) -> io::Result<Option<Bytes>>;
 
-    /// Returns the objects below a folder whose whole names are greater than `after`, in order. A listing may lack objects that
-    /// are created meanwhile.
+    /// Returns the objects below a folder whose whole names are greater than `after`, in order. A
+    /// listing may lack objects that are created meanwhile.
     async fn list(&self, folder: &str, after: &str) -> io::Result<Vec<Object>>;
 
     /// Deletes objects. A missing one is no error.

@@ -1,14 +1,16 @@
 //! Relates times to the log, although the archivers' clocks can be wrong.
 //!
-//! The log is divided into *spans*, in each of which the clock ran steadily. A time can be restored if exactly one span has it.
-//! So a wrong clock costs only the times that it has shown, and the times during which it was wrong.
+//! The log is divided into *spans*, in each of which the clock ran steadily. A time can be restored
+//! if exactly one span has it. So a wrong clock costs only the times that it has shown, and the
+//! times during which it was wrong.
 
 use std::ops::Range;
 
 use crate::format::{Base, Position, Span};
 use crate::{Error, TOLERANCE_MS, date};
 
-/// A longer pause between two archivers begins a span, because nothing tells it from a clock that has jumped ahead.
+/// A longer pause between two archivers begins a span, because nothing tells it from a clock that
+/// has jumped ahead.
 const PAUSE_MAX_MS: u64 = 60_000;
 
 /// The most spans in a position.

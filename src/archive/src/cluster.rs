@@ -15,14 +15,15 @@ use crate::format::{Checkpoint, Identity};
 /// The time limit of a short call.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
 
-/// The time limit of HashKV, which reads the whole store. The calls around it have the same limit, because on a slow link
-/// they wait behind the events of the watch.
+/// The time limit of HashKV, which reads the whole store. The calls around it have the same limit,
+/// because on a slow link they wait behind the events of the watch.
 const HASH_LIMIT: Duration = Duration::from_secs(900);
 
 /// The first key, and as the end of a range, all keys.
 pub(crate) const ZERO: Bytes = Bytes::from_static(b"\0");
 
-/// Makes a linearizable read. Afterwards, the member has applied everything that the cluster has acknowledged.
+/// Makes a linearizable read. Afterwards, the member has applied everything that the cluster has
+/// acknowledged.
 pub(crate) async fn present(client: &Client) -> Result<ResponseHeader, Error> {
     present_within(client, CALL_LIMIT).await
 }
@@ -48,7 +49,8 @@ pub(crate) fn check(found: &ResponseHeader, identity: Identity, known: i64) -> R
     Ok(())
 }
 
-/// Checks that a cluster has not been restored since its Raft log had this index. Call it after [`present`].
+/// Checks that a cluster has not been restored since its Raft log had this index. Call it after
+/// [`present`].
 pub(crate) async fn check_raft_index(client: &Client, known: u64) -> Result<(), Error> {
     match client.status(StatusRequest {}, Some(CALL_LIMIT)).await?.raft_index {
         index if index < known => Err(other_history(&format!(
@@ -74,13 +76,14 @@ pub(crate) async fn auth_version(client: &Client) -> Result<u64, Error> {
     }
 }
 
-/// Asks for the hash of a revision, with the present compact revision. Returns `None` if the member does not have the revision.
+/// Asks for the hash of a revision, with the present compact revision. Returns `None` if the member
+/// does not have the revision.
 pub(crate) async fn checkpoint(
     client: &Client,
     revision: i64,
 ) -> Result<Option<Checkpoint>, Error> {
-    // For the compact revision itself, etcd 3.5 fails, and later versions return a hash from before the compaction. But it
-    // may still be the newest revision.
+    // For the compact revision itself, etcd 3.5 fails, and later versions return a hash from before
+    // the compaction. But it may still be the newest revision.
     let is_compacted = compact_revision_within(client, ZERO, 0, HASH_LIMIT).await? >= revision;
     if is_compacted && present_within(client, HASH_LIMIT).await?.revision != revision {
         return Ok(None);
@@ -98,8 +101,8 @@ pub(crate) async fn checkpoint(
     Ok(Some(Checkpoint { revision, compacted, hash: found.hash, digest: Bytes::new() }))
 }
 
-/// Returns a cluster's compact revision if it is above 1 and above `known`, and else `known`. The user must be allowed to read
-/// `key`.
+/// Returns a cluster's compact revision if it is above 1 and above `known`, and else `known`. The
+/// user must be allowed to read `key`.
 ///
 /// # Errors
 /// If the cluster does not respond.
@@ -114,7 +117,8 @@ async fn compact_revision_within(
     limit: Duration,
 ) -> Result<i64, Error> {
     let revision = known.max(1);
-    // Only a rejected watch tells the number. A watch that is not rejected would make the server read its whole history.
+    // Only a rejected watch tells the number. A watch that is not rejected would make the server
+    // read its whole history.
     let request =
         RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };
     match client.range(request, Some(limit)).await {

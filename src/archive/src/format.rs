@@ -9,9 +9,10 @@
 //! | `waivers/SEQUENCE-TIME.NUMBER` | a [`Waiver`] for the lost objects that it names |
 //! | `parts/SEQUENCE-TIME/NUMBER.zst` | a piece of a backup; `cat *.zst \| zstd -d` gives the file for `etcdutl` |
 //!
-//! All but the parts consist of [`MAGIC`], one byte for the version, a protobuf message compressed with zstd, and the SHA-256 of
-//! all that. `keys.rs` describes their encrypted form; an encrypted part ends with `.zst.age`. Times are milliseconds since the
-//! Unix epoch. Never reuse a field number.
+//! All but the parts consist of [`MAGIC`], one byte for the version, a protobuf message compressed
+//! with zstd, and the SHA-256 of all that. `keys.rs` describes their encrypted form; an encrypted
+//! part ends with `.zst.age`. Times are milliseconds since the Unix epoch. Never reuse a field
+//! number.
 
 use bytes::Bytes;
 use mainstay_proto::mvccpb::Event;
@@ -22,7 +23,8 @@ use crate::Error;
 
 const MAGIC: &[u8] = b"mainstay-archive";
 const VERSION: u8 = 1;
-/// The version of an encrypted archive's header. It stops releases that would continue the archive without encryption.
+/// The version of an encrypted archive's header. It stops releases that would continue the archive
+/// without encryption.
 const ENCRYPTED: u8 = 2;
 const HASH_BYTES: usize = 32;
 
@@ -149,7 +151,8 @@ pub(crate) struct Position {
     /// The size of all events since the first segment, without compression.
     #[prost(uint64, tag = "7")]
     pub event_bytes: u64,
-    /// An index of the cluster's Raft log. A restored cluster begins at 1 again, even if its revision was moved on.
+    /// An index of the cluster's Raft log. A restored cluster begins at 1 again, even if its
+    /// revision was moved on.
     #[prost(uint64, tag = "8")]
     pub raft_index: u64,
     // Field 9 was a list of periods over which a clock went back.
@@ -170,7 +173,8 @@ pub(crate) struct Position {
     pub users_ms: u64,
 }
 
-/// A response to HashKV. The hash covers the whole history that the cluster keeps, up to a revision.
+/// A response to HashKV. The hash covers the whole history that the cluster keeps, up to a
+/// revision.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Checkpoint {
     #[prost(int64, tag = "1")]
@@ -196,7 +200,8 @@ pub(crate) struct Span {
     pub last_ms: u64,
 }
 
-/// The state of the archiver's work besides the log. With it, a reader can tell what is overdue or lost.
+/// The state of the archiver's work besides the log. With it, a reader can tell what is overdue or
+/// lost.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Upkeep {
     /// The settings of the archiver.
@@ -227,7 +232,8 @@ pub(crate) struct Upkeep {
     /// Why the next one could not be completed, if it could not.
     #[prost(string, tag = "10")]
     pub verify_failure: String,
-    /// The last losses that archivers have found, oldest first. A waiver for one covers all earlier ones.
+    /// The last losses that archivers have found, oldest first. A waiver for one covers all earlier
+    /// ones.
     #[prost(message, repeated, tag = "11")]
     pub losses: Vec<Loss>,
 }
@@ -299,7 +305,8 @@ pub(crate) struct LeaseNote {
 pub(crate) struct Base {
     #[prost(message, required, tag = "1")]
     pub identity: Identity,
-    /// A segment that was written before the backup began. All later revisions are in the segments after it.
+    /// A segment that was written before the backup began. All later revisions are in the segments
+    /// after it.
     #[prost(message, required, tag = "2")]
     pub after: Position,
     /// The hash of that segment.
@@ -333,7 +340,8 @@ pub(crate) struct Base {
     /// A hash of what the API showed of users and roles after `auth_version`, or nothing.
     #[prost(bytes = "bytes", tag = "13")]
     pub accounts: Bytes,
-    /// The names of the latest bases before `previous`. So a lost base does not hide the loss of an older one.
+    /// The names of the latest bases before `previous`. So a lost base does not hide the loss of an
+    /// older one.
     #[prost(string, repeated, tag = "14")]
     pub earlier: Vec<String>,
 }

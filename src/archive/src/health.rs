@@ -1,7 +1,9 @@
-//! Decides whether an archive is well. `archive status`, `doctor` and the archiver's metrics all use these rules.
+//! Decides whether an archive is well. `archive status`, `doctor` and the archiver's metrics all
+//! use these rules.
 //!
-//! **The promise:** without a problem at [`Depth::Latest`], a restore of the latest state works. Its keys are those of the
-//! cluster at [`Report::restorable_ms`] or later, and its users are those at [`Report::users_ms`] or later.
+//! **The promise:** without a problem at [`Depth::Latest`], a restore of the latest state works.
+//! Its keys are those of the cluster at [`Report::restorable_ms`] or later, and its users are those
+//! at [`Report::users_ms`] or later.
 
 use std::time::Duration;
 
@@ -25,7 +27,8 @@ const FUTURE_MAX_MS: u64 = 60_000;
 pub enum Depth {
     /// The listings. They show missing objects, and parts of the wrong size.
     Listings,
-    /// Also all that the latest state needs. The state is rebuilt, and compared with the hash that the cluster has reported.
+    /// Also all that the latest state needs. The state is rebuilt, and compared with the hash that
+    /// the cluster has reported.
     Latest,
     /// Also all older objects.
     All,
@@ -81,8 +84,8 @@ pub struct Report {
 }
 
 impl Archive {
-    /// Examines the archive. It is an error if its latest restore point is more than `lag_max` late at
-    /// `now`. The archiver's interval comes on top of that.
+    /// Examines the archive. It is an error if its latest restore point is more than `lag_max` late
+    /// at `now`. The archiver's interval comes on top of that.
     ///
     /// # Errors
     /// If the bucket fails.
@@ -161,7 +164,8 @@ impl Archive {
         depth: Depth,
         scratch: &Scratch,
     ) -> Result<(Inventory, Result<(), Error>), Error> {
-        // NB: Both must have the same end, or the report could promise a segment that nobody has read.
+        // NB: Both must have the same end, or the report could promise a segment that nobody has
+        // read.
         let end = self.head().await?.position;
         let restore = match depth {
             Depth::Listings => Ok(()),
@@ -205,7 +209,8 @@ fn period(ms: u64) -> String {
     units::time(ms as f64 / 1000.0)
 }
 
-/// Tells whether work with this interval is late. A clock that went back makes it late too, until it is done again.
+/// Tells whether work with this interval is late. A clock that went back makes it late too, until
+/// it is done again.
 fn is_late(end: &Position, done_ms: u64, interval_ms: u64) -> bool {
     end.complete_ms.abs_diff(done_ms) > interval_ms + GRACE_MS.max(interval_ms / 4)
 }
@@ -226,7 +231,8 @@ pub(crate) fn is_base_overdue(end: &Position, base: &Base) -> bool {
         && end.upkeep.as_ref().is_some_and(|it| is_late(end, base.time_ms, it.base_interval_ms))
 }
 
-/// Returns the work that the archiver has left undone up to this position. `base` is the newest usable one.
+/// Returns the work that the archiver has left undone up to this position. `base` is the newest
+/// usable one.
 pub(crate) fn upkeep_problems(end: &Position, base: &Base) -> Vec<Problem> {
     let Some(upkeep) = &end.upkeep else { return Vec::new() };
     let age = |ms: u64| period(end.complete_ms.abs_diff(ms));

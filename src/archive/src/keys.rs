@@ -1,15 +1,17 @@
 //! Encrypts and authenticates objects on the client.
 //!
-//! Each object is an [age](https://age-encryption.org/v1) file for all keys, so any one of them opens it. But anybody who knows
-//! a public key can make such a file. So the plaintext of a *record* (a segment, the description of a base, or a waiver) also
-//! proves that its author had the secret:
+//! Each object is an [age](https://age-encryption.org/v1) file for all keys, so any one of them
+//! opens it. But anybody who knows a public key can make such a file. So the plaintext of a
+//! *record* (a segment, the description of a base, or a waiver) also proves that its author had the
+//! secret:
 //!
 //! ```text
 //!   number of tags (1 byte) │ a tag of 32 bytes for each key │ the record
 //!   tag = HMAC-SHA-256(HKDF-SHA-256(secret key in capital letters), name of the object │ 0 │ record)
 //! ```
 //!
-//! The parts of a base have no tags, because its description has their hashes. So `age -d` alone recovers them.
+//! The parts of a base have no tags, because its description has their hashes. So `age -d` alone
+//! recovers them.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -28,7 +30,8 @@ const AGE_MAGIC: &[u8] = b"age-encryption.org/v1\n";
 const TAG_BYTES: usize = 32;
 const KEYS_MAX: usize = 16;
 
-/// The secret keys of an archive. The default has none, and stands for an archive without encryption.
+/// The secret keys of an archive. The default has none, and stands for an archive without
+/// encryption.
 #[derive(Clone, Default)]
 pub struct Keys(Arc<Vec<Key>>);
 

@@ -1,31 +1,40 @@
-//! A continuous backup of a cluster in an object store. It uses only etcd's public API, so it works for etcd too.
+//! A continuous backup of a cluster in an object store. It uses only etcd's public API, so it works
+//! for etcd too.
 //!
 //! ```text
 //!   cluster ──watch────→ archiver ──→ log/…/1 ← 2 ← 3 ← 4 ← 5 ← …     segments, each with the hash of the one before
 //!           ──snapshot─→          ──→ bases/1 ─┘     bases/4 ─┘       backups in etcd's format, each tied to a segment
 //! ```
 //!
-//! A *base* and the *segments* after it give every later revision. If a compaction overtakes the archiver, the log has a *gap*.
-//! The segments between two gaps are a *run*, and each run needs a base of its own. A gap counts as lost history.
+//! A *base* and the *segments* after it give every later revision. If a compaction overtakes the
+//! archiver, the log has a *gap*. The segments between two gaps are a *run*, and each run needs a
+//! base of its own. A gap counts as lost history.
 //!
 //! - [`archiver`] writes an archive.
-//! - [`Archive`] reads one: a restore point as a backup, and the history of keys. It also reports on its health, verifies it, and
-//!   gives up old or lost history.
+//! - [`Archive`] reads one: a restore point as a backup, and the history of keys. It also reports
+//!   on its health, verifies it, and gives up old or lost history.
 //! - [`Keys`] encrypt and authenticate the objects.
-//! - [`Bucket`] is the object store. `mainstayctl` has the real ones, and the simulator has one that fails.
+//! - [`Bucket`] is the object store. `mainstayctl` has the real ones, and the simulator has one
+//!   that fails.
 //!
 //! # Invariants
-//! - An object never changes. An archiver creates a segment only if its number is free, so the bucket decides who writes.
-//! - A segment has whole revisions. Within a run, each revision is in exactly one segment, in order.
-//! - A reader returns exactly the restore point that the caller asks for, or an error. It never returns an older one instead.
-//! - A run has one history. The log records the cluster's HashKV, which each archiver and each restore compares.
+//! - An object never changes. An archiver creates a segment only if its number is free, so the
+//!   bucket decides who writes.
+//! - A segment has whole revisions. Within a run, each revision is in exactly one segment, in
+//!   order.
+//! - A reader returns exactly the restore point that the caller asks for, or an error. It never
+//!   returns an older one instead.
+//! - A run has one history. The log records the cluster's HashKV, which each archiver and each
+//!   restore compares.
 //! - History disappears only behind a waiver. Any other missing object is an error.
 //!
 //! # What is not exact
 //! - Times come from the archiver's clock. If it has shown a time twice, readers reject that time.
-//! - Every key keeps its lease, and each lease starts again with its whole TTL. A lease without keys can be missing if it is
-//!   less than ten seconds old. One that has ended can come back, and then expires again.
-//! - The API does not show the hashes of passwords. So a change of users or roles causes a new base.
+//! - Every key keeps its lease, and each lease starts again with its whole TTL. A lease without
+//!   keys can be missing if it is less than ten seconds old. One that has ended can come back, and
+//!   then expires again.
+//! - The API does not show the hashes of passwords. So a change of users or roles causes a new
+//!   base.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
@@ -56,7 +65,8 @@ pub use retention::Expired;
 pub use spool::{Scratch, Spool};
 pub use verify::Verified;
 
-/// The accuracy of times. A state is valid for a time if it was still the newest one at most this long before.
+/// The accuracy of times. A state is valid for a time if it was still the newest one at most this
+/// long before.
 const TOLERANCE_MS: u64 = 1000;
 
 /// Why an archive cannot be written or read.

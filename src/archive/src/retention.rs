@@ -1,8 +1,9 @@
 //! Gives up history, because it is old or because it is lost.
 //!
-//! Both write a *waiver*. That of an expiry covers all that is older than a base. That of an acknowledgement covers only the objects
-//! that it names, and the losses that the log has recorded before a base. Without a waiver, a missing object is a loss, so an
-//! emptied bucket or a lifecycle rule cannot pass for an expiry.
+//! Both write a *waiver*. That of an expiry covers all that is older than a base. That of an
+//! acknowledgement covers only the objects that it names, and the losses that the log has recorded
+//! before a base. Without a waiver, a missing object is a loss, so an emptied bucket or a lifecycle
+//! rule cannot pass for an expiry.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use crate::format::{
 };
 use crate::{Archive, Depth, Error, Scratch, millis};
 
-/// Parts without a base are deleted at this age. Until then, a deposed archiver might still complete them.
+/// Parts without a base are deleted at this age. Until then, a deposed archiver might still
+/// complete them.
 const ORPHAN_AGE: Duration = Duration::from_secs(3600);
 
 /// What an expiry deletes.
@@ -42,7 +44,8 @@ impl Archive {
         let base = self.bases.last().filter(|base| base.label() >= *last);
         let Some(base) = base.filter(|_| inventory.has_latest && restore.is_ok()) else {
             return Err(Error::RestorePoint(
-                "no usable base follows the loss. Wait for the archiver's next one, or start `archive run` with --new-base"
+                "no usable base follows the loss. Wait for the archiver's next one, or start \
+                 `archive run` with --new-base"
                     .to_owned(),
             ));
         };
@@ -65,8 +68,8 @@ impl Archive {
         Err(Error::object(name, "was just written by somebody else; try again"))
     }
 
-    /// Returns the last of the first bases that are older than `keep`, both by the clients' clocks and by the bucket's. So one
-    /// wrong clock deletes nothing.
+    /// Returns the last of the first bases that are older than `keep`, both by the clients' clocks
+    /// and by the bucket's. So one wrong clock deletes nothing.
     async fn last_expired(&self, now_ms: u64, keep: Duration) -> Result<Option<&Base>, Error> {
         let before_last = segment_name(self.head().await?.position.sequence.saturating_sub(1));
         let bucket_ms = self.list(LOG, &before_last).await?.first().map_or(0, |it| it.stored_ms);
@@ -87,10 +90,12 @@ impl Archive {
         Ok(last)
     }
 
-    /// Deletes what the restore points of the last `keep` do not need. With `is_dry_run`, it only counts.
+    /// Deletes what the restore points of the last `keep` do not need. With `is_dry_run`, it only
+    /// counts.
     ///
     /// # Errors
-    /// If the bucket fails, or if the base that would become the oldest one is not usable. An expiry can be repeated at any time.
+    /// If the bucket fails, or if the base that would become the oldest one is not usable. An
+    /// expiry can be repeated at any time.
     pub async fn expire(
         &self,
         now: Duration,

@@ -20,7 +20,8 @@ use crate::{Archive, Error, RestorePoint, Scratch, State, millis, offload};
 /// The most leases whose TTL is compared. Each one costs a call.
 const TTLS_MAX: usize = 1000;
 
-/// How long a verification waits for the next missing lease. An archiver lists them every eight seconds, and then asks for each one.
+/// How long a verification waits for the next missing lease. An archiver lists them every eight
+/// seconds, and then asks for each one.
 const LEASE_DELAY_MS: u64 = 30_000;
 
 /// The result of a verification that has found no difference.
@@ -30,7 +31,8 @@ pub struct Verified {
     pub revision: i64,
     /// Its time in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The revision up to which the keys match a hash that the cluster has reported to the archiver.
+    /// The revision up to which the keys match a hash that the cluster has reported to the
+    /// archiver.
     pub checked_revision: Option<i64>,
     /// The number of restored keys.
     pub keys: u64,
@@ -58,7 +60,8 @@ struct Restored {
 }
 
 impl Archive {
-    /// Restores the latest state on `worker`. With a client, it compares keys, leases, users and roles with the cluster.
+    /// Restores the latest state on `worker`. With a client, it compares keys, leases, users and
+    /// roles with the cluster.
     ///
     /// # Errors
     /// [`Error::Mismatch`] if something differs, and all errors of a restore.
@@ -70,7 +73,8 @@ impl Archive {
     ) -> Result<Verified, Error> {
         let end = self.head().await?.position;
         let (mut live, mut leases, mut is_behind) = (None, Vec::new(), false);
-        // The download can take longer than the cluster keeps this revision, so the questions come first.
+        // The download can take longer than the cluster keeps this revision, so the questions come
+        // first.
         if let Some(client) = client {
             let found = cluster::present(client).await?;
             cluster::check(&found, self.identity.unwrap_or_default(), end.revision)?;
@@ -94,13 +98,15 @@ impl Archive {
         }
         if !has_hash {
             skip(
-                "the keys were not compared, because the cluster has compacted the archive's last revision",
+                "the keys were not compared, because the cluster has compacted the archive's last \
+                 revision",
             );
         }
         let found = accounts_of(client).await;
         if cluster::auth_version(client).await? != auth_version {
             skip(
-                "users and roles were not compared, because they have changed since the newest base",
+                "users and roles were not compared, because they have changed since the newest \
+                 base",
             );
         } else if found? != accounts {
             return Err(Error::Mismatch(
@@ -114,7 +120,8 @@ impl Archive {
         Ok(verified)
     }
 
-    /// Checks that the archive has the leases that were `alive`, or gets them soon. Returns whether it could decide that.
+    /// Checks that the archive has the leases that were `alive`, or gets them soon. Returns whether
+    /// it could decide that.
     async fn compare_leases(
         &self,
         client: &Client,
@@ -176,7 +183,8 @@ async fn granted_ttls(client: &Client, ids: Vec<i64>) -> Result<BTreeMap<i64, i6
 /// The role that may do everything. Servers invent its permissions.
 const ROOT: &str = "root";
 
-/// Returns a hash of the cluster's users and roles, without the passwords. It is empty if a call fails.
+/// Returns a hash of the cluster's users and roles, without the passwords. It is empty if a call
+/// fails.
 pub(crate) async fn accounts_hash(client: &Client) -> Bytes {
     let Ok(Accounts { users, roles }) = accounts_of(client).await else { return Bytes::new() };
     let users = users.into_iter().map(|(name, roles)| {

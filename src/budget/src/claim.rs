@@ -1,4 +1,5 @@
-//! The handles through which connections and requests use a shared pool. Dropping a handle gives back what it stands for.
+//! The handles through which connections and requests use a shared pool. Dropping a handle gives
+//! back what it stands for.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -101,7 +102,8 @@ impl Account {
     }
 }
 
-/// The memory of one request or connection. Clones share it. The default has no limit, and is for the member's own work.
+/// The memory of one request or connection. Clones share it. The default has no limit, and is for
+/// the member's own work.
 ///
 /// One task must wait for [`Claim::shed`], and then drop everything that the request holds.
 #[derive(Clone, Default)]
@@ -224,7 +226,8 @@ impl Claim {
         }
     }
 
-    /// Charges memory that cannot be refused, such as data that has arrived. A full pool sheds its heaviest users.
+    /// Charges memory that cannot be refused, such as data that has arrived. A full pool sheds its
+    /// heaviest users.
     pub fn charge(&self, bytes: usize) -> Charge {
         self.0.iter().for_each(|open| open.add(bytes));
         self.added(bytes)
@@ -242,7 +245,8 @@ impl Claim {
         }
     }
 
-    /// Completes when the claim has to give its memory to others. Only the task that polled last is woken.
+    /// Completes when the claim has to give its memory to others. Only the task that polled last is
+    /// woken.
     pub fn poll_shed(&self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(open) = &self.0 else { return Poll::Pending };
         open.signals.on_shed.register(cx.waker());
@@ -269,8 +273,9 @@ impl Claim {
         self.0.as_ref().map(|open| open.budget().ledger().owner(open.account().id).name.clone())
     }
 
-    /// Lets another account of the same budget pay for the claim, because the client has turned out to be somebody else.
-    /// It has no effect after an earlier transfer, or if that account cannot hold the memory.
+    /// Lets another account of the same budget pay for the claim, because the client has turned out
+    /// to be somebody else. It has no effect after an earlier transfer, or if that account cannot
+    /// hold the memory.
     pub fn transfer(&self, to: &Account) {
         self.transfer_for(to, RequestKind::default());
     }
@@ -312,7 +317,8 @@ impl Drop for Hold {
     }
 }
 
-/// Some bytes of a claim. Keep it with the memory that it stands for. The default has no bytes and no limit.
+/// Some bytes of a claim. Keep it with the memory that it stands for. The default has no bytes and
+/// no limit.
 #[derive(Debug, Default)]
 #[must_use = "dropping a charge frees its bytes"]
 pub struct Charge {

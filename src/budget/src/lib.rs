@@ -1,4 +1,5 @@
-//! The memory budget of a member. Everything whose size a client or a peer chooses is charged to it.
+//! The memory budget of a member. Everything whose size a client or a peer chooses is charged to
+//! it.
 //!
 //! An eighth of the budget is a floor for Raft and the store. Their parts keep to their
 //! [limits](Budget::limit), [report](Budget::report) their use, and never wait for clients. Clients
@@ -122,8 +123,8 @@ pub enum Shortage {
     Busy,
     /// The request would not fit even into an empty pool.
     #[error(
-        "the request needs {needed} bytes of memory, and one request may use {most}; ask for less, or give the \
-         server more memory (see --memory-budget-bytes)"
+        "the request needs {needed} bytes of memory, and one request may use {most}; ask for \
+         less, or give the server more memory (see --memory-budget-bytes)"
     )]
     TooLarge {
         /// The bytes that the request needs.
@@ -155,7 +156,8 @@ impl Usage {
     }
 }
 
-/// What was asked of all pools in some time. The fuzzer compares it with what the member has really allocated.
+/// What was asked of all pools in some time. The fuzzer compares it with what the member has really
+/// allocated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
     /// By how many bytes the use of the pools has risen at its highest.
@@ -341,7 +343,8 @@ impl Budget {
         usage
     }
 
-    /// Returns the demand since the last call. The peak is an upper bound, because it adds the peaks of the pools.
+    /// Returns the demand since the last call. The peak is an upper bound, because it adds the
+    /// peaks of the pools.
     pub fn take_demand(&self) -> Demand {
         let reported = self.0.reported_growth.swap(0, Ordering::Relaxed);
         let Demand { peak, charged } = self.ledger().take_demand();

@@ -1,13 +1,15 @@
-//! Tests that compare `jepsen/compatibility.tsv` with the code. This table lists what users of etcd can see: requests, flags, pages,
-//! metrics, errors, log lines, commands, files and behaviour. Each row has five columns: kind, name, state, proof and reason.
+//! Tests that compare `jepsen/compatibility.tsv` with the code. This table lists what users of etcd
+//! can see: requests, flags, pages, metrics, errors, log lines, commands, files and behaviour. Each
+//! row has five columns: kind, name, state, proof and reason.
 //!
 //! - `works`: Mainstay does what etcd does.
 //! - `differs`: Mainstay does it in another way on purpose. The reason says how and why.
 //! - `no effect`: Mainstay accepts the flag and does not need it.
 //! - `missing`: Mainstay does not have it.
 //!
-//! All states except `missing` need a proof. A proof is a test under `src/`, such as `config::tests::defaults_are_etcds`,
-//! or a string in another file, such as `jepsen/e2e/tools/compat.cases: etcdctl get a`. ` | ` separates several proofs. All states
+//! All states except `missing` need a proof. A proof is a test under `src/`, such as
+//! `config::tests::defaults_are_etcds`, or a string in another file, such as
+//! `jepsen/e2e/tools/compat.cases: etcdctl get a`. ` | ` separates several proofs. All states
 //! except `works` need a reason.
 //!
 //! If you add a flag, a metric or a command, the tests print the row that is missing.
@@ -28,9 +30,11 @@ struct Row {
     reason: String,
 }
 
+/// Reads a file of the repository, and joins the lines that end with a backslash.
 fn read(path: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path);
-    std::fs::read_to_string(&path).unwrap_or_default()
+    let text = std::fs::read_to_string(&path).unwrap_or_default();
+    text.split("\\\n").map(str::trim_start).collect()
 }
 
 fn table() -> Vec<Row> {
@@ -63,7 +67,8 @@ enum Code {
 
 type Items = BTreeMap<(&'static str, String), Code>;
 
-/// Returns the strings between quotation marks that begin with `prefix` and have only letters, digits and underscores.
+/// Returns the strings between quotation marks that begin with `prefix` and have only letters,
+/// digits and underscores.
 fn names<'t>(text: &'t str, prefix: &'t str) -> impl Iterator<Item = &'t str> {
     let is_name = |part: &&str| part.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     text.split('"').filter(move |part| part.starts_with(prefix)).filter(is_name)
@@ -89,7 +94,8 @@ fn requests(items: &mut Items) {
     }
 }
 
-/// Finds the paths of the JSON gateway. Their table contains names of services, and for each one pairs of a path and a method.
+/// Finds the paths of the JSON gateway. Their table contains names of services, and for each one
+/// pairs of a path and a method.
 fn paths(items: &mut Items) {
     let text = read("src/server/src/http/gateway/paths.rs");
     let paths = between(&text, "const PATHS", "\n];").expect("the table of the paths");
@@ -121,7 +127,7 @@ fn pages_and_metrics(items: &mut Items) {
 }
 
 fn flags(items: &mut Items) {
-    let text = read("src/config/src/flags.rs");
+    let text = read("src/config/src/flags.rs").replace(",\n        ", ", ");
     for line in text.lines() {
         if let Some(name) = between(line, "    flag(\"", "\"") {
             let reason = |handling| between(line, &format!(" {handling}(\""), "\")");

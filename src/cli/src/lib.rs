@@ -1,4 +1,5 @@
-//! The programs for the command line: `mainstayctl` for a running cluster, and `mainstayutl` for files.
+//! The programs for the command line: `mainstayctl` for a running cluster, and `mainstayutl` for
+//! files.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -10,7 +10,8 @@ use mainstay_config as config;
 use crate::ctl::{cli, globals};
 use crate::utl;
 
-/// Writes the folders `man`, `bash`, `zsh` and `fish` into `dir`. The completions also exist under etcd's names.
+/// Writes the folders `man`, `bash`, `zsh` and `fish` into `dir`. The completions also exist under
+/// etcd's names.
 ///
 /// # Errors
 /// If a file cannot be written.

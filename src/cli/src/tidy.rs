@@ -1,4 +1,5 @@
-//! Tests that check the rules about the source that neither cargo nor clippy can enforce (see `src/clippy.toml`).
+//! Tests that check the rules about the source that neither cargo nor clippy can enforce (see
+//! `src/clippy.toml`).
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +26,8 @@ fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
     }
 }
 
-/// Returns every file below `src/`. Its name is its crate and its path in that crate, as in `store/mvcc/read.rs`.
+/// Returns every file below `src/`. Its name is its crate and its path in that crate, as in
+/// `store/mvcc/read.rs`.
 pub(crate) fn files() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut paths = Vec::new();
@@ -48,8 +50,8 @@ fn is_for_tests(line: &str) -> bool {
     line == "#[cfg(test)]" || line.starts_with("#[cfg(all(test,")
 }
 
-/// Returns the files without those that are compiled only for tests. Their parent module declares them under
-/// `#[cfg(test)]`.
+/// Returns the files without those that are compiled only for tests. Their parent module declares
+/// them under `#[cfg(test)]`.
 pub(crate) fn production_files() -> Vec<(String, String)> {
     let mut files = files();
     let mut tests = Vec::new();
@@ -75,7 +77,8 @@ fn code(text: &str) -> Vec<(usize, &str)> {
     while let Some((number, line)) = lines.next() {
         if is_for_tests(line) {
             let indent = line.len() - line.trim_start().len();
-            // The item ends at the first line that has the same indentation and ends with a brace or a semicolon.
+            // The item ends at the first line that has the same indentation and ends with a brace
+            // or a semicolon.
             lines.by_ref().find(|(_, line)| {
                 let depth = line.len() - line.trim_start().len();
                 depth == indent && (line.ends_with('}') || line.ends_with(';'))

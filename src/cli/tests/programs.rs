@@ -1,4 +1,5 @@
-//! The programs run. These tests also make `cargo test` build the programs, for tests with real processes.
+//! The programs run. These tests also make `cargo test` build the programs, for tests with real
+//! processes.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! Authentication: the client's token, fetched at its first call and again when a server no longer accepts it.
+//! Authentication: the client's token, fetched at its first call and again when a server no longer
+//! accepts it.
 
 use std::future::Future;
 use std::sync::PoisonError;
@@ -64,8 +65,9 @@ pub(super) fn signed<T>(mut request: Request<T>, token: Option<AsciiMetadataValu
 }
 
 impl Client {
-    /// Waits for a connection, and returns it with the token for a call. If the connection breaks during authentication,
-    /// the client authenticates at the next endpoint, because a second token does no harm.
+    /// Waits for a connection, and returns it with the token for a call. If the connection breaks
+    /// during authentication, the client authenticates at the next endpoint, because a second token
+    /// does no harm.
     ///
     /// # Errors
     /// [`Error::Authenticate`] if the server rejects user or password.
@@ -85,7 +87,8 @@ impl Client {
         }
     }
 
-    /// Returns the token for a call over this channel, after authenticating if that was not done yet.
+    /// Returns the token for a call over this channel, after authenticating if that was not done
+    /// yet.
     async fn token(&self, channel: &Channel) -> Result<Option<AsciiMetadataValue>, Error> {
         let known = self.shared.token.lock().unwrap_or_else(PoisonError::into_inner).clone();
         match known {
@@ -126,8 +129,8 @@ impl Client {
         can_help
     }
 
-    /// Opens a stream with the client's token, and once more with a new one if the server rejects the first. Returns the
-    /// stream and its channel.
+    /// Opens a stream with the client's token, and once more with a new one if the server rejects
+    /// the first. Returns the stream and its channel.
     pub(super) async fn open_signed<T, F, A>(&self, mut open: F) -> Result<(T, Channel), Error>
     where
         F: FnMut(Channel, Option<AsciiMetadataValue>) -> A,

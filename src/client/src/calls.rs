@@ -25,7 +25,8 @@ use super::auth::signed;
 use super::{Client, Effect, Error};
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident = $service:ident($request:ty) -> $response:ty, $effect:ident;)*) => {
+    ($($(#[$doc:meta])* $name:ident = $service:ident($request:ty) -> $response:ty,
+        $effect:ident;)*) => {
         impl Client {$(
             $(#[$doc])*
             ///
@@ -110,7 +111,8 @@ calls! {
     /// Deletes a user.
     user_delete = AuthClient(AuthUserDeleteRequest) -> AuthUserDeleteResponse, Writes;
     /// Gives a user another password.
-    user_change_password = AuthClient(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse, Writes;
+    user_change_password = AuthClient(AuthUserChangePasswordRequest)
+        -> AuthUserChangePasswordResponse, Writes;
     /// Gives a user a role.
     user_grant_role = AuthClient(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse, Writes;
     /// Takes a role from a user.
@@ -124,9 +126,11 @@ calls! {
     /// Deletes a role.
     role_delete = AuthClient(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse, Writes;
     /// Gives a role a permission.
-    role_grant_permission = AuthClient(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse, Writes;
+    role_grant_permission = AuthClient(AuthRoleGrantPermissionRequest)
+        -> AuthRoleGrantPermissionResponse, Writes;
     /// Takes a permission from a role.
-    role_revoke_permission = AuthClient(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse, Writes;
+    role_revoke_permission = AuthClient(AuthRoleRevokePermissionRequest)
+        -> AuthRoleRevokePermissionResponse, Writes;
     /// Transfers leadership.
     move_leader = MaintenanceClient(MoveLeaderRequest) -> MoveLeaderResponse, Writes;
     /// Asks whether the server knows a service.
@@ -134,7 +138,8 @@ calls! {
 }
 
 impl Client {
-    /// Adds the deadline to a message, so that the server can stop when the caller does not wait any more.
+    /// Adds the deadline to a message, so that the server can stop when the caller does not wait
+    /// any more.
     fn bounded<T>(&self, message: T, limit: Option<Duration>) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(limit) = limit.filter(|_| !self.is_patient) {
@@ -143,8 +148,8 @@ impl Client {
         request
     }
 
-    /// Rejects a message that is too large, with grpc-go's error. NB: tonic would only notice this while it
-    /// sends the message, and would break the stream without a reason.
+    /// Rejects a message that is too large, with grpc-go's error. NB: tonic would only notice this
+    /// while it sends the message, and would break the stream without a reason.
     fn check_size(&self, message: &impl Message) -> Result<(), Error> {
         let (size, limit) = (message.encoded_len(), self.shared.send_bytes_max);
         if size <= limit {

@@ -1,7 +1,8 @@
 //! Locks and elections with ordinary keys, as etcd's client libraries make them.
 //!
-//! Each candidate has a key `NAME/LEASE` on its lease, and the first created key belongs to the owner. The server's lock
-//! service uses the same keys. But its calls end when their connection breaks, and the waits here go on.
+//! Each candidate has a key `NAME/LEASE` on its lease, and the first created key belongs to the
+//! owner. The server's lock service uses the same keys. But its calls end when their connection
+//! breaks, and the waits here go on.
 
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -19,8 +20,8 @@ pub struct Candidate {
     created: i64,
 }
 
-/// Reads one key below a prefix that ends with a slash: the one that was created first, or the last one that was
-/// created up to `created_max`.
+/// Reads one key below a prefix that ends with a slash: the one that was created first, or the last
+/// one that was created up to `created_max`.
 fn one_below(prefix: &Bytes, created_max: Option<i64>) -> RangeRequest {
     let mut end = prefix.to_vec();
     end.pop();
@@ -41,7 +42,8 @@ impl Client {
     /// Puts a candidate at the end of a queue. No other candidate may have the same lease.
     ///
     /// # Errors
-    /// When the server rejects the key. If the result is unknown, the key may exist until its lease ends.
+    /// When the server rejects the key. If the result is unknown, the key may exist until its lease
+    /// ends.
     pub async fn queue_up(
         &self,
         name: &[u8],
@@ -55,8 +57,8 @@ impl Client {
         Ok(Candidate { key, prefix, created })
     }
 
-    /// Waits until a candidate is the owner, and returns its key. The response is empty if its key does not exist any
-    /// more.
+    /// Waits until a candidate is the owner, and returns its key. The response is empty if its key
+    /// does not exist any more.
     ///
     /// # Errors
     /// When the server permanently rejects the read or the watch.

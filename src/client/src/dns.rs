@@ -2,8 +2,8 @@
 
 use mainstay_runtime::{Resolver, Service};
 
-/// Returns the servers that a domain lists for clients, and whether each one uses TLS. `suffix` is the end of the name of the
-/// service, or an empty string.
+/// Returns the servers that a domain lists for clients, and whether each one uses TLS. `suffix` is
+/// the end of the name of the service, or an empty string.
 ///
 /// # Errors
 /// If there are neither records for servers with TLS nor for servers without it.

@@ -27,8 +27,8 @@ fn sized(status: Status) -> Status {
 }
 
 impl Error {
-    /// Converts a status. If the status is about a deadline, the result is `Deadline`, no matter who noticed
-    /// it.
+    /// Converts a status. If the status is about a deadline, the result is `Deadline`, no matter
+    /// who noticed it.
     pub(super) fn of(status: Status) -> Self {
         match status.code() {
             Code::DeadlineExceeded => Self::Deadline(None),
@@ -46,7 +46,8 @@ impl Error {
         }
     }
 
-    /// Returns all details, including the reason why there was no connection. The printed message is shorter.
+    /// Returns all details, including the reason why there was no connection. The printed message
+    /// is shorter.
     #[must_use]
     pub fn detail(&self) -> String {
         match self {
@@ -57,8 +58,8 @@ impl Error {
             Self::Deadline(Some(reason)) => rpc_error(
                 Code::DeadlineExceeded,
                 &format!(
-                    "latest balancer error: last connection error: connection error: \
-                     desc = \"transport: Error while dialing: {reason}\""
+                    "latest balancer error: last connection error: connection error: desc = \
+                     \"transport: Error while dialing: {reason}\""
                 ),
             ),
         }
@@ -66,11 +67,11 @@ impl Error {
 }
 
 impl fmt::Display for Error {
-    /// If the error comes from the server itself, only its message is printed. For other errors, the code is
-    /// printed too.
+    /// If the error comes from the server itself, only its message is printed. For other errors,
+    /// the code is printed too.
     ///
-    /// NB: etcd's client has a list of the server's errors. Here, the prefix of the message is enough, except for
-    /// the code `Unknown`, which means that the error is not on the list.
+    /// NB: etcd's client has a list of the server's errors. Here, the prefix of the message is
+    /// enough, except for the code `Unknown`, which means that the error is not on the list.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Deadline(_) => f.write_str("context deadline exceeded"),
@@ -125,7 +126,8 @@ mod tests {
                 Code::OutOfRange,
                 "Error, decoded message length too large: found 3 bytes, the limit is: 2 bytes"
             ),
-            "rpc error: code = ResourceExhausted desc = grpc: received message larger than max (3 vs. 2)"
+            "rpc error: code = ResourceExhausted desc = grpc: received message larger than max (3 \
+             vs. 2)"
         );
     }
 }

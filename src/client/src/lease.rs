@@ -38,9 +38,9 @@ impl Client {
 }
 
 impl KeepAlive {
-    /// Waits until the next renewal is due, renews the lease, and returns the response. If the lease does not
-    /// exist any more, the TTL in the response is not above zero. If the connection breaks, a new one is made,
-    /// because repeating a renewal does no harm.
+    /// Waits until the next renewal is due, renews the lease, and returns the response. If the
+    /// lease does not exist any more, the TTL in the response is not above zero. If the connection
+    /// breaks, a new one is made, because repeating a renewal does no harm.
     ///
     /// # Errors
     /// When the server permanently rejects the request.
@@ -71,7 +71,8 @@ impl KeepAlive {
             let id = self.id;
             let open = |channel, token| async move {
                 let (sender, receiver) = mpsc::channel(1);
-                // Send the first request at once, because a server may not respond to the stream before it.
+                // Send the first request at once, because a server may not respond to the stream
+                // before it.
                 let _ = sender.send(LeaseKeepAliveRequest { id }).await;
                 let request = signed(Request::new(ReceiverStream::new(receiver)), token);
                 let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;

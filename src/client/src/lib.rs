@@ -1,22 +1,27 @@
 //! A client for a cluster with several endpoints, with or without TLS.
 //!
-//! A [`Client`] has a [`Channel`] to each endpoint and sends a request over any connected one. If none is
-//! connected, it tries all of them until the deadline of the call. The same happens if a connection breaks before the
-//! request was sent. This is always safe, because no server has seen the request.
+//! A [`Client`] has a [`Channel`] to each endpoint and sends a request over any connected one. If
+//! none is connected, it tries all of them until the deadline of the call. The same happens if a
+//! connection breaks before the request was sent. This is always safe, because no server has seen
+//! the request.
 //!
-//! After a request was sent, the rule of etcd's client applies. If the response is `Unavailable`, a read is
-//! repeated with the next endpoint. A write is not repeated, because the server may have executed it, and only
-//! the caller knows whether a second execution would be wrong.
+//! After a request was sent, the rule of etcd's client applies. If the response is `Unavailable`, a
+//! read is repeated with the next endpoint. A write is not repeated, because the server may have
+//! executed it, and only the caller knows whether a second execution would be wrong.
 //!
 //! A learner rejects most requests. They go to another endpoint, too.
 //!
-//! A server may freeze while its connections stay open. The client notices this because the server does not respond to a
-//! ping. Then reads, watches and renewals of leases go to another endpoint, and so do new writes.
+//! A server may freeze while its connections stay open. The client notices this because the server
+//! does not respond to a ping. Then reads, watches and renewals of leases go to another endpoint,
+//! and so do new writes.
 //!
-//! - [`Client`] has a method for each unary call. [`watch`](Client::watch) returns a watch that survives a
-//!   broken connection ([`Watcher`](watch::Watcher)), and [`keep_alive`](Client::keep_alive) renews a lease.
-//! - [`queue_up`](Client::queue_up) and [`first_in_queue`](Client::first_in_queue) get locks and win elections.
-//! - [`unless_silent`](Client::unless_silent) and [`patient`](Client::patient) have time limits that suit a slow link.
+//! - [`Client`] has a method for each unary call. [`watch`](Client::watch) returns a watch that
+//!   survives a broken connection ([`Watcher`](watch::Watcher)), and
+//!   [`keep_alive`](Client::keep_alive) renews a lease.
+//! - [`queue_up`](Client::queue_up) and [`first_in_queue`](Client::first_in_queue) get locks and
+//!   win elections.
+//! - [`unless_silent`](Client::unless_silent) and [`patient`](Client::patient) have time limits
+//!   that suit a slow link.
 //! - [`Credentials`] say who the user is. The client authenticates at its first call.
 //! - [`servers`] finds the endpoints of a cluster in DNS.
 //! - [`Error`] has the same messages as in etcd's Go client, because scripts depend on them.
@@ -57,7 +62,8 @@ pub use self::endpoint::{BadEndpoint, Endpoint};
 pub use self::error::Error;
 pub use self::watch::WatchSpec;
 
-/// How much of a backup or a list may be in flight. It fills a link of 1 Gbit/s with a round trip of 130 ms.
+/// How much of a backup or a list may be in flight. It fills a link of 1 Gbit/s with a round trip
+/// of 130 ms.
 const WINDOW_BYTES: usize = 16 << 20;
 
 /// The connection settings of a client.
@@ -128,8 +134,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// The maximum number of times that a read is repeated.
 const RETRIES_MAX: u32 = 100;
 
-/// How often a client without a connection asks its channels to connect. Their backoff decides whether they
-/// try.
+/// How often a client without a connection asks its channels to connect. Their backoff decides
+/// whether they try.
 const CONNECT_PAUSE: Duration = Duration::from_millis(50);
 
 /// A client of one cluster. Clones share the connections.
@@ -250,8 +256,8 @@ impl Client {
         }
     }
 
-    /// Waits for a response that can also come from another endpoint. If the server of the channel is silent, this
-    /// returns `Unavailable`, unless there is no other endpoint.
+    /// Waits for a response that can also come from another endpoint. If the server of the channel
+    /// is silent, this returns `Unavailable`, unless there is no other endpoint.
     async fn unless_frozen<T>(
         &self,
         channel: &Channel,
@@ -263,7 +269,8 @@ impl Client {
         tokio::select! {
             biased;
             response = response => response,
-            () = channel.silent() => Err(Status::unavailable("the server does not respond to pings")),
+            () = channel.silent() => Err(Status::unavailable("the server does not respond to \
+                pings")),
         }
     }
 
@@ -313,7 +320,8 @@ impl Client {
             let may_repeat = effect == Effect::Reads
                 && status.code() == Code::Unavailable
                 && attempts < RETRIES_MAX;
-            // A learner rejects a request before it does anything. Each of the other endpoints may be a voter.
+            // A learner rejects a request before it does anything. Each of the other endpoints may
+            // be a voter.
             let is_learner = status.message() == "etcdserver: rpc not supported for learner"
                 && u32::try_from(self.shared.channels.len()).is_ok_and(|count| attempts < count);
             if !may_repeat && !is_learner && !was_not_sent(&status) {

@@ -1,7 +1,8 @@
 //! Time limits that never end a response while it is still arriving.
 //!
-//! On a slow link, one message can take many minutes. A short response can also wait behind the data of other calls, because they
-//! share a connection. Pings and occasional responses to other calls extend no limit, so a dead stream is still noticed.
+//! On a slow link, one message can take many minutes. A short response can also wait behind the
+//! data of other calls, because they share a connection. Pings and occasional responses to other
+//! calls extend no limit, so a dead stream is still noticed.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -15,7 +16,8 @@ use super::{Client, WINDOW_BYTES};
 /// If other calls get at least this much, a response may be waiting behind them.
 const BUSY_BYTES_PER_SECOND: u128 = 4000;
 
-/// A response that this much data has overtaken is not merely waiting. It is the window of a watch and that of a backup.
+/// A response that this much data has overtaken is not merely waiting. It is the window of a watch
+/// and that of a backup.
 const QUEUE_BYTES_MAX: u64 = 2 * WINDOW_BYTES as u64;
 
 impl Client {
@@ -28,7 +30,8 @@ impl Client {
     /// Waits for a future that reads responses of this client.
     ///
     /// # Errors
-    /// If the future has got no byte for `limit`, and the data of other calls does not explain that.
+    /// If the future has got no byte for `limit`, and the data of other calls does not explain
+    /// that.
     pub async fn unless_silent<T>(
         &self,
         limit: Duration,
@@ -39,7 +42,8 @@ impl Client {
     }
 }
 
-/// `received` counts the bytes of all calls. What it gains during a poll of the future belongs to the future.
+/// `received` counts the bytes of all calls. What it gains during a poll of the future belongs to
+/// the future.
 async fn wait<T>(
     runtime: &Runtime,
     limit: Duration,
@@ -79,7 +83,8 @@ mod tests {
 
     use super::*;
 
-    /// Tells whether a response arrives that takes five limits. It gets `own` bytes in each step, and other calls get `others`.
+    /// Tells whether a response arrives that takes five limits. It gets `own` bytes in each step,
+    /// and other calls get `others`.
     ///
     /// One task polls everything in a fixed order, so the load of the machine changes nothing.
     fn arrives(own: u64, others: u64) -> bool {

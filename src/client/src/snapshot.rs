@@ -33,8 +33,8 @@ impl Snapshot {
     /// Returns the next piece, `None` after the last one.
     ///
     /// # Errors
-    /// When the server ends it early, or the connection breaks. There is no retry, because the rest would belong to
-    /// another file.
+    /// When the server ends it early, or the connection breaks. There is no retry, because the rest
+    /// would belong to another file.
     pub async fn next(&mut self) -> Result<Option<SnapshotResponse>, Error> {
         self.0.message().await.map_err(Error::of)
     }

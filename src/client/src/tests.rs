@@ -106,8 +106,8 @@ fn client(rt: &Runtime, endpoints: &[String]) -> Client {
 
 const LIMIT: Option<Duration> = Some(Duration::from_secs(10));
 
-/// Returns an address without a server. It is a path in a temporary directory, because another program could
-/// start to use a free port.
+/// Returns an address without a server. It is a path in a temporary directory, because another
+/// program could start to use a free port.
 fn deserted(dir: &tempfile::TempDir) -> String {
     format!("unix:{}", dir.path().join("nobody").display())
 }
@@ -202,7 +202,8 @@ fn a_write_waits_while_a_proxy_closes_its_connections() {
     });
 }
 
-/// Passes one connection on to a server until `frozen` is notified. Then it keeps the connection open in silence.
+/// Passes one connection on to a server until `frozen` is notified. Then it keeps the connection
+/// open in silence.
 async fn relay(rt: &Runtime, to: &Address, frozen: Arc<Notify>) -> String {
     let mut listener = rt.listen(&Address::tcp("127.0.0.1", 0)).await.expect("listen");
     let (at, rt, to) = (listener.local_addr().to_string(), rt.clone(), to.clone());
@@ -232,7 +233,8 @@ fn a_server_that_freezes_later_is_passed_over() {
         let keepalive_time = Duration::from_millis(100);
         let options = Options { endpoints, keepalive_time, ..Options::default() };
         let client = Client::new(&rt, &options).expect("a client");
-        // The client uses the connection that is there first. So the second endpoint must not be it.
+        // The client uses the connection that is there first. So the second endpoint must not be
+        // it.
         client.shared.channels[0].connect();
         while !client.shared.channels[0].is_connected() {
             rt.sleep(Duration::from_millis(5)).await;

@@ -31,8 +31,8 @@ pub struct WatchSpec {
     pub progress_notify: bool,
 }
 
-/// Tells whether an error is permanent. If a member has no leader, it ends its watches with such an error, and
-/// the caller must learn about it, as with etcd's client.
+/// Tells whether an error is permanent. If a member has no leader, it ends its watches with such an
+/// error, and the caller must learn about it, as with etcd's client.
 fn is_final(status: &tonic::Status) -> bool {
     !matches!(status.code(), Code::Unavailable | Code::Internal)
         || status.message() == "etcdserver: no leader"
@@ -41,13 +41,14 @@ fn is_final(status: &tonic::Status) -> bool {
 /// The pause before a broken watch is made again.
 const RESUME_PAUSE: Duration = Duration::from_millis(100);
 
-/// A watch. Invariant: `spec.revision` is the first revision that the caller has not got yet. A new connection
-/// continues there. So no event is lost or repeated.
+/// A watch. Invariant: `spec.revision` is the first revision that the caller has not got yet. A new
+/// connection continues there. So no event is lost or repeated.
 pub struct Watcher {
     client: Client,
     spec: WatchSpec,
     stream: Option<(Stream, Channel)>,
-    /// Whether the first response of the server was returned. After a new connection, it is not returned again.
+    /// Whether the first response of the server was returned. After a new connection, it is not
+    /// returned again.
     created: bool,
     /// Whether the watch continues on a new connection.
     resumes: bool,
@@ -67,15 +68,16 @@ impl Client {
 }
 
 impl Watcher {
-    /// Makes a broken connection an error. This is for a caller that must check whether the next server has the same history.
+    /// Makes a broken connection an error. This is for a caller that must check whether the next
+    /// server has the same history.
     #[must_use]
     pub fn without_resuming(self) -> Self {
         Self { resumes: false, ..self }
     }
 
-    /// Returns the next response: the creation of the watch, events, progress, or the end (`canceled`). If the
-    /// connection breaks, the watch continues on a new one. The caller may drop the returned future while it
-    /// waits.
+    /// Returns the next response: the creation of the watch, events, progress, or the end
+    /// (`canceled`). If the connection breaks, the watch continues on a new one. The caller may
+    /// drop the returned future while it waits.
     ///
     /// # Errors
     /// When the server permanently rejects the request.
@@ -138,16 +140,16 @@ impl Watcher {
         let after = |revision: i64| revision.saturating_add(1);
         if let Some(last) = response.events.last() {
             let revision = last.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            // NB: If a revision arrives in several parts, the others are still missing at this point. After a
-            // broken connection, the watch then continues after this revision, as in etcd's client. But this
-            // client never asks for several parts.
+            // NB: If a revision arrives in several parts, the others are still missing at this
+            // point. After a broken connection, the watch then continues after this revision, as in
+            // etcd's client. But this client never asks for several parts.
             self.spec.revision = self.spec.revision.max(after(revision));
         } else if let Some(header) = &response.header
             && !response.canceled
             && (!response.created || self.spec.revision == 0)
         {
-            // For a creation without a start revision and for a progress report, everything up to the revision
-            // in the header is known.
+            // For a creation without a start revision and for a progress report, everything up to
+            // the revision in the header is known.
             self.spec.revision = self.spec.revision.max(after(header.revision));
         }
     }
@@ -170,7 +172,8 @@ impl Watcher {
                 // The channel is empty and its receiver exists, so this cannot fail.
                 let _ = requests.send(create).await;
                 let mut request = signed(Request::new(ReceiverStream::new(receiver)), token);
-                // With this, a member without a leader ends the stream. Otherwise, the stream would be silent.
+                // With this, a member without a leader ends the stream. Otherwise, the stream would
+                // be silent.
                 request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
                 let mut client = WatchClient::new(channel).max_decoding_message_size(bytes_max);
                 let responses = client.watch(request).await?;

@@ -1,8 +1,9 @@
 //! Parses arguments with clap, but with the rules of etcdctl:
-//! - Flags may be anywhere, and `--flag=v` and `--flag v` are equal. If a flag is repeated, the last one wins.
+//! - Flags may be anywhere, and `--flag=v` and `--flag v` are equal. If a flag is repeated, the
+//!   last one wins.
 //! - A boolean flag only takes a value after `=`. Numbers have Go's syntax.
-//! - The name of a command may be shortened to any unique prefix. The flags of a command may also come before
-//!   its name.
+//! - The name of a command may be shortened to any unique prefix. The flags of a command may also
+//!   come before its name.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -20,11 +21,11 @@ pub struct Stop {
     pub text: String,
 }
 
-/// Moves the names of the command to the front, because clap only accepts the flags of a command after its
-/// name.
+/// Moves the names of the command to the front, because clap only accepts the flags of a command
+/// after its name.
 ///
-/// The names are found as in etcdctl: the first word that is neither a flag nor the value of one. An unknown
-/// flag counts as a flag with a value.
+/// The names are found as in etcdctl: the first word that is neither a flag nor the value of one.
+/// An unknown flag counts as a flag with a value.
 pub fn command_first(root: &Command, args: &[OsString]) -> Vec<OsString> {
     let Some((program, rest)) = args.split_first() else { return Vec::new() };
     let (mut names, mut rest) = (vec![program.clone()], rest.to_vec());
@@ -36,8 +37,8 @@ pub fn command_first(root: &Command, args: &[OsString]) -> Vec<OsString> {
         if below.is_none() && names.len() > 1 {
             break;
         }
-        // An unknown command also goes to the front, so that the parser reports it instead of the flags before
-        // it.
+        // An unknown command also goes to the front, so that the parser reports it instead of the
+        // flags before it.
         names.push(rest.remove(place));
         let Some(below) = below else { break };
         at = below;

@@ -11,8 +11,9 @@ use super::{flags, legacy};
 /// The first part of the name of each variable.
 const PREFIX: &str = "ETCD_";
 
-/// The variable in which a package or an image gives its own default for `--auto-compaction-retention`. The flag's usual variable
-/// cannot do that: it would conflict with the operator's flag, and its duration would be invalid with the mode `revision`.
+/// The variable in which a package or an image gives its own default for
+/// `--auto-compaction-retention`. The flag's usual variable cannot do that: it would conflict with
+/// the operator's flag, and its duration would be invalid with the mode `revision`.
 const DEFAULT_RETENTION: &str = "MAINSTAY_DEFAULT_COMPACTION_RETENTION";
 
 /// The reason why the environment cannot be used.
@@ -31,8 +32,8 @@ pub(super) fn variable(flag: &str) -> String {
 
 /// Sets the flags that the command line does not contain.
 ///
-/// As in etcd, a conflict is reported before a bad value. Among several bad values, the last one in the order of the flags'
-/// names is reported.
+/// As in etcd, a conflict is reported before a bad value. Among several bad values, the last one in
+/// the order of the flags' names is reported.
 pub(super) fn apply(
     raw: &mut Raw,
     env: &BTreeMap<String, String>,
@@ -89,7 +90,8 @@ pub(super) fn apply(
     bad.map_or(Ok(()), |text| Err(Rejection::BadValue(text)))
 }
 
-/// Uses [`DEFAULT_RETENTION`], unless a flag, a variable or the configuration file has chosen a retention or another mode.
+/// Uses [`DEFAULT_RETENTION`], unless a flag, a variable or the configuration file has chosen a
+/// retention or another mode.
 pub(super) fn apply_default_retention(raw: &mut Raw, env: &BTreeMap<String, String>) {
     if let Some(retention) = env.get(DEFAULT_RETENTION)
         && !raw.given.contains("auto-compaction-retention")

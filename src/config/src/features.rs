@@ -1,11 +1,12 @@
 //! Feature gates: switches with a name, a stage and a default. One flag sets them all, as in
 //! `--feature-gates=A=true,B=false`.
 //!
-//! `AllAlpha` and `AllBeta` set all gates of a stage. A gate that the flag also names keeps the value given there, in
-//! whatever order the two appear.
+//! `AllAlpha` and `AllBeta` set all gates of a stage. A gate that the flag also names keeps the
+//! value given there, in whatever order the two appear.
 //!
-//! Every gate accepts both values. Either the feature works, or the server behaves correctly with both values: it always
-//! replicates the remaining time of leases, and a defragmentation does not interrupt the service.
+//! Every gate accepts both values. Either the feature works, or the server behaves correctly with
+//! both values: it always replicates the remaining time of leases, and a defragmentation does not
+//! interrupt the service.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -114,8 +115,8 @@ impl FeatureGates {
         })
     }
 
-    /// Parses `Gate=bool,…` and adds it to the gates that are set already. An error changes no gate. A bad value is
-    /// reported before an unknown name, as in etcd.
+    /// Parses `Gate=bool,…` and adds it to the gates that are set already. An error changes no
+    /// gate. A bad value is reported before an unknown name, as in etcd.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
         let mut pairs = Vec::new();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {

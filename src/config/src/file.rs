@@ -1,14 +1,16 @@
 //! The configuration file (`--config-file`): YAML with one key for almost every flag.
 //!
-//! The file replaces all other sources. etcd then ignores the environment and the other flags, and so does this server. It
-//! only warns of unknown keys, because old files contain keys of removed features.
+//! The file replaces all other sources. etcd then ignores the environment and the other flags, and
+//! so does this server. It only warns of unknown keys, because old files contain keys of removed
+//! features.
 //!
-//! Most keys have the name of their flag. The settings for TLS, sockets and discovery are in sections of their own
-//! ([`place`]). Durations are numbers of nanoseconds. A list of URLs is one string with commas, but a list of names is a YAML
-//! list.
+//! Most keys have the name of their flag. The settings for TLS, sockets and discovery are in
+//! sections of their own ([`place`]). Durations are numbers of nanoseconds. A list of URLs is one
+//! string with commas, but a list of names is a YAML list.
 //!
-//! The crate saphyr parses YAML 1.2. etcd's parser also accepts the booleans of YAML 1.1, such as `yes` and `on`, and it
-//! accepts a number or a boolean where a string is needed. This module does the same.
+//! The crate saphyr parses YAML 1.2. etcd's parser also accepts the booleans of YAML 1.1, such as
+//! `yes` and `on`, and it accepts a number or a boolean where a string is needed. This module does
+//! the same.
 
 use std::io;
 
@@ -45,12 +47,14 @@ pub(super) fn load(path: &str) -> Result<Raw, Rejection> {
     parse(&text)
 }
 
-/// Parses the content of a configuration file. Settings that it does not contain keep their defaults.
+/// Parses the content of a configuration file. Settings that it does not contain keep their
+/// defaults.
 pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
     let documents = Yaml::load_from_str(text)
         .map_err(|error| format!("error converting YAML to JSON: yaml: {error}"))?;
     let mut raw = Raw::default();
-    // etcd has a default for the advertised URLs, and it does not ask whether the file contains them.
+    // etcd has a default for the advertised URLs, and it does not ask whether the file contains
+    // them.
     raw.given.insert("advertise-client-urls");
     let Some(root) = documents.first() else { return Ok(raw) };
     if !matches!(root, Yaml::Mapping(_) | Yaml::Value(Scalar::Null)) {
@@ -204,7 +208,8 @@ fn texts(value: &Yaml<'_>) -> Option<Vec<String>> {
     value.as_sequence()?.iter().map(text).collect()
 }
 
-/// Returns etcd's message for a value of the wrong type. The message contains names from its source, and tools match it.
+/// Returns etcd's message for a value of the wrong type. The message contains names from its
+/// source, and tools match it.
 fn mismatch(value: &Yaml<'_>, key: &str, kind: &str) -> String {
     let found = match value {
         Yaml::Value(Scalar::Boolean(_)) => "bool".to_owned(),
@@ -215,7 +220,7 @@ fn mismatch(value: &Yaml<'_>, key: &str, kind: &str) -> String {
         _ => "string".to_owned(),
     };
     format!(
-        "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {found} into Go struct \
-         field configYAML.Config.{key} of type {kind}"
+        "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {found} into Go \
+         struct field configYAML.Config.{key} of type {kind}"
     )
 }

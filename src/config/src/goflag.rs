@@ -1,11 +1,13 @@
-//! The command line syntax of Go programs. This module splits arguments into flags, parses numbers, booleans and durations,
-//! and prints them like Go.
+//! The command line syntax of Go programs. This module splits arguments into flags, parses numbers,
+//! booleans and durations, and prints them like Go.
 //!
-//! The unit files and scripts of operators contain flags such as `-name x`, `--name=x` and `ETCD_…=0x10`, and their tools match
-//! the messages. So the syntax and the messages must be exactly those of Go. This module knows none of the server's flags. The
-//! caller provides them as [`Flags`].
+//! The unit files and scripts of operators contain flags such as `-name x`, `--name=x` and
+//! `ETCD_…=0x10`, and their tools match the messages. So the syntax and the messages must be
+//! exactly those of Go. This module knows none of the server's flags. The caller provides them as
+//! [`Flags`].
 //!
-//! Invariant: [`parse_duration`] parses every string from [`format_duration`] back to the same duration.
+//! Invariant: [`parse_duration`] parses every string from [`format_duration`] back to the same
+//! duration.
 
 use std::fmt;
 
@@ -26,8 +28,9 @@ pub(super) enum Stop {
     Rejected(String),
 }
 
-/// Parses `args`, which do not include the name of the program, and sets the values of `flags`. Parsing ends at `--` or at the
-/// first argument that is not a flag. Returns the remaining arguments.
+/// Parses `args`, which do not include the name of the program, and sets the values of `flags`.
+/// Parsing ends at `--` or at the first argument that is not a flag. Returns the remaining
+/// arguments.
 pub(super) fn cut<'a>(args: &'a [String], flags: &mut impl Flags) -> Result<&'a [String], Stop> {
     let mut rest = args;
     while let Some((arg, after)) = rest.split_first() {
@@ -50,7 +53,8 @@ pub(super) fn cut<'a>(args: &'a [String], flags: &mut impl Flags) -> Result<&'a 
             (None, _) => {
                 return Err(Stop::Rejected(format!("flag provided but not defined: -{name}")));
             }
-            // NB: A boolean never uses the next argument. In `--auto-tls false`, "false" is an argument of its own.
+            // NB: A boolean never uses the next argument. In `--auto-tls false`, "false" is an
+            // argument of its own.
             (Some(true), None) => flags
                 .set(name, "true")
                 .map_err(|why| Stop::Rejected(format!("invalid boolean flag {name}: {why}")))?,
@@ -106,8 +110,8 @@ pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Parses an unsigned number with Go's syntax: decimal, or with the prefix `0x`, `0o`, `0b` or `0` (octal). Underscores may
-/// stand between digits.
+/// Parses an unsigned number with Go's syntax: decimal, or with the prefix `0x`, `0o`, `0b` or `0`
+/// (octal). Underscores may stand between digits.
 pub(crate) fn parse_uint(text: &str) -> Result<u64, NotANumber> {
     let prefix = |p: &str| text.get(..2).is_some_and(|head| head.eq_ignore_ascii_case(p));
     let (radix, digits) = match text {
@@ -212,8 +216,8 @@ fn split_digits(text: &str) -> (&str, &str) {
     text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()))
 }
 
-/// Converts the digits after a decimal point to nanoseconds, rounded down. An hour has less than 10¹³ nanoseconds, so eighteen
-/// digits are enough.
+/// Converts the digits after a decimal point to nanoseconds, rounded down. An hour has less than
+/// 10¹³ nanoseconds, so eighteen digits are enough.
 fn part_of(digits: &str, unit: u64) -> u128 {
     let (mut value, mut scale) = (0_u128, 1_u128);
     for digit in digits.bytes().take(18) {
@@ -275,7 +279,8 @@ pub fn quote(text: &str) -> String {
     quoted
 }
 
-/// Formats a string in double quotes and escapes every byte outside ASCII, like Go's `time` package.
+/// Formats a string in double quotes and escapes every byte outside ASCII, like Go's `time`
+/// package.
 fn quote_ascii(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     for byte in text.bytes() {
@@ -288,8 +293,8 @@ fn quote_ascii(text: &str) -> String {
     format!("\"{quoted}\"")
 }
 
-/// Tells whether Go prints a character outside ASCII without an escape. Go escapes control characters, spaces and characters
-/// without width.
+/// Tells whether Go prints a character outside ASCII without an escape. Go escapes control
+/// characters, spaces and characters without width.
 fn is_printable(c: char) -> bool {
     let invisible = matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}'
         | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{e000}'..='\u{f8ff}' | '\u{fff9}'..='\u{fffb}');

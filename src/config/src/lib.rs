@@ -1,28 +1,34 @@
-//! The configuration of a server. [`parse`] turns a command line and an environment into a [`Config`] or into an error.
+//! The configuration of a server. [`parse`] turns a command line and an environment into a
+//! [`Config`] or into an error.
 //!
-//! [`parse`] reads no clock and prints nothing. It returns everything that must be printed, as text or as [`LogLine`]s. The
-//! only file that it opens is the configuration file. Other crates open the files that the settings name.
+//! [`parse`] reads no clock and prints nothing. It returns everything that must be printed, as text
+//! or as [`LogLine`]s. The only file that it opens is the configuration file. Other crates open the
+//! files that the settings name.
 //!
 //! The rules apply in this order:
-//! - Flags have Go's syntax (`-x v`, `--x=v`). A boolean takes a value only after an equals sign. An unknown flag or a bad
-//!   value ends with a message, the usage text and exit code 2.
-//! - An argument that is not a flag is an error with exit code 1. `--version` is handled after that.
+//! - Flags have Go's syntax (`-x v`, `--x=v`). A boolean takes a value only after an equals sign.
+//!   An unknown flag or a bad value ends with a message, the usage text and exit code 2.
+//! - An argument that is not a flag is an error with exit code 1. `--version` is handled after
+//!   that.
 //! - A configuration file replaces the environment and all other flags (`file`).
-//! - The variable `ETCD_SOME_FLAG` has the same effect as `--some-flag`. It is an error to use both for one flag, even with
-//!   equal values. The server ignores an empty variable. It warns about a variable that belongs to no flag.
-//! - A package or an image may set a default for the retention of history. Each of the sources above overrides it.
-//! - `validate` then compares the settings with one another, `resolve` fills in the defaults, and `flags` rejects settings
-//!   for missing features.
+//! - The variable `ETCD_SOME_FLAG` has the same effect as `--some-flag`. It is an error to use both
+//!   for one flag, even with equal values. The server ignores an empty variable. It warns about a
+//!   variable that belongs to no flag.
+//! - A package or an image may set a default for the retention of history. Each of the sources
+//!   above overrides it.
+//! - `validate` then compares the settings with one another, `resolve` fills in the defaults, and
+//!   `flags` rejects settings for missing features.
 //!
 //! Invariants:
-//! - The syntax, the messages and the exit codes are those of etcd, so that operators need not change their unit files and
-//!   scripts. The help texts are our own.
-//! - A [`Config`] has passed all checks that need no I/O. The checks for a new member come later, in
-//!   [`Config::check_bootstrap`], because a member with a log does not need them.
+//! - The syntax, the messages and the exit codes are those of etcd, so that operators need not
+//!   change their unit files and scripts. The help texts are our own.
+//! - A [`Config`] has passed all checks that need no I/O. The checks for a new member come later,
+//!   in [`Config::check_bootstrap`], because a member with a log does not need them.
 //! - The server uses or rejects every flag, or behaves correctly without it (`flags`).
 //!
-//! The other command lines use clap ([`cli`]). It cannot parse Go's syntax, where `--auto-tls=false` is valid and
-//! `--auto-tls false` is not. It also cannot print Go's messages, and it does not report a flag that is also set in the environment.
+//! The other command lines use clap ([`cli`]). It cannot parse Go's syntax, where
+//! `--auto-tls=false` is valid and `--auto-tls false` is not. It also cannot print Go's messages,
+//! and it does not report a flag that is also set in the environment.
 //!
 //! The subcommand `gateway` has its own crate. The subcommand `grpc-proxy` is missing.
 
@@ -64,7 +70,8 @@ pub use settings::{
 pub use url::{Url, texts};
 use validate::ValidationError;
 
-/// The name under which the health service knows this program. etcd does not know it, so clients can tell the two apart.
+/// The name under which the health service knows this program. etcd does not know it, so clients
+/// can tell the two apart.
 pub const PROGRAM: &str = "mainstay";
 
 /// The version of etcd that this server replaces.
@@ -75,7 +82,8 @@ pub const ETCD_VERSION: &str = "3.7.1";
 pub struct Parsed {
     /// The configuration.
     pub config: Config,
-    /// The lines to print as soon as there is a log. Lines below the configured level are already removed.
+    /// The lines to print as soon as there is a log. Lines below the configured level are already
+    /// removed.
     pub log: Vec<LogLine>,
 }
 
@@ -99,7 +107,8 @@ pub struct Exit {
 }
 
 impl Exit {
-    /// Returns the complete standard output and standard error. `timestamp` is printed unchanged in each log line.
+    /// Returns the complete standard output and standard error. `timestamp` is printed unchanged in
+    /// each log line.
     pub fn render(&self, timestamp: &str) -> (String, String) {
         let (mut stdout, mut stderr) = (self.stdout.clone(), self.stderr.clone());
         let log = if self.log_to_stdout { &mut stdout } else { &mut stderr };
@@ -252,7 +261,8 @@ fn reject(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: Valida
     }
 }
 
-/// The usage text. It follows the message about a bad flag, and it precedes the list of flags in `--help`.
+/// The usage text. It follows the message about a bad flag, and it precedes the list of flags in
+/// `--help`.
 const USAGE: &str = "Usage:
 
   mainstay [flags]

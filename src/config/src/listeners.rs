@@ -1,8 +1,8 @@
-//! Checks the TLS settings against the listeners. A listener with TLS needs a certificate. A listener without TLS ignores
-//! the certificate, and the server logs a warning.
+//! Checks the TLS settings against the listeners. A listener with TLS needs a certificate. A
+//! listener without TLS ignores the certificate, and the server logs a warning.
 //!
-//! etcd makes these checks when it opens the listeners, first for peers and then for clients. So their errors come after all
-//! others, under the message `failed to start`.
+//! etcd makes these checks when it opens the listeners, first for peers and then for clients. So
+//! their errors come after all others, under the message `failed to start`.
 
 use std::path::PathBuf;
 
@@ -13,8 +13,8 @@ use super::settings::{TlsSettings, path};
 use super::url::{Scheme, Url};
 use super::validate::{ValidationError, tls_version};
 
-/// The IANA names of the cipher suites that etcd accepts, including the insecure ones. The TLS library knows fewer, and
-/// `mainstay_net` logs a warning for each one that it lacks.
+/// The IANA names of the cipher suites that etcd accepts, including the insecure ones. The TLS
+/// library knows fewer, and `mainstay_net` logs a warning for each one that it lacks.
 const CIPHER_SUITES: [&str; 25] = [
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
@@ -43,7 +43,8 @@ const CIPHER_SUITES: [&str; 25] = [
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
-/// Parses the name of a cipher suite. Two suites also have a shorter name, from the documentation of older releases.
+/// Parses the name of a cipher suite. Two suites also have a shorter name, from the documentation
+/// of older releases.
 fn cipher_suite(name: &str) -> Result<String, ValidationError> {
     let full = match name {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" | "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => {
@@ -184,8 +185,8 @@ fn check_client_listeners(
     Ok(())
 }
 
-/// Checks the files and the lists of accepted names for a listener with TLS. The last two arguments are the files for
-/// outgoing connections.
+/// Checks the files and the lists of accepted names for a listener with TLS. The last two arguments
+/// are the files for outgoing connections.
 fn check_tls_files(
     tls: &TlsSettings,
     dial_cert: &str,

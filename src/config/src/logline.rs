@@ -1,7 +1,7 @@
 //! Log lines as values, and the settings of the log.
 //!
-//! The configuration finds things to log before there is a log. It returns them as [`LogLine`]s, and the server binary,
-//! which owns the clock and the outputs, prints them later.
+//! The configuration finds things to log before there is a log. It returns them as [`LogLine`]s,
+//! and the server binary, which owns the clock and the outputs, prints them later.
 
 use std::io::{self, Write};
 use std::panic::Location;
@@ -93,7 +93,8 @@ pub struct LogRotation {
     pub days_max: Option<u32>,
 }
 
-/// The settings of the log. They are parsed before all others, because they decide how errors are reported.
+/// The settings of the log. They are parsed before all others, because they decide how errors are
+/// reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Logging {
     /// The lowest level that is logged.
@@ -124,7 +125,8 @@ pub struct LogLine {
     pub fields: Vec<(&'static str, Value)>,
     /// The place in the source that made the line, as `directory/file.rs:line`.
     pub caller: String,
-    /// Whether the line is printed at every `--log-level`. etcd prints some lines before it parses that flag.
+    /// Whether the line is printed at every `--log-level`. etcd prints some lines before it parses
+    /// that flag.
     pub early: bool,
 }
 
@@ -157,7 +159,8 @@ impl LogLine {
             object.insert("caller".to_owned(), self.caller.as_str().into());
             object.insert("msg".to_owned(), self.message.as_str().into());
         }
-        // A field of `tracing` is an identifier, such as `local_member_id`. etcd's names have hyphens.
+        // A field of `tracing` is an identifier, such as `local_member_id`. etcd's names have
+        // hyphens.
         let fields = self.fields.iter().map(|(key, value)| (key.replace('_', "-"), value.clone()));
         object.extend(fields);
         let empty = object.is_empty();
@@ -184,7 +187,8 @@ impl LogLine {
     }
 }
 
-/// Formats the fields of a line with columns. Like etcd, it puts a space after each comma and colon.
+/// Formats the fields of a line with columns. Like etcd, it puts a space after each comma and
+/// colon.
 pub fn spaced(fields: &Value) -> String {
     let mut text = Vec::new();
     let mut serializer = serde_json::Serializer::with_formatter(&mut text, Spaced);
@@ -208,7 +212,8 @@ impl serde_json::ser::Formatter for Spaced {
     }
 }
 
-/// Formats a place in the source like etcd: folder, file and line. At the top of a crate, the crate's name is the folder.
+/// Formats a place in the source like etcd: folder, file and line. At the top of a crate, the
+/// crate's name is the folder.
 pub fn caller(file: &str, line: u32) -> String {
     let mut names = file.rsplit('/').filter(|name| *name != "src");
     let (file, folder) = (names.next().unwrap_or_default(), names.next().unwrap_or_default());

@@ -1,4 +1,5 @@
-//! The value of each flag, with its type and its default. Nothing here compares one flag with another.
+//! The value of each flag, with its type and its default. Nothing here compares one flag with
+//! another.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +12,11 @@ const SECOND: Nanoseconds = 1_000_000_000;
 /// A millisecond in nanoseconds.
 const MILLISECOND: Nanoseconds = 1_000_000;
 
-/// The value of a flag that takes URLs. One special word (`*` or the empty string) is accepted, too.
+/// The value of a flag that takes URLs. One special word (`*` or the empty string) is accepted,
+/// too.
 ///
-/// As in etcd, the special word or a URL that the flag already has is added to the value. Every other string replaces the
-/// value. Therefore, `--listen-client-urls=` keeps the default.
+/// As in etcd, the special word or a URL that the flag already has is added to the value. Every
+/// other string replaces the value. Therefore, `--listen-client-urls=` keeps the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct UniqueUrls {
     /// The sorted URLs without the special word.

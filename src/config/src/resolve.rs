@@ -1,4 +1,5 @@
-//! The last step from flags to a [`Config`]. A zero that means "the default" is replaced with that default here.
+//! The last step from flags to a [`Config`]. A zero that means "the default" is replaced with that
+//! default here.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -129,9 +130,9 @@ fn bcrypt_cost(raw: &Raw, log: &mut Vec<LogLine>) -> u32 {
     BCRYPT_COST_DEFAULT
 }
 
-/// Returns the address from which connections to other members start. With the feature gate `SetMemberLocalAddr`, it is
-/// the first one that this member advertises and that other machines can reach. Other members may check that a certificate
-/// contains this address.
+/// Returns the address from which connections to other members start. With the feature gate
+/// `SetMemberLocalAddr`, it is the first one that this member advertises and that other machines
+/// can reach. Other members may check that a certificate contains this address.
 fn peer_source_address(raw: &Raw, log: &mut Vec<LogLine>) -> Option<IpAddr> {
     if !raw.feature_gates.enabled(Feature::SetMemberLocalAddr) {
         return None;

@@ -1,11 +1,13 @@
 //! Hides secrets in the settings that the server shows in its log and on its pages.
 //!
-//! Invariant: everything that shows a command line or a variable of the environment passes it through this module.
+//! Invariant: everything that shows a command line or a variable of the environment passes it
+//! through this module.
 
 /// A setting is secret if its name contains one of these words.
 const SECRET: [&str; 4] = ["pass", "secret", "token", "discovery-user"];
 
-/// Settings that contain such a word but no secret. `--auth-token` names the kind of the tokens and the files with their keys.
+/// Settings that contain such a word but no secret. `--auth-token` names the kind of the tokens and
+/// the files with their keys.
 const OPEN: [&str; 3] = ["auth-token", "auth-token-ttl", "initial-cluster-token"];
 
 /// The string in the place of a secret.

@@ -1,12 +1,14 @@
 //! The settings of one server, after all flags have been read and checked.
 //!
-//! A [`Config`] is plain data with a value in every field. [`super::parse`] makes one from flags. Tests start from
-//! [`Config::default`] and change some fields. Values that follow from other settings, such as the number of ticks, are
-//! methods. So they cannot contradict the settings that they come from.
+//! A [`Config`] is plain data with a value in every field. [`super::parse`] makes one from flags.
+//! Tests start from [`Config::default`] and change some fields. Values that follow from other
+//! settings, such as the number of ticks, are methods. So they cannot contradict the settings that
+//! they come from.
 //!
-//! Invariant: some code outside this module uses every field. The fields are private to the crate, so the compiler finds
-//! an unused field, and the line below turns its warning into an error. The compiler cannot watch the few fields that are
-//! `pub`, because another crate might use them. A test in `tests.rs` watches those.
+//! Invariant: some code outside this module uses every field. The fields are private to the crate,
+//! so the compiler finds an unused field, and the line below turns its warning into an error. The
+//! compiler cannot watch the few fields that are `pub`, because another crate might use them. A
+//! test in `tests.rs` watches those.
 #![deny(dead_code)]
 
 use mainstay_types::FormatLevel;
@@ -21,7 +23,8 @@ use super::logline::{LogFormat, LogLevel, LogOutput, LogRotation};
 use super::url::{self, Url};
 
 /// All settings of one server.
-// NB: `PartialEq` must not be derived here. The compiler would count its comparison as a use of every field.
+// NB: `PartialEq` must not be derived here. The compiler would count its comparison as a use of
+// every field.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The name of this member.
@@ -30,29 +33,34 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// The directory of the WAL. `None` puts the WAL into the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// The length of a WAL segment in bytes. `None` derives the length from the size of the disk. No flag sets this field.
-    /// The simulator does, because its runs are too short to fill a segment of the normal length.
+    /// The length of a WAL segment in bytes. `None` derives the length from the size of the disk.
+    /// No flag sets this field. The simulator does, because its runs are too short to fill a
+    /// segment of the normal length.
     pub log_segment_bytes: Option<u64>,
 
     /// The URLs where this member listens for the other members.
     pub listen_peer_urls: Vec<Url>,
     /// The URLs where this member listens for clients.
     pub listen_client_urls: Vec<Url>,
-    /// The URLs where this member serves only HTTP to clients. If there are any, `listen_client_urls` serve only gRPC.
+    /// The URLs where this member serves only HTTP to clients. If there are any,
+    /// `listen_client_urls` serve only gRPC.
     pub listen_client_http_urls: Vec<Url>,
     /// The URLs where this member serves only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
-    /// The URLs where the other members reach this one. They are sorted, because the member id is a hash of them.
+    /// The URLs where the other members reach this one. They are sorted, because the member id is a
+    /// hash of them.
     pub initial_advertise_peer_urls: Vec<Url>,
     /// The URLs where clients reach this member.
     pub advertise_client_urls: Vec<Url>,
 
-    /// The names and sorted peer URLs of the first members. Only a member without a WAL uses this field.
+    /// The names and sorted peer URLs of the first members. Only a member without a WAL uses this
+    /// field.
     pub initial_cluster: Vec<(String, Vec<Url>)>,
-    /// The reason why `--initial-cluster` cannot be parsed. A restarted member ignores that flag, so a bad value is an
-    /// error only at bootstrap.
+    /// The reason why `--initial-cluster` cannot be parsed. A restarted member ignores that flag,
+    /// so a bad value is an error only at bootstrap.
     pub(crate) initial_cluster_error: Option<String>,
-    /// Whether `initial_cluster` was derived from the name and the advertised peer URLs of this member.
+    /// Whether `initial_cluster` was derived from the name and the advertised peer URLs of this
+    /// member.
     pub initial_cluster_follows: bool,
     /// Whether a member without a WAL creates a cluster or joins one.
     pub initial_cluster_state: ClusterState,
@@ -61,7 +69,8 @@ pub struct Config {
 
     /// The service that finds the first members. Then `initial_cluster` contains only this member.
     pub discovery: Option<Discovery>,
-    /// The DNS domain whose SRV records list the first members, or an empty string. Then `initial_cluster` is empty at first.
+    /// The DNS domain whose SRV records list the first members, or an empty string. Then
+    /// `initial_cluster` is empty at first.
     pub discovery_srv: String,
     /// The end of the name of the SRV service.
     pub discovery_srv_name: String,
@@ -80,13 +89,15 @@ pub struct Config {
 
     /// The length of a Raft tick. The leader sends a heartbeat at every tick.
     pub heartbeat_interval: Duration,
-    /// The time without a leader after which a member campaigns. [`Config::election_ticks`] rounds it to ticks.
+    /// The time without a leader after which a member campaigns. [`Config::election_ticks`] rounds
+    /// it to ticks.
     pub election_timeout: Duration,
     /// The time limit for reads on connections between members.
     pub(crate) raft_read_timeout: Duration,
     /// The time limit for writes on these connections.
     pub(crate) raft_write_timeout: Duration,
-    /// The address from which connections to other members start. `None` leaves the choice to the kernel.
+    /// The address from which connections to other members start. `None` leaves the choice to the
+    /// kernel.
     pub peer_source_address: Option<IpAddr>,
     /// Whether the wait for the first election is shortened.
     pub initial_election_tick_advance: bool,
@@ -96,7 +107,8 @@ pub struct Config {
     pub snapshot_count: u64,
     /// The number of applied entries that stay in memory for slow followers.
     pub snapshot_catchup_entries: u64,
-    /// The number of free megabytes in the store's file from which the store is defragmented at the start; 0 for never.
+    /// The number of free megabytes in the store's file from which the store is defragmented at the
+    /// start; 0 for never.
     pub bootstrap_defrag_threshold_megabytes: u64,
     /// Whether membership changes are rejected if they could cost the quorum.
     pub strict_reconfig_check: bool,
@@ -132,7 +144,8 @@ pub struct Config {
     pub from_archive: String,
     /// The restore point in that archive, as the operator has written it.
     pub at: String,
-    /// The longest time before an applied write reaches the store's file. `None` leaves the choice to the server.
+    /// The longest time before an applied write reaches the store's file. `None` leaves the choice
+    /// to the server.
     pub backend_batch_interval: Option<Duration>,
     /// Whether the server skips the syncs of its files.
     pub unsafe_no_fsync: bool,
@@ -172,7 +185,8 @@ pub struct Config {
     pub corrupt_check_time: Option<Duration>,
     /// The time between two scrubs of the disk, if there are any.
     pub scrub_interval: Option<Duration>,
-    /// The interval at which they compare the hashes of their compactions, if the feature gate is on.
+    /// The interval at which they compare the hashes of their compactions, if the feature gate is
+    /// on.
     pub compact_hash_check_time: Duration,
     /// The interval between progress reports to watchers without events.
     pub watch_progress_notify_interval: Duration,
@@ -284,7 +298,8 @@ pub struct TlsSettings {
     pub cert_file: Option<PathBuf>,
     /// The file with the key of that certificate.
     pub key_file: Option<PathBuf>,
-    /// The files with the certificate and the key for outgoing connections. `None` uses the server's certificate.
+    /// The files with the certificate and the key for outgoing connections. `None` uses the
+    /// server's certificate.
     pub dial_cert_and_key_files: Option<(PathBuf, PathBuf)>,
     /// The file with the CAs that must have signed the certificate of the other side.
     pub trusted_ca_file: Option<PathBuf>,
@@ -292,11 +307,14 @@ pub struct TlsSettings {
     pub crl_file: Option<PathBuf>,
     /// Whether the other side must present a certificate. A trusted CA alone has the same effect.
     pub client_cert_auth: bool,
-    /// The common names that are accepted in a certificate of the other side. An empty list accepts all names.
+    /// The common names that are accepted in a certificate of the other side. An empty list accepts
+    /// all names.
     pub allowed_cns: Vec<String>,
-    /// The host names that are accepted in a certificate of the other side. An empty list accepts all names.
+    /// The host names that are accepted in a certificate of the other side. An empty list accepts
+    /// all names.
     pub allowed_hostnames: Vec<String>,
-    /// Whether the server accepts a certificate that does not contain the address of the other side.
+    /// Whether the server accepts a certificate that does not contain the address of the other
+    /// side.
     pub skip_client_san_verification: bool,
     /// Whether the server signs its own certificate if no files are given.
     pub auto_tls: bool,
@@ -304,9 +322,11 @@ pub struct TlsSettings {
     pub self_signed_cert_validity_years: u64,
     /// The oldest accepted version of TLS. `None` leaves the choice to the TLS library.
     pub min_version: Option<TlsVersion>,
-    /// The newest accepted version of TLS. `None` accepts the newest version that the TLS library knows.
+    /// The newest accepted version of TLS. `None` accepts the newest version that the TLS library
+    /// knows.
     pub max_version: Option<TlsVersion>,
-    /// The accepted cipher suites by their IANA names, best first. An empty list accepts the default suites.
+    /// The accepted cipher suites by their IANA names, best first. An empty list accepts the
+    /// default suites.
     pub cipher_suites: Vec<String>,
 }
 
@@ -348,34 +368,36 @@ impl Config {
         u32::try_from(ticks).unwrap_or(u32::MAX)
     }
 
-    /// Returns the election timeout that the ticks add up to. It is a multiple of the heartbeat interval.
+    /// Returns the election timeout that the ticks add up to. It is a multiple of the heartbeat
+    /// interval.
     pub fn effective_election_timeout(&self) -> Duration {
         self.heartbeat_interval.saturating_mul(self.election_ticks())
     }
 
-    /// Returns the shortest TTL of a lease in seconds. It is one and a half election timeouts, rounded up, so that a lease
-    /// survives a change of leader.
+    /// Returns the shortest TTL of a lease in seconds. It is one and a half election timeouts,
+    /// rounded up, so that a lease survives a change of leader.
     pub fn min_lease_ttl_seconds(&self) -> i64 {
         let ticks = self.election_ticks().saturating_mul(3) / 2;
         let floor = self.heartbeat_interval.saturating_mul(ticks);
         i64::try_from(floor.as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
     }
 
-    /// Returns how long another member may leave a ping without a response. A member that does not respond neither reads nor
-    /// writes, so the shorter limit decides.
+    /// Returns how long another member may leave a ping without a response. A member that does not
+    /// respond neither reads nor writes, so the shorter limit decides.
     pub fn peer_timeout(&self) -> Duration {
         self.raft_read_timeout.min(self.raft_write_timeout)
     }
 
-    /// Returns the time limit of a request: five seconds for queues and disks, and two election timeouts.
+    /// Returns the time limit of a request: five seconds for queues and disks, and two election
+    /// timeouts.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + self.effective_election_timeout().saturating_mul(2)
     }
 
     /// Tells whether a default advertised URL must be replaced with an address of this machine.
     ///
-    /// That is so if the listener is bound to all addresses. In that case, the caller finds the source address of the
-    /// default route and passes it to [`Config::use_default_host`].
+    /// That is so if the listener is bound to all addresses. In that case, the caller finds the
+    /// source address of the default route and passes it to [`Config::use_default_host`].
     pub fn needs_default_host(&self) -> bool {
         self.peer_needs_host() || self.client_needs_host()
     }
@@ -390,8 +412,8 @@ impl Config {
             let scheme = self.initial_advertise_peer_urls[0].scheme();
             let address = address(&self.listen_peer_urls);
             self.initial_advertise_peer_urls = vec![Url::from_parts(scheme, &address)];
-            // NB: A member with the default name keeps the default cluster, which does not contain the new URL. etcd
-            // refuses to bootstrap such a member, and so do we.
+            // NB: A member with the default name keeps the default cluster, which does not contain
+            // the new URL. etcd refuses to bootstrap such a member, and so do we.
             if self.initial_cluster_follows {
                 let urls = self.initial_advertise_peer_urls.clone();
                 self.initial_cluster = vec![(self.name.clone(), urls)];

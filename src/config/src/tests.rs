@@ -7,38 +7,40 @@ use super::*;
 
 /// All flags of etcd 3.7 except those that it ignores.
 const FLAGS: &str = "name data-dir wal-dir snapshot-count heartbeat-interval election-timeout \
-    initial-election-tick-advance listen-peer-urls listen-client-urls listen-client-http-urls \
-    listen-metrics-urls max-snapshots max-wals memory-mlock quota-backend-bytes \
-    backend-bbolt-freelist-type backend-batch-interval backend-batch-limit max-txn-ops \
-    max-request-bytes max-concurrent-streams grpc-keepalive-min-time grpc-keepalive-interval \
-    grpc-keepalive-timeout socket-reuse-port socket-reuse-address enable-grpc-gateway \
-    raft-read-timeout raft-write-timeout feature-gates initial-advertise-peer-urls \
-    initial-cluster initial-cluster-state initial-cluster-token advertise-client-urls \
-    discovery-token discovery-endpoints discovery-dial-timeout discovery-request-timeout \
-    discovery-keepalive-time discovery-keepalive-timeout discovery-insecure-transport \
-    discovery-insecure-skip-tls-verify discovery-cert discovery-key discovery-cacert \
-    discovery-user discovery-password discovery-fallback discovery-srv discovery-srv-name \
-    strict-reconfig-check pre-vote auto-compaction-retention auto-compaction-mode \
-    v2-deprecation cert-file key-file client-cert-file client-key-file client-cert-auth \
-    client-crl-file client-cert-allowed-hostname trusted-ca-file auto-tls peer-cert-file \
-    peer-key-file peer-client-cert-file peer-client-key-file peer-client-cert-auth \
-    peer-trusted-ca-file peer-auto-tls self-signed-cert-validity peer-crl-file \
-    peer-cert-allowed-cn peer-cert-allowed-hostname peer-skip-client-san-verification \
-    cipher-suites tls-min-version tls-max-version cors host-whitelist auth-token bcrypt-cost \
-    auth-token-ttl enable-pprof metrics logger log-outputs log-level log-format \
-    enable-log-rotation log-rotation-config-json warning-unary-request-duration \
-    warning-apply-duration enable-distributed-tracing distributed-tracing-address \
-    distributed-tracing-service-name distributed-tracing-instance-id \
-    distributed-tracing-sampling-rate corrupt-check-time compact-hash-check-time \
-    compaction-batch-limit compaction-sleep-interval watch-progress-notify-interval \
-    downgrade-check-time bootstrap-defrag-threshold-megabytes max-learners \
-    snapshot-catchup-entries unsafe-no-fsync force-new-cluster config-file version";
+     initial-election-tick-advance listen-peer-urls listen-client-urls listen-client-http-urls \
+     listen-metrics-urls max-snapshots max-wals memory-mlock quota-backend-bytes \
+     backend-bbolt-freelist-type backend-batch-interval backend-batch-limit max-txn-ops \
+     max-request-bytes max-concurrent-streams grpc-keepalive-min-time grpc-keepalive-interval \
+     grpc-keepalive-timeout socket-reuse-port socket-reuse-address enable-grpc-gateway \
+     raft-read-timeout raft-write-timeout feature-gates initial-advertise-peer-urls \
+     initial-cluster initial-cluster-state initial-cluster-token advertise-client-urls \
+     discovery-token discovery-endpoints discovery-dial-timeout discovery-request-timeout \
+     discovery-keepalive-time discovery-keepalive-timeout discovery-insecure-transport \
+     discovery-insecure-skip-tls-verify discovery-cert discovery-key discovery-cacert \
+     discovery-user discovery-password discovery-fallback discovery-srv discovery-srv-name \
+     strict-reconfig-check pre-vote auto-compaction-retention auto-compaction-mode v2-deprecation \
+     cert-file key-file client-cert-file client-key-file client-cert-auth client-crl-file \
+     client-cert-allowed-hostname trusted-ca-file auto-tls peer-cert-file peer-key-file \
+     peer-client-cert-file peer-client-key-file peer-client-cert-auth peer-trusted-ca-file \
+     peer-auto-tls self-signed-cert-validity peer-crl-file peer-cert-allowed-cn \
+     peer-cert-allowed-hostname peer-skip-client-san-verification cipher-suites tls-min-version \
+     tls-max-version cors host-whitelist auth-token bcrypt-cost auth-token-ttl enable-pprof \
+     metrics logger log-outputs log-level log-format enable-log-rotation log-rotation-config-json \
+     warning-unary-request-duration warning-apply-duration enable-distributed-tracing \
+     distributed-tracing-address distributed-tracing-service-name distributed-tracing-instance-id \
+     distributed-tracing-sampling-rate corrupt-check-time compact-hash-check-time \
+     compaction-batch-limit compaction-sleep-interval watch-progress-notify-interval \
+     downgrade-check-time bootstrap-defrag-threshold-megabytes max-learners \
+     snapshot-catchup-entries unsafe-no-fsync force-new-cluster config-file version";
 /// Our own flags, for choices that etcd does not offer.
-const OURS: &str = "at auto-defrag auto-disarm-nospace auto-repair enable-status-page format-level-max founder from-archive join memory-budget-bytes read-replica scrub-interval serving-threads";
+const OURS: &str = "at auto-defrag auto-disarm-nospace auto-repair enable-status-page \
+                    format-level-max founder from-archive join memory-budget-bytes read-replica \
+                    scrub-interval serving-threads";
 /// Flags of older releases. etcd accepts and ignores them.
-const OLD: &str = "cluster-active-size cluster-remove-delay cluster-sync-interval config \
-    force max-result-buffer max-retry-attempts peer-heartbeat-interval peer-election-timeout \
-    retry-interval snapshot v vv test.coverprofile test.outputdir";
+const OLD: &str = "cluster-active-size cluster-remove-delay cluster-sync-interval config force \
+                   max-result-buffer max-retry-attempts peer-heartbeat-interval \
+                   peer-election-timeout retry-interval snapshot v vv test.coverprofile \
+                   test.outputdir";
 
 /// Parses a command line with variables. Spaces separate the arguments.
 fn run_in(env: &[(&str, &str)], line: &str) -> Result<Parsed, Exit> {
@@ -170,7 +172,8 @@ fn flags_reach_the_configuration() {
          --quota-backend-bytes -1 --max-request-bytes=10_000 --max-txn-ops 1024 \
          --max-concurrent-streams 7 --snapshot-count 5 --snapshot-catchup-entries 6 \
          --log-level DEBUG --log-format console --log-outputs stdout --initial-cluster-token t \
-         --initial-cluster-state existing --initial-cluster m2=http://b:1,m1=http://a:1,m1=http://a:0 \
+         --initial-cluster-state existing --initial-cluster \
+         m2=http://b:1,m1=http://a:1,m1=http://a:0 \
          --grpc-keepalive-min-time 1s --grpc-keepalive-interval 1m --grpc-keepalive-timeout 3s \
          --watch-progress-notify-interval 5s --compaction-batch-limit 10 --max-learners 3 \
          --compaction-sleep-interval 1ms --warning-apply-duration 1s --unsafe-no-fsync \
@@ -441,7 +444,8 @@ fn validation_errors_of_the_listeners_are_fatal() {
         ),
         (
             "--auto-compaction-mode revision --auto-compaction-retention 5m",
-            "--auto-compaction-retention=5m is a duration, but --auto-compaction-mode=revision needs a number of \
+            "--auto-compaction-retention=5m is a duration, but --auto-compaction-mode=revision \
+             needs a number of \
              revisions. Give a number, or set --auto-compaction-mode=periodic",
         ),
         ("--auth-token x", "auth: invalid auth options"),
@@ -491,7 +495,8 @@ fn listening_without_advertising_is_told_twice() {
 
 const DISCOVERY: &str = "--discovery-token=t --discovery-endpoints=e";
 
-/// Values for the flags that do not accept the value that [`other_value`] makes up, and flags that must be there as well.
+/// Values for the flags that do not accept the value that [`other_value`] makes up, and flags that
+/// must be there as well.
 const VALUES: &[(&str, &str, &str)] = &[
     ("listen-client-urls", "http://127.0.0.1:1", "--advertise-client-urls=http://h:1"),
     ("listen-client-http-urls", "http://127.0.0.1:1", ""),
@@ -762,7 +767,8 @@ fn a_bad_variable_ends_with_exit_1_and_the_last_one_is_told() {
     assert_eq!(reason(&exit), format!("warn failed to verify flags: {told}"));
 }
 
-/// Parses the flag `--config-file` for a file with this content. More variables and flags may follow.
+/// Parses the flag `--config-file` for a file with this content. More variables and flags may
+/// follow.
 fn run_file(text: &str, env: &[(&str, &str)], line: &str) -> Result<Parsed, Exit> {
     let file = tempfile::NamedTempFile::new().expect("a file can be made");
     std::fs::write(file.path(), text).expect("it can be written");
@@ -859,7 +865,8 @@ fn bad_configuration_files_end_with_etcds_messages() {
         ),
         (
             "corrupt-check-time: 5s",
-            "string into Go struct field configYAML.Config.corrupt-check-time of type time.Duration",
+            "string into Go struct field configYAML.Config.corrupt-check-time of type \
+             time.Duration",
         ),
         (
             "snapshot-count: -1",
@@ -1074,8 +1081,8 @@ fn members_compare_their_keys_unless_it_is_turned_off() {
 fn zeros_and_extremes_stand_for_defaults() {
     let c = config(
         "--snapshot-count 0 --snapshot-catchup-entries 0 --quota-backend-bytes 0 --name m \
-         --warning-unary-request-duration 0 --grpc-keepalive-interval 0 \
-         --grpc-keepalive-timeout 1s --grpc-keepalive-min-time 0 --compaction-batch-limit -5",
+         --warning-unary-request-duration 0 --grpc-keepalive-interval 0 --grpc-keepalive-timeout \
+         1s --grpc-keepalive-min-time 0 --compaction-batch-limit -5",
     );
     assert_eq!((c.snapshot_count, c.snapshot_catchup_entries), (10_000, 5_000));
     assert_eq!(c.quota_backend_bytes, Some(2 << 30));
@@ -1138,8 +1145,8 @@ fn the_settings_of_older_versions_work_from_all_sources() {
         ("ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME", "7s"),
     ];
     let file = tempfile::NamedTempFile::new().expect("a file");
-    let text = "experimental-initial-corrupt-check: yes\nproxy: 'off'\n\
-                experimental-corrupt-check-time: 7000000000";
+    let text = "experimental-initial-corrupt-check: yes\nproxy: \
+                'off'\nexperimental-corrupt-check-time: 7000000000";
     std::fs::write(&file, text).expect("written");
     let from_file = run(&format!("--config-file={}", file.path().display()));
     for parsed in [run(line), run_in(&variables, ""), from_file] {

@@ -1,15 +1,16 @@
 //! The URLs in flags and in the membership: `scheme://host:port`, or the path of a Unix socket.
 //!
-//! Code compares, sorts and hashes URLs as strings, and member ids depend on these hashes. So a parsed URL has exactly
-//! the string that Go would print for it.
+//! Code compares, sorts and hashes URLs as strings, and member ids depend on these hashes. So a
+//! parsed URL has exactly the string that Go would print for it.
 //!
 //! Invariants:
-//! - An `http` or `https` URL has an address of the form `host:port` and no path. The port may be empty.
+//! - An `http` or `https` URL has an address of the form `host:port` and no path. The port may be
+//!   empty.
 //! - The string of a URL parses to an equal URL.
 //! - Two URLs are equal if their strings are equal, and URLs have the order of their strings.
 //!
-//! User, query and fragment stay in the string and have no other effect, as in etcd. Go accepts host names with characters
-//! outside ASCII, and this module does not.
+//! User, query and fragment stay in the string and have no other effect, as in etcd. Go accepts
+//! host names with characters outside ASCII, and this module does not.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -83,7 +84,8 @@ impl Url {
             if !parts.path.is_empty() {
                 return Err(format!("URL must not contain a path: {text}"));
             }
-            // NB: etcd accepts such a port here. It fails with this message when it opens the listener.
+            // NB: etcd accepts such a port here. It fails with this message when it opens the
+            // listener.
             if !port.is_empty() && port.parse::<u16>().is_err() {
                 return Err(format!("address {port}: invalid port"));
             }
@@ -122,13 +124,14 @@ impl Url {
         self.scheme.is_unix()
     }
 
-    /// Returns `host:port`, including brackets. The zone of an IPv6 address follows a plain `%`, as in
-    /// `[fe80::1%eth0]:2380`. A Unix socket has the string at that place in its URL.
+    /// Returns `host:port`, including brackets. The zone of an IPv6 address follows a plain `%`, as
+    /// in `[fe80::1%eth0]:2380`. A Unix socket has the string at that place in its URL.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Returns the path of a Unix socket, from URLs like `unix:///run/x.sock` and `unix://x.sock`. Returns `None` for TCP.
+    /// Returns the path of a Unix socket, from URLs like `unix:///run/x.sock` and `unix://x.sock`.
+    /// Returns `None` for TCP.
     pub fn socket_path(&self) -> Option<String> {
         self.is_unix().then(|| format!("{}{}", self.address, self.path))
     }
@@ -153,7 +156,8 @@ impl Url {
         &self.text
     }
 
-    /// Tells whether both URLs lead to the same address, without DNS. IP addresses are compared as numbers.
+    /// Tells whether both URLs lead to the same address, without DNS. IP addresses are compared as
+    /// numbers.
     pub(super) fn names_same_place(&self, other: &Url) -> bool {
         self.scheme == other.scheme
             && normal_address(&self.address) == normal_address(&other.address)
@@ -249,8 +253,8 @@ impl Parts {
                 (host, path)
             }
             None if scheme.is_empty() || rest.starts_with('/') => ("", rest),
-            // For Go, `unix:run/x.sock` has neither a host nor a path. The name becomes the address here, so that it is not
-            // lost.
+            // For Go, `unix:run/x.sock` has neither a host nor a path. The name becomes the address
+            // here, so that it is not lost.
             None if scheme.starts_with("unix") => (rest, ""),
             None => ("", ""),
         };
@@ -325,7 +329,8 @@ fn check_host<'a>(scheme: &str, host: &'a str) -> Result<&'a str, String> {
         }
         Some(_) => return Err("invalid IP-literal".to_owned()),
         None => {
-            // NB: A second colon is an error in `http` URLs. With other schemes, the port begins after the last colon.
+            // NB: A second colon is an error in `http` URLs. With other schemes, the port begins
+            // after the last colon.
             let strict = scheme == "http" || scheme == "https";
             if let Some(colon) = if strict { host.find(':') } else { host.rfind(':') } {
                 check_port(&host[colon..])?;
@@ -373,8 +378,8 @@ fn escaped_path(path: &str) -> String {
     escaped
 }
 
-/// Decodes the escapes of a path. [`check_escapes`] has checked the path before. Bytes that are not UTF-8 are replaced,
-/// because the path of a flag is a string.
+/// Decodes the escapes of a path. [`check_escapes`] has checked the path before. Bytes that are not
+/// UTF-8 are replaced, because the path of a flag is a string.
 fn unescaped(path: &str) -> String {
     let mut parts = path.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
@@ -402,8 +407,8 @@ fn escape_at(text: &str, at: usize) -> String {
     text[at..].chars().take(3).collect()
 }
 
-/// Splits `host:port` like Go's network library, and removes brackets around the host. Returns `None` if there is no port, or
-/// if there are too many colons.
+/// Splits `host:port` like Go's network library, and removes brackets around the host. Returns
+/// `None` if there is no port, or if there are too many colons.
 pub(super) fn split_host_port(address: &str) -> Option<(&str, &str)> {
     let (host, port) = address.rsplit_once(':')?;
     let host = match host.strip_prefix('[') {

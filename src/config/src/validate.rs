@@ -1,4 +1,5 @@
-//! Checks that compare the flags with one another. They run in etcd's order, so both servers report the same error first.
+//! Checks that compare the flags with one another. They run in etcd's order, so both servers report
+//! the same error first.
 //!
 //! etcd reports errors in several ways, and [`ValidationError`] has one variant for each way.
 
@@ -33,7 +34,8 @@ impl From<String> for ValidationError {
     }
 }
 
-/// Parses the settings of the log. This comes first, because these settings decide how later errors are reported.
+/// Parses the settings of the log. This comes first, because these settings decide how later errors
+/// are reported.
 pub(super) fn logging(raw: &Raw) -> Result<Logging, ValidationError> {
     match raw.logger.as_str() {
         "zap" => {}
@@ -130,8 +132,8 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
     check_bound_hosts(&raw.listen_client_urls.urls)?;
     check_bound_hosts(&raw.listen_client_http_urls.urls)?;
     if raw.listen_client_http_urls.urls.is_empty() {
-        let text = "Running http and grpc server on single port. This is not recommended for \
-                    production.";
+        let text =
+            "Running http and grpc server on single port. This is not recommended for production.";
         log.push(LogLine::warn(text, Vec::new()));
     }
     check_bound_hosts(&raw.listen_metrics_urls.urls)?;
@@ -166,9 +168,9 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
         return Err(format!("--compact-hash-check-time must be >0 (set to {given})").into());
     }
     if raw.name == "default" {
-        let text = "it isn't recommended to use default name, please set a value for --name. \
-                    Note that etcd might run into issue when multiple members have the same \
-                    default name";
+        let text = "it isn't recommended to use default name, please set a value for --name. Note \
+                    that etcd might run into issue when multiple members have the same default \
+                    name";
         log.push(LogLine::warn(text, vec![("name", raw.name.as_str().into())]));
     }
     check_tls_versions(raw)?;
@@ -185,7 +187,11 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
     }
     if (1..MEMORY_BUDGET_MIN).contains(&raw.memory_budget_bytes) {
         let given = raw.memory_budget_bytes;
-        return Err(format!("--memory-budget-bytes must be 0 or at least {MEMORY_BUDGET_MIN}, which is 32 MiB (set to {given})").into());
+        return Err(format!(
+            "--memory-budget-bytes must be 0 or at least {MEMORY_BUDGET_MIN}, which is 32 MiB \
+             (set to {given})"
+        )
+        .into());
     }
     if raw.serving_threads as usize > SERVING_THREADS_MAX {
         let given = raw.serving_threads;
@@ -227,7 +233,8 @@ fn check_advertised(raw: &Raw) -> Result<(), String> {
     check("advertise-client-urls", &raw.advertise_client_urls.urls, form)
 }
 
-/// Tells whether `--initial-cluster` lists the first members. With discovery, its default does not count.
+/// Tells whether `--initial-cluster` lists the first members. With discovery, its default does not
+/// count.
 pub(super) fn uses_initial_cluster(raw: &Raw) -> bool {
     let discovers = !raw.discovery_endpoints.is_empty()
         || !raw.discovery_srv.is_empty()
@@ -336,11 +343,13 @@ pub(super) fn auto_compaction(raw: &Raw) -> Result<AutoCompaction, ValidationErr
     Ok(match (amount, periodic) {
         (..=0, _) => AutoCompaction::Off,
         (_, true) => AutoCompaction::Periodic(duration(amount)),
-        // etcd reads a duration as a number of nanoseconds and keeps so many revisions, so it never compacts.
+        // etcd reads a duration as a number of nanoseconds and keeps so many revisions, so it never
+        // compacts.
         (_, false) if text.parse::<i64>().is_err() => {
             return Err(ValidationError::Start(format!(
-                "--auto-compaction-retention={text} is a duration, but --auto-compaction-mode=revision needs a number of \
-                 revisions. Give a number, or set --auto-compaction-mode=periodic"
+                "--auto-compaction-retention={text} is a duration, but \
+                 --auto-compaction-mode=revision needs a number of revisions. Give a number, or \
+                 set --auto-compaction-mode=periodic"
             )));
         }
         (_, false) => AutoCompaction::Revision(amount),

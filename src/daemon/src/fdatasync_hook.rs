@@ -1,7 +1,7 @@
 //! Lets large commits of the store reach the disk in small steps.
 //!
-//! LMDB syncs its pages with `fdatasync`. The linker connects it to the function here, because that is in the program
-//! itself. `storage/writeback.rs` in `mainstay-store` says why.
+//! LMDB syncs its pages with `fdatasync`. The linker connects it to the function here, because that
+//! is in the program itself. `storage/writeback.rs` in `mainstay-store` says why.
 
 #![allow(unsafe_code)]
 

@@ -1,7 +1,8 @@
 //! `--from-archive`: fills a new data directory from an archive before the member starts.
 //!
-//! `mainstayctl archive restore` does the work, so the server contains no client for object stores. A file in the directory names
-//! the source. So the same command line restarts the fork, and it never starts on the data of a real member.
+//! `mainstayctl archive restore` does the work, so the server contains no client for object stores.
+//! A file in the directory names the source. So the same command line restarts the fork, and it
+//! never starts on the data of a real member.
 //!
 //! The child gets SIGTERM when the server ends, for any reason. It then removes its files.
 
@@ -13,7 +14,8 @@ use mainstay_runtime::Runtime;
 use mainstay_runtime::files::Files;
 use mainstay_store::datadir::{self, DataDirPaths};
 
-/// Restores from the archive, unless an earlier start has done that. Returns the name of the signal, if one has come meanwhile.
+/// Restores from the archive, unless an earlier start has done that. Returns the name of the
+/// signal, if one has come meanwhile.
 ///
 /// # Errors
 /// If the directory has another member, or the restore fails.
@@ -98,7 +100,8 @@ fn spawn(mut command: Command) -> std::io::Result<Child> {
     {
         use std::os::unix::process::{CommandExt, parent_id};
         let server = std::process::id();
-        // SAFETY: Between fork and exec, the closure only makes system calls, which take no pointers.
+        // SAFETY: Between fork and exec, the closure only makes system calls, which take no
+        // pointers.
         unsafe {
             command.pre_exec(move || {
                 // The child must not swallow the signal with the server's handler.

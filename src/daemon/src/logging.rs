@@ -1,10 +1,11 @@
 //! Writes log lines like etcd: one JSON object per line, by default on standard error.
 //!
-//! A tracing layer turns each event into a [`LogLine`]. The message is a constant string, and the fields follow
-//! in the order of the statement. Errors that are printed with `%error` are strings.
+//! A tracing layer turns each event into a [`LogLine`]. The message is a constant string, and the
+//! fields follow in the order of the statement. Errors that are printed with `%error` are strings.
 //!
-//! No thread of the server waits for an output, because any output can hang (`output.rs`). The messages of panics take the same
-//! way to standard error. At its end, the process waits a short time for the last lines.
+//! No thread of the server waits for an output, because any output can hang (`output.rs`). The
+//! messages of panics take the same way to standard error. At its end, the process waits a short
+//! time for the last lines.
 
 mod file;
 mod journal;
@@ -35,7 +36,8 @@ pub struct Sink {
     format: LogFormat,
     level: LogLevel,
     outputs: Vec<Output>,
-    /// Standard error. It gets the messages of panics, and log lines only if it is one of the chosen outputs.
+    /// Standard error. It gets the messages of panics, and log lines only if it is one of the
+    /// chosen outputs.
     stderr: Output,
     logs_to_stderr: bool,
 }
@@ -130,7 +132,8 @@ fn line(line: &LogLine, format: LogFormat) -> Line {
     Line { level: line.level, caller: line.caller.clone(), text }
 }
 
-/// Returns standard error. A thread that hangs in a write must not hold the lock of [`io::stderr`], because others may need it.
+/// Returns standard error. A thread that hangs in a write must not hold the lock of [`io::stderr`],
+/// because others may need it.
 fn stderr() -> io::Result<File> {
     descriptor(io::stderr())
 }
@@ -214,8 +217,8 @@ impl Lines {
         Self { sink, sampler: Sampler::default() }
     }
 
-    /// Tells whether the event of a statement is printed. Only Mainstay's own events are, not those of
-    /// libraries.
+    /// Tells whether the event of a statement is printed. Only Mainstay's own events are, not those
+    /// of libraries.
     fn prints(&self, meta: &Metadata<'_>) -> bool {
         level(*meta.level()) >= self.sink.level && meta.target().starts_with("mainstay")
     }
@@ -230,8 +233,9 @@ fn level(level: Level) -> LogLevel {
     }
 }
 
-// NB: The first three functions make disabled log statements cheap. Without them, every statement of the HTTP/2
-// library is active. These are dozens per request, and they took a quarter of the time of a put.
+// NB: The first three functions make disabled log statements cheap. Without them, every statement
+// of the HTTP/2 library is active. These are dozens per request, and they took a quarter of the
+// time of a put.
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Lines {
     fn register_callsite(&self, meta: &'static Metadata<'static>) -> Interest {
         if self.prints(meta) { Interest::always() } else { Interest::never() }
@@ -280,7 +284,8 @@ impl Fields {
 impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         let text = format!("{value:?}");
-        // The printed form of a list of strings is usually valid JSON. etcd's lines contain such lists, not strings.
+        // The printed form of a list of strings is usually valid JSON. etcd's lines contain such
+        // lists, not strings.
         let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok());
         self.put(field, list.flatten().map_or(Value::String(text), Value::from));
     }

@@ -1,11 +1,11 @@
-//! The server binary. It reads the flags and runs a member. Errors have etcd's messages and exit codes: 2 for an
-//! invalid flag, and 1 if the configuration is wrong or the start fails.
+//! The server binary. It reads the flags and runs a member. Errors have etcd's messages and exit
+//! codes: 2 for an invalid flag, and 1 if the configuration is wrong or the start fails.
 //!
-//! If a service manager asks for it, it is notified when the server accepts clients and when the server begins
-//! to stop.
+//! If a service manager asks for it, it is notified when the server accepts clients and when the
+//! server begins to stop.
 //!
-//! After SIGTERM or SIGINT, the server transfers leadership and finishes running requests. Then it ends the
-//! process with the same signal, so that the parent process sees how it ended.
+//! After SIGTERM or SIGINT, the server transfers leadership and finishes running requests. Then it
+//! ends the process with the same signal, so that the parent process sees how it ended.
 
 #[cfg(target_os = "linux")]
 mod fdatasync_hook;
@@ -44,8 +44,8 @@ enum End {
     Restart,
 }
 
-/// Reads the command line and the environment. Other programs may have set variables that are not valid UTF-8, and the
-/// server ignores them.
+/// Reads the command line and the environment. Other programs may have set variables that are not
+/// valid UTF-8, and the server ignores them.
 ///
 /// # Errors
 /// If an argument or a variable for the server is not valid UTF-8.
@@ -280,8 +280,8 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
     }
 }
 
-/// Ends the process with a signal, as its parent expects. The first process of a container ignores the signal,
-/// so the process exits with 0 there.
+/// Ends the process with a signal, as its parent expects. The first process of a container ignores
+/// the signal, so the process exits with 0 there.
 fn die_of(name: &str) -> ExitCode {
     if std::process::id() == 1 {
         return ExitCode::SUCCESS;

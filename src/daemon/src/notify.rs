@@ -1,12 +1,13 @@
-//! Notifies the service manager: `READY=1` when clients are served, as etcd does for units with `Type=notify`,
-//! and `STOPPING=1` after a signal. So the manager knows that a slow transfer of leadership is not a hang.
+//! Notifies the service manager: `READY=1` when clients are served, as etcd does for units with
+//! `Type=notify`, and `STOPPING=1` after a signal. So the manager knows that a slow transfer of
+//! leadership is not a hang.
 //!
-//! `NOTIFY_SOCKET` contains the datagram socket of the manager. This is a path, or a name in the abstract name
-//! space with `@` instead of the zero byte. Without the variable, there is nobody to notify. An error is logged
-//! but has no other effect, because the server works without a manager.
+//! `NOTIFY_SOCKET` contains the datagram socket of the manager. This is a path, or a name in the
+//! abstract name space with `@` instead of the zero byte. Without the variable, there is nobody to
+//! notify. An error is logged but has no other effect, because the server works without a manager.
 //!
-//! NB: The variable stays in the environment. This is safe, because the server starts no other process that
-//! could inherit it.
+//! NB: The variable stays in the environment. This is safe, because the server starts no other
+//! process that could inherit it.
 
 use std::io;
 #[cfg(target_os = "linux")]

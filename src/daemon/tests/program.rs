@@ -1,5 +1,5 @@
-//! The server's program starts, serves and ends. This test also makes `cargo test` build the program, for tests with real
-//! processes.
+//! The server's program starts, serves and ends. This test also makes `cargo test` build the
+//! program, for tests with real processes.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};

@@ -1,7 +1,8 @@
 //! Distributes TCP connections over the members of a cluster.
 //!
-//! A new connection goes to a member of the best priority that works. Members with a weight get connections in proportion to
-//! it, and the others are chosen round-robin. A member that refuses a connection gets no others until it accepts one again.
+//! A new connection goes to a member of the best priority that works. Members with a weight get
+//! connections in proportion to it, and the others are chosen round-robin. A member that refuses a
+//! connection gets no others until it accepts one again.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

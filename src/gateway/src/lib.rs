@@ -1,7 +1,9 @@
-//! `mainstay gateway start` passes TCP connections on to the members of a cluster. Programs on a machine can then use one local
-//! address, and do not have to know the members. Flags, messages and exit codes are those of `etcd gateway start`.
+//! `mainstay gateway start` passes TCP connections on to the members of a cluster. Programs on a
+//! machine can then use one local address, and do not have to know the members. Flags, messages and
+//! exit codes are those of `etcd gateway start`.
 //!
-//! The gateway does not look into the connections, so TLS is between the client and the member ([`balancer`]).
+//! The gateway does not look into the connections, so TLS is between the client and the member
+//! ([`balancer`]).
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -49,8 +51,8 @@ pub fn definition() -> Command {
         .subcommand(start)
 }
 
-/// Runs a command line that begins with `gateway`. Returns the exit code, unless the gateway runs until the process ends.
-/// `ready` is called when the gateway accepts connections.
+/// Runs a command line that begins with `gateway`. Returns the exit code, unless the gateway runs
+/// until the process ends. `ready` is called when the gateway accepts connections.
 pub fn run(runtime: Runtime, args: Vec<OsString>, ready: fn()) -> BoxFuture<'static, u8> {
     Box::pin(async move { serve(&runtime, &args, ready).await })
 }

@@ -1,9 +1,9 @@
 //! A small runner for golden scripts. Only tests depend on this crate.
 //!
-//! A script begins with comments, followed by blocks. A block contains commands, a line `---`, and the output
-//! of the commands, and ends with an empty line. A command in parentheses has no output. With
-//! `UPDATE_GOLDENFILES=1`, the current output is written to the files, and the reviewer reads the diff. Without
-//! it, any difference fails the test, and the test shows the lines that differ.
+//! A script begins with comments, followed by blocks. A block contains commands, a line `---`, and
+//! the output of the commands, and ends with an empty line. A command in parentheses has no output.
+//! With `UPDATE_GOLDENFILES=1`, the current output is written to the files, and the reviewer reads
+//! the diff. Without it, any difference fails the test, and the test shows the lines that differ.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -78,7 +78,8 @@ fn scripts(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Runs every script below `dir` with a new interpreter. Callers build `dir` from their own `CARGO_MANIFEST_DIR`.
+/// Runs every script below `dir` with a new interpreter. Callers build `dir` from their own
+/// `CARGO_MANIFEST_DIR`.
 pub fn check_all<I: Interpreter>(dir: &str, fresh: impl Fn() -> I) {
     let root = Path::new(dir);
     let mut files = scripts(root);

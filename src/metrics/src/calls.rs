@@ -1,5 +1,6 @@
-//! The metrics of gRPC calls. There is one set for each method. All methods are known in advance, so counting a
-//! call needs a search in a short sorted list and a few additions. `mainstay_net::grpc::metrics` does the counting.
+//! The metrics of gRPC calls. There is one set for each method. All methods are known in advance,
+//! so counting a call needs a search in a short sorted list and a few additions.
+//! `mainstay_net::grpc::metrics` does the counting.
 
 use super::{Buckets, Counter, Histogram, Versions};
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A set of equal metrics with different labels. A metric is made when it is first needed.
 ///
-/// NB: Every use takes a lock, so a frequent caller should keep the metric. The labels must come from a limited set,
-/// because a metric is never deleted.
+/// NB: Every use takes a lock, so a frequent caller should keep the metric. The labels must come
+/// from a limited set, because a metric is never deleted.
 #[derive(Debug)]
 pub struct Family<K, M>(Mutex<BTreeMap<K, Arc<M>>>);
 

@@ -1,6 +1,7 @@
 //! Histograms, mostly of durations.
 //!
-//! A histogram counts in whole numbers, such as nanoseconds. Only a reader converts them to the unit of the metric.
+//! A histogram counts in whole numbers, such as nanoseconds. Only a reader converts them to the
+//! unit of the metric.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,13 +16,14 @@ const NANOS_A_SECOND: u64 = 1_000_000_000;
 pub struct Buckets {
     bounds: [u64; BUCKETS_MAX],
     count: usize,
-    /// The number that stands for one unit of the metric. For seconds, it is the number of nanoseconds in a second.
+    /// The number that stands for one unit of the metric. For seconds, it is the number of
+    /// nanoseconds in a second.
     unit: u64,
 }
 
 impl Buckets {
-    /// Makes `count` buckets. The upper bound of the first one is `first`, and each further bound is twice as
-    /// large.
+    /// Makes `count` buckets. The upper bound of the first one is `first`, and each further bound
+    /// is twice as large.
     pub const fn doubling(first: Duration, count: usize) -> Self {
         let first = first.as_secs() * NANOS_A_SECOND + first.subsec_nanos() as u64;
         Self::from_first(first, count, NANOS_A_SECOND)
@@ -136,8 +138,8 @@ pub fn seconds(d: Duration) -> f64 {
     in_units(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX), NANOS_A_SECOND)
 }
 
-/// Divides by a power of ten. The result is the float that is closest to the exact quotient. `Duration::as_secs_f64`
-/// adds two rounded parts, so 1.6384 s would become 1.6383999999999999.
+/// Divides by a power of ten. The result is the float that is closest to the exact quotient.
+/// `Duration::as_secs_f64` adds two rounded parts, so 1.6384 s would become 1.6383999999999999.
 fn in_units(value: u64, unit: u64) -> f64 {
     let digits = usize::try_from(unit.ilog10()).expect("a few digits");
     let text = format!("{}.{:0digits$}", value / unit, value % unit);

@@ -1,13 +1,14 @@
-//! The counters of a member, which any thread can read at any time, and the [`stats`] that tools compute from them.
+//! The counters of a member, which any thread can read at any time, and the [`stats`] that tools
+//! compute from them.
 //!
-//! A counter costs one atomic addition, and a histogram costs two. They need no lock and no allocation. A
-//! [`Family`] has a lock, so it counts rare events, or its users keep their part of it. [`Waits`] takes its lock once per batch.
-//! The server's `http` module adds names, labels and the text format. Only the buckets are here, because counting needs
-//! them. Each member has its own [`Metrics`], so that several members in one process (in a simulation) are
-//! counted separately.
+//! A counter costs one atomic addition, and a histogram costs two. They need no lock and no
+//! allocation. A [`Family`] has a lock, so it counts rare events, or its users keep their part of
+//! it. [`Waits`] takes its lock once per batch. The server's `http` module adds names, labels and
+//! the text format. Only the buckets are here, because counting needs them. Each member has its own
+//! [`Metrics`], so that several members in one process (in a simulation) are counted separately.
 //!
-//! Left out: numbers that other parts already have, such as positions, sizes and watchers. They are read when
-//! somebody asks for the metrics.
+//! Left out: numbers that other parts already have, such as positions, sizes and watchers. They are
+//! read when somebody asks for the metrics.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -94,7 +95,8 @@ impl Gauge {
     }
 }
 
-/// The buckets that etcd uses for syncs, commits, requests and the responses of watches, from 1 ms to 8 s.
+/// The buckets that etcd uses for syncs, commits, requests and the responses of watches, from 1 ms
+/// to 8 s.
 const SHORT: Buckets = Buckets::doubling(Duration::from_millis(1), 14);
 
 /// The buckets that etcd uses for defragmentations, from 0.1 s to 7 min.
@@ -194,10 +196,11 @@ pub struct Metrics {
     pub store_waits: Waits,
     /// The end of the last complete backup in seconds since the Unix epoch, or 0 if there was none.
     pub last_backup: Gauge,
-    /// The number of leaders that the member had seen before the [recent](stats::ELECTIONS_WINDOW) changes.
+    /// The number of leaders that the member had seen before the [recent](stats::ELECTIONS_WINDOW)
+    /// changes.
     pub old_leaders: Gauge,
-    /// The beginning and the end of each certificate's validity in seconds since the Unix epoch, by the flag that names its file.
-    /// Both are 0 while the file is not usable.
+    /// The beginning and the end of each certificate's validity in seconds since the Unix epoch, by
+    /// the flag that names its file. Both are 0 while the file is not usable.
     pub certificates: Family<&'static str, [Gauge; 2]>,
     /// Defragmentations of the store.
     pub defragmentation: Histogram,
@@ -267,7 +270,8 @@ pub struct Metrics {
     pub health: [Counter; 2],
     /// The checks of `/livez` and `/readyz`, by these names and their own ones.
     pub health_checks: Family<(&'static str, &'static str), HealthCheck>,
-    /// 1 for each alarm that is on, by its member and its number. Alarms that were switched off stay with 0.
+    /// 1 for each alarm that is on, by its member and its number. Alarms that were switched off
+    /// stay with 0.
     pub alarms: Family<(NodeId, i32), Gauge>,
     /// The responses of `/metrics`.
     pub pages: Arc<Pages>,
@@ -277,8 +281,8 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Makes the metrics of a member with these gRPC methods. If `timed` is set, they include the duration of
-    /// calls.
+    /// Makes the metrics of a member with these gRPC methods. If `timed` is set, they include the
+    /// duration of calls.
     pub fn new(methods: &[(&'static str, &'static str, Streams)], timed: bool) -> Self {
         Self {
             calls: Arc::new(Calls::new(methods, timed)),
@@ -342,13 +346,14 @@ impl Metrics {
         }
     }
 
-    /// Returns the metrics about another member. This takes a lock, so the caller should keep the result.
+    /// Returns the metrics about another member. This takes a lock, so the caller should keep the
+    /// result.
     pub fn peer(&self, id: NodeId) -> Arc<PeerMetrics> {
         self.peers.of(id)
     }
 
-    /// Returns the metrics about another member, if there was any communication with it. Use this method if somebody
-    /// unknown has chosen the id.
+    /// Returns the metrics about another member, if there was any communication with it. Use this
+    /// method if somebody unknown has chosen the id.
     pub fn known_peer(&self, id: NodeId) -> Option<Arc<PeerMetrics>> {
         self.peers.get(&id)
     }

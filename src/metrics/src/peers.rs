@@ -20,7 +20,8 @@ pub struct PeerMetrics {
     pub received_bytes: Counter,
     /// The number of messages that could not be sent.
     pub sent_failures: Counter,
-    /// The number of messages that could not be used, and of streams that broke while this member read them.
+    /// The number of messages that could not be used, and of streams that broke while this member
+    /// read them.
     pub received_failures: Counter,
     /// The number of lost connections.
     pub disconnected: Counter,

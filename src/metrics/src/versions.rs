@@ -1,7 +1,8 @@
 //! Counts the requests of clients by the version of the API that their header names.
 //!
-//! A client can write anything into the header. So only the first few versions get counters of their own, and all others
-//! are counted together. Finding a counter needs no lock, because there are only one or two versions in practice.
+//! A client can write anything into the header. So only the first few versions get counters of
+//! their own, and all others are counted together. Finding a counter needs no lock, because there
+//! are only one or two versions in practice.
 
 use std::sync::OnceLock;
 
@@ -34,8 +35,8 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// Adds a request. `version` is the header of the request, if it has one. A header that is not text is not counted,
-    /// because such a request is rejected.
+    /// Adds a request. `version` is the header of the request, if it has one. A header that is not
+    /// text is not counted, because such a request is rejected.
     pub fn count(&self, streams: Streams, version: Option<&[u8]>) {
         let Ok(version) = version.map_or(Ok(UNKNOWN), std::str::from_utf8) else { return };
         let slot = usize::from(streams != Streams::Unary);

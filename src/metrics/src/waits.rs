@@ -1,4 +1,5 @@
-//! How long a thread waits for its disk. A histogram only learns of a write at its end, so it cannot show a disk that hangs.
+//! How long a thread waits for its disk. A histogram only learns of a write at its end, so it
+//! cannot show a disk that hangs.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The description of a connection that each of its requests carries, with the accounts that pay for the requests.
+//! The description of a connection that each of its requests carries, with the accounts that pay
+//! for the requests.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex};
@@ -22,8 +23,8 @@ const HEADER_BYTES: usize = 128;
 /// The number of accounts that a connection remembers.
 const ACCOUNTS_MAX: usize = 8;
 
-/// The sender of a request. Every request has an `Arc` of it as an extension. If the client has a certificate,
-/// [`PeerIdentity`] is another extension.
+/// The sender of a request. Every request has an `Arc` of it as an extension. If the client has a
+/// certificate, [`PeerIdentity`] is another extension.
 #[derive(Debug, Default)]
 pub struct ConnectionInfo {
     /// The id of the connection.
@@ -40,8 +41,8 @@ pub struct ConnectionInfo {
     pub pipeline: Pipeline,
     /// The memory of the connection, and the accounts for its requests.
     pub memory: ConnectionMemory,
-    /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo` until it closes the
-    /// connection.
+    /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo`
+    /// until it closes the connection.
     pub(crate) _open: Option<Arc<dyn Any + Send + Sync>>,
 }
 
@@ -77,7 +78,8 @@ impl std::fmt::Debug for ConnectionMemory {
 }
 
 impl ConnectionMemory {
-    /// Charges a new connection from `address`. If the pool is full, a connection of the heaviest identity is closed.
+    /// Charges a new connection from `address`. If the pool is full, a connection of the heaviest
+    /// identity is closed.
     pub(crate) fn open(budget: Option<&Budget>, pool: Pool, address: &str) -> Self {
         let identity = address.rsplit_once(':').map_or("local", |(host, _)| host).to_owned();
         let claim = budget.map(|budget| budget.account(pool, &identity).connect(CONNECTION_BYTES));
@@ -97,7 +99,8 @@ impl ConnectionMemory {
         }
     }
 
-    /// Returns the claim of the connection itself. After an upgrade, the handler must close the connection when it is shed.
+    /// Returns the claim of the connection itself. After an upgrade, the handler must close the
+    /// connection when it is shed.
     pub fn claim(&self) -> &Claim {
         &self.claim
     }
@@ -107,8 +110,8 @@ impl ConnectionMemory {
         self.find(pool, None, || Some(self.identity.clone()))
     }
 
-    /// Like [`ConnectionMemory::account`], for the user of a token. `user` is only called for a new token. It returns `None` if
-    /// the token is not valid.
+    /// Like [`ConnectionMemory::account`], for the user of a token. `user` is only called for a new
+    /// token. It returns `None` if the token is not valid.
     pub fn account_of(
         &self,
         pool: Pool,

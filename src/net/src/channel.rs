@@ -1,20 +1,21 @@
-//! A client's connection to one server. It uses HTTP/2 over a stream of the runtime, with TLS if required.
+//! A client's connection to one server. It uses HTTP/2 over a stream of the runtime, with TLS if
+//! required.
 //!
-//! The generated clients of tonic use a [`Channel`]. It connects at its first use. After a lost connection, it
-//! connects again at the next use, but not before the backoff time has passed. Until then, requests fail at
-//! once with the code `Unavailable`, so that nobody waits for a dead peer. While a connection is being made,
-//! requests wait for it.
+//! The generated clients of tonic use a [`Channel`]. It connects at its first use. After a lost
+//! connection, it connects again at the next use, but not before the backoff time has passed. Until
+//! then, requests fail at once with the code `Unavailable`, so that nobody waits for a dead peer.
+//! While a connection is being made, requests wait for it.
 //!
-//! A connection exists when the server has sent its first HTTP/2 settings. Before that, only a kernel or a proxy may
-//! have accepted it, and the server behind it may be stopped.
+//! A connection exists when the server has sent its first HTTP/2 settings. Before that, only a
+//! kernel or a proxy may have accepted it, and the server behind it may be stopped.
 //!
-//! Clones share the connection. It is closed when the last clone is dropped. [`ChannelOptions::on_change`] is
-//! called for each change of its state. A closed connection is the earliest sign of a dead process, long before
-//! any timeout.
+//! Clones share the connection. It is closed when the last clone is dropped.
+//! [`ChannelOptions::on_change`] is called for each change of its state. A closed connection is the
+//! earliest sign of a dead process, long before any timeout.
 //!
-//! NB: If a request fails with `Unavailable`, the server may still have executed it, because the connection can
-//! break between request and response. The channel never sends a request twice. [`was_not_sent`] recognises the
-//! errors of requests that certainly did not leave this process.
+//! NB: If a request fails with `Unavailable`, the server may still have executed it, because the
+//! connection can break between request and response. The channel never sends a request twice.
+//! [`was_not_sent`] recognises the errors of requests that certainly did not leave this process.
 //!
 //! Left out: several addresses and balancing, proxies, compression.
 
@@ -72,8 +73,8 @@ pub struct ChannelOptions {
     pub backoff_min: Duration,
     /// The longest pause.
     pub backoff_max: Duration,
-    /// A function that is called for each change. It must not block, because it runs in a task that serves
-    /// requests.
+    /// A function that is called for each change. It must not block, because it runs in a task that
+    /// serves requests.
     pub on_change: Option<OnChange>,
 }
 
@@ -94,8 +95,9 @@ impl ChannelOptions {
 
     /// Lets the server send this many bytes on a stream before the caller has read them.
     ///
-    /// TCP adapts its own window to the bandwidth-delay product, so a large window here only takes a limit away. It costs
-    /// memory while the caller reads more slowly than the link delivers. The window of the connection keeps its ratio.
+    /// TCP adapts its own window to the bandwidth-delay product, so a large window here only takes
+    /// a limit away. It costs memory while the caller reads more slowly than the link delivers. The
+    /// window of the connection keeps its ratio.
     #[must_use]
     pub fn with_window(mut self, bytes: usize) -> Self {
         let Http2 { stream_window, connection_window, .. } = &mut self.http2;
@@ -216,15 +218,16 @@ impl Channel {
         Ok(Page { body: page.map_err(io::Error::other)?.to_bytes(), date })
     }
 
-    /// Tells whether there is a connection, as far as the channel knows. A connection whose server is silent does not
-    /// count.
+    /// Tells whether there is a connection, as far as the channel knows. A connection whose server
+    /// is silent does not count.
     pub fn is_connected(&self) -> bool {
         matches!(&*self.shared.lock(), State::Ready { sender } if !sender.is_closed())
             && !self.shared.silent_in().is_zero()
     }
 
-    /// Completes when the server has not responded to a ping for a second. The connection stays open, and a write may
-    /// still get its response. But the caller can send a read to another server.
+    /// Completes when the server has not responded to a ping for a second. The connection stays
+    /// open, and a write may still get its response. But the caller can send a read to another
+    /// server.
     pub async fn silent(&self) {
         loop {
             let left = self.shared.silent_in();
@@ -235,12 +238,14 @@ impl Channel {
         }
     }
 
-    /// Returns how many bytes callers have read from the bodies of responses. It also grows within a long message.
+    /// Returns how many bytes callers have read from the bodies of responses. It also grows within
+    /// a long message.
     pub fn body_bytes(&self) -> u64 {
         self.shared.body_bytes.load(Ordering::Relaxed)
     }
 
-    /// Starts to connect, unless there is a connection or the backoff time has not passed. Does not wait.
+    /// Starts to connect, unless there is a connection or the backoff time has not passed. Does not
+    /// wait.
     pub fn connect(&self) {
         // Only callers with a request need the error.
         let _ = self.shared.clone().sender_or_wait();
@@ -252,7 +257,8 @@ impl Channel {
 pub struct Page {
     /// Its content.
     pub body: Bytes,
-    /// The server's clock in whole seconds since the Unix epoch, if the response has the header `Date`.
+    /// The server's clock in whole seconds since the Unix epoch, if the response has the header
+    /// `Date`.
     pub date: Option<Duration>,
 }
 
@@ -347,8 +353,9 @@ impl Connector {
         self.report(&change);
     }
 
-    /// Returns the pause before the next attempt. It doubles with each failure. It is then reduced by a random
-    /// part of up to a quarter, so that the clients of a lost server do not all connect at the same time.
+    /// Returns the pause before the next attempt. It doubles with each failure. It is then reduced
+    /// by a random part of up to a quarter, so that the clients of a lost server do not all connect
+    /// at the same time.
     fn backoff(&self, failures: u32) -> Duration {
         let ChannelOptions { backoff_min, backoff_max, .. } = self.options;
         let full = backoff_min.saturating_mul(1 << failures.min(16)).min(backoff_max);
@@ -407,11 +414,13 @@ impl Connector {
             biased;
             Ok(()) = greeted => {}
             end = &mut ended => {
-                // With TLS 1.3, a server sees the certificate only after the handshake. It may close the connection without an
-                // alert, for example because of the name in the certificate.
+                // With TLS 1.3, a server sees the certificate only after the handshake. It may
+                // close the connection without an alert, for example because of the name in the
+                // certificate.
                 let shown = self.options.tls.as_ref().is_some_and(|tls| tls.presents_certificate());
                 let hint = match end {
-                    End::Closed if shown => ", perhaps because it rejects the certificate of this client",
+                    End::Closed if shown => ", perhaps because it rejects the certificate of this \
+                        client",
                     _ => "",
                 };
                 return Err(io::Error::other(format!("error reading server preface: {end}{hint}")));
@@ -439,7 +448,8 @@ impl Connector {
         cork.listen(move |mut bytes| {
             let now = u64::try_from(runtime.now().0.as_millis()).unwrap_or(u64::MAX);
             heard.store(now, Ordering::Relaxed);
-            // The first frame of a server is always SETTINGS. After any other bytes, HTTP/2 closes the connection.
+            // The first frame of a server is always SETTINGS. After any other bytes, HTTP/2 closes
+            // the connection.
             if greet.is_some()
                 && let Some(head) = frames.next(&mut bytes)
                 && let Some(greet) = greet.take().filter(|_| head.kind == SETTINGS)
@@ -517,7 +527,8 @@ impl Service<Request<Body>> for Channel {
             let mut sender = shared.sender().await.map_err(not_sent)?;
             let response = sender.try_send_request(request).await.map_err(|error| {
                 let status = unavailable(&explain(error.error()));
-                // HTTP/2 gives a request back if the connection was closed before it took the request.
+                // HTTP/2 gives a request back if the connection was closed before it took the
+                // request.
                 if error.message().is_some() { not_sent(status) } else { status }
             });
             Ok(response?.map(|body| ResponseBody(body, shared.body_bytes.clone())))
@@ -525,7 +536,8 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-/// The body of a response. An error while it is read becomes a [`Status`] with the code `Unavailable`.
+/// The body of a response. An error while it is read becomes a [`Status`] with the code
+/// `Unavailable`.
 pub struct ResponseBody(Incoming, Arc<AtomicU64>);
 
 impl http_body::Body for ResponseBody {
@@ -590,7 +602,8 @@ fn not_sent(mut status: Status) -> Status {
     status
 }
 
-/// Tells whether a request certainly did not leave this process. Then it can be sent again, also if it is a write.
+/// Tells whether a request certainly did not leave this process. Then it can be sent again, also if
+/// it is a write.
 pub fn was_not_sent(status: &Status) -> bool {
     std::error::Error::source(status).is_some_and(|source| source.is::<NotSent>())
 }
@@ -599,7 +612,8 @@ fn unavailable(reason: &str) -> Status {
     Status::unavailable(format!("connection error: desc = \"transport: {reason}\""))
 }
 
-/// Returns the message of an error with all of its causes. hyper's own message alone does not explain the problem.
+/// Returns the message of an error with all of its causes. hyper's own message alone does not
+/// explain the problem.
 fn explain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -611,11 +625,12 @@ fn explain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Runs the tasks of hyper's client. After each poll of the first task, it ends a turn of the socket.
+/// Runs the tasks of hyper's client. After each poll of the first task, it ends a turn of the
+/// socket.
 ///
-/// NB: The first task that hyper starts is the one that reads and writes the socket. The other tasks only fill
-/// streams and wake the first one. If they ended turns too, the socket would wake them instead of the first
-/// task.
+/// NB: The first task that hyper starts is the one that reads and writes the socket. The other
+/// tasks only fill streams and wake the first one. If they ended turns too, the socket would wake
+/// them instead of the first task.
 struct TurnTasks<S> {
     tasks: Arc<Tasks>,
     cork: Arc<Cork<S>>,
@@ -659,7 +674,8 @@ where
                     return Poll::Pending;
                 }
                 match cork.end_turn(cx) {
-                    // Dropping the task closes the connection, and hyper notifies the waiting requests.
+                    // Dropping the task closes the connection, and hyper notifies the waiting
+                    // requests.
                     Err(_) => Poll::Ready(()),
                     Ok(()) => done,
                 }

@@ -1,7 +1,7 @@
 //! Fetches a small page over HTTP/1.0.
 //!
-//! Mainstay speaks HTTP/2 to its own members. The peer ports of etcd only have HTTP/1, so the start of a new member needs
-//! this to notice that the other members are etcd's.
+//! Mainstay speaks HTTP/2 to its own members. The peer ports of etcd only have HTTP/1, so the start
+//! of a new member needs this to notice that the other members are etcd's.
 
 use std::io;
 use std::sync::Arc;
@@ -52,7 +52,8 @@ async fn exchange(
     while !is_complete(&response) && response.len() < RESPONSE_BYTES_MAX {
         match stream.read_buf(&mut response).await {
             Ok(0) => break,
-            // Some servers end a TLS connection without a last message. The caller checks the response.
+            // Some servers end a TLS connection without a last message. The caller checks the
+            // response.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
             read => read?,
         };

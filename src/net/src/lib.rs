@@ -1,16 +1,17 @@
-//! Network connections: an accept loop, buffered sockets, TLS, HTTP/1 and HTTP/2 on one port, and the client
-//! side of HTTP/2. Everything runs on a [`Runtime`](mainstay_runtime::Runtime). So the simulation transports the
-//! same bytes as production.
+//! Network connections: an accept loop, buffered sockets, TLS, HTTP/1 and HTTP/2 on one port, and
+//! the client side of HTTP/2. Everything runs on a [`Runtime`](mainstay_runtime::Runtime). So the
+//! simulation transports the same bytes as production.
 //!
-//! - [`serve()`] serves the connections of a listener with a service until it is stopped ([`Serving`]). [`serve_on()`] does the
-//!   same on several [`Threads`].
-//! - [`Channel`] sends the requests of generated clients, and [`fetch()`] fetches a page from a member of etcd.
-//! - [`tls`] configures TLS for both sides from files. [`ConnectionInfo`] and [`tls::PeerIdentity`] describe the sender of a
-//!   request.
+//! - [`serve()`] serves the connections of a listener with a service until it is stopped
+//!   ([`Serving`]). [`serve_on()`] does the same on several [`Threads`].
+//! - [`Channel`] sends the requests of generated clients, and [`fetch()`] fetches a page from a
+//!   member of etcd.
+//! - [`tls`] configures TLS for both sides from files. [`ConnectionInfo`] and [`tls::PeerIdentity`]
+//!   describe the sender of a request.
 //! - [`grpc::traces`] makes spans of gRPC calls for a collector.
-//! - [`grpc`] adds deadlines, size limits, and errors for unknown methods and other content types to gRPC
-//!   services. [`grpc::encoded`] has responses that a service has encoded itself, and [`grpc::zero_copy`] has streams that share
-//!   large parts.
+//! - [`grpc`] adds deadlines, size limits, and errors for unknown methods and other content types
+//!   to gRPC services. [`grpc::encoded`] has responses that a service has encoded itself, and
+//!   [`grpc::zero_copy`] has streams that share large parts.
 //!
 //! This crate does not know what requests mean or where messages have to go.
 

@@ -64,8 +64,8 @@ pub type Payers =
 
 /// The maximum number of connections that several listeners may serve together.
 ///
-/// Each connection needs a descriptor of the process. Without a limit, idle clients could use all of them, and
-/// the next file of the WAL could not be opened.
+/// Each connection needs a descriptor of the process. Without a limit, idle clients could use all
+/// of them, and the next file of the WAL could not be opened.
 #[derive(Debug)]
 pub struct Connections {
     pub(super) free: Arc<Semaphore>,
@@ -155,27 +155,31 @@ pub enum Protocols {
 
 /// The window of a stream before the settings are known (RFC 9113, section 6.9.2).
 ///
-/// NB: h2 0.4 cannot handle a smaller window. When the other side applies it, the window of a stream becomes
-/// smaller than the data that was already read. The window only grows when more data is read, but no more data
-/// can arrive.
+/// NB: h2 0.4 cannot handle a smaller window. When the other side applies it, the window of a
+/// stream becomes smaller than the data that was already read. The window only grows when more data
+/// is read, but no more data can arrive.
 pub(super) const WINDOW_MIN: u32 = 65_535;
 
-/// The window of a stream for Raft's messages, snapshots and responses. With less, they would be slow between distant machines.
+/// The window of a stream for Raft's messages, snapshots and responses. With less, they would be
+/// slow between distant machines.
 const STREAM_WINDOW: u32 = 1 << 20;
 
 /// The window of a stream for the requests of clients. Anybody can fill it, so it is smaller.
 const REQUEST_WINDOW: u32 = 256 << 10;
 
-/// The window of a connection, in windows of a stream. As in grpc-go, only the latter should make a sender wait.
+/// The window of a connection, in windows of a stream. As in grpc-go, only the latter should make a
+/// sender wait.
 ///
-/// NB: h2 counts 256 bytes for each small unread frame, and it ends the connection when they reach half of this window. A stream
-/// of renewals or watch requests has one frame per message, which may have only five bytes.
+/// NB: h2 counts 256 bytes for each small unread frame, and it ends the connection when they reach
+/// half of this window. A stream of renewals or watch requests has one frame per message, which may
+/// have only five bytes.
 const STREAM_WINDOWS: u32 = 128;
 
 /// The settings of HTTP/2 for both sides of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Http2 {
-    /// The number of bytes that a stream may receive before an acknowledgement. At least [`WINDOW_MIN`].
+    /// The number of bytes that a stream may receive before an acknowledgement. At least
+    /// [`WINDOW_MIN`].
     pub stream_window: u32,
     /// The number of bytes that all streams of a client's connection may receive together.
     pub connection_window: u32,
@@ -185,7 +189,8 @@ pub struct Http2 {
     pub streams_max: u32,
     /// The maximum size of the headers of a request.
     pub header_list_max: u32,
-    /// The maximum number of bytes that a stream may queue while the window of the other side is closed.
+    /// The maximum number of bytes that a stream may queue while the window of the other side is
+    /// closed.
     pub send_buffer_max: usize,
     /// After this time without data, the other side gets a ping.
     pub keepalive_interval: Duration,

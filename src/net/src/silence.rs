@@ -1,7 +1,8 @@
 //! Ends a client's connection when nothing arrives from the server for a long time.
 //!
-//! hyper sends the pings, and it would end the connection when a response is late. But on a slow link, a ping and its
-//! response wait behind all data in the kernel's buffers. So here, each byte from the server shows that it is alive.
+//! hyper sends the pings, and it would end the connection when a response is late. But on a slow
+//! link, a ping and its response wait behind all data in the kernel's buffers. So here, each byte
+//! from the server shows that it is alive.
 
 use std::io;
 use std::pin::Pin;
@@ -57,7 +58,8 @@ impl<S: AsyncRead + Unpin> Watched<S> {
         }
     }
 
-    /// Tells whether unread bytes have arrived. HTTP/2 reads nothing while it cannot write its response to a ping.
+    /// Tells whether unread bytes have arrived. HTTP/2 reads nothing while it cannot write its
+    /// response to a ping.
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> bool {
         let mut bytes = vec![0; AHEAD_MAX];
         let mut into = ReadBuf::new(&mut bytes);

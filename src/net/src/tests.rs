@@ -46,9 +46,9 @@ fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
     limited.expect("a runtime")
 }
 
-/// A gRPC service for bytes. `Unary` returns its request. `Hang` never responds. `Slow` responds when it is
-/// told to. `Who` returns the caller, and `Where` returns the authority of the request. `Endless` sends one
-/// message, and its stream never ends. `Thread` returns the name of the thread.
+/// A gRPC service for bytes. `Unary` returns its request. `Hang` never responds. `Slow` responds
+/// when it is told to. `Who` returns the caller, and `Where` returns the authority of the request.
+/// `Endless` sends one message, and its stream never ends. `Thread` returns the name of the thread.
 #[derive(Clone)]
 struct Echo {
     go: Arc<Notify>,
@@ -387,7 +387,8 @@ fn messages_larger_than_every_buffer_pass_both_ways() {
         let big = Bytes::from(vec![7; 9 << 20]);
         let body = tonic::body::Body::new(http_body_util::Full::new(big.clone()));
         let request = Request::post("/hello").body(body).expect("request");
-        // HTTP/2 without gRPC's content type gets an error at once. The server does not wait for the body.
+        // HTTP/2 without gRPC's content type gets an error at once. The server does not wait for
+        // the body.
         let response = channel.call(request).await.expect("response");
         assert_eq!(response.status(), 415);
         assert_eq!(response.headers()["grpc-status"], "3");
@@ -908,7 +909,8 @@ fn a_channel_reports_a_lost_server_fails_fast_and_comes_back() {
         assert_eq!(echo(&channel, "d").await.expect("again"), "d");
         drop(channel);
         while second.serving.stats().open() > 0 {
-            rt.sleep(Duration::from_millis(1)).await; // Dropping the last channel closes the connection.
+            // Dropping the last channel closes the connection.
+            rt.sleep(Duration::from_millis(1)).await;
         }
     });
 }
@@ -1037,8 +1039,8 @@ where
         let mut payload = vec![0; head.len];
         stream.read_exact(&mut payload).await.expect("a payload");
         if head.stream == id && head.kind == DATA {
-            // The message has a string in field 1. It follows the five bytes of gRPC, the number of the field and
-            // the length.
+            // The message has a string in field 1. It follows the five bytes of gRPC, the number of
+            // the field and the length.
             let text = payload.split_off(message.len() + 2);
             assert_eq!(payload[message.len()..], [0x0a, u8::try_from(text.len()).expect("short")]);
             return String::from_utf8(text).expect("text");
@@ -1047,13 +1049,13 @@ where
     }
 }
 
-/// Sends requests like a client that uses a URL as authority. The second request takes it from the dynamic
-/// table.
+/// Sends requests like a client that uses a URL as authority. The second request takes it from the
+/// dynamic table.
 async fn old_client<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) {
     stream.write_all(PREFACE).await.expect("write");
     stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.expect("settings");
-    // The first value is `http://127.0.0.1:24379` in Huffman code, and it is added to the table. The second
-    // request uses its index.
+    // The first value is `http://127.0.0.1:24379` in Huffman code, and it is added to the table.
+    // The second request uses its index.
     let coded = b"A\x90\x9d)\xae\xe3\x0c\x04N\xae\x05\xc0\xb8n\t\xa6]\x7f";
     assert_eq!(response_to(stream, 1, &asking(coded)).await, "127.0.0.1:24379");
     assert_eq!(response_to(stream, 3, &asking(b"\xbe\x40\x01x\x01y")).await, "127.0.0.1:24379");

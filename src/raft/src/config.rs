@@ -10,19 +10,21 @@ use super::membership::ConfState;
 pub struct Config {
     /// The node's own id.
     pub id: NodeId,
-    /// The shortest time without a leader's message after which a follower campaigns. The real timeout is drawn
-    /// at random between this value and twice this value. The leader's quorum check and a leadership transfer
-    /// also last this long.
+    /// The shortest time without a leader's message after which a follower campaigns. The real
+    /// timeout is drawn at random between this value and twice this value. The leader's quorum
+    /// check and a leadership transfer also last this long.
     pub election_ticks: u32,
     /// The time between heartbeats. Several of these intervals must fit in `election_ticks`.
     pub heartbeat_ticks: u32,
-    /// Whether the node asks for pre-votes before it campaigns. Without pre-votes, a node that was cut off
-    /// raises its term again and again, and its term then unseats a healthy leader when the node comes back.
+    /// Whether the node asks for pre-votes before it campaigns. Without pre-votes, a node that was
+    /// cut off raises its term again and again, and its term then unseats a healthy leader when the
+    /// node comes back.
     pub pre_vote: bool,
     /// Whether the first election timeout after a start is shortened (etcd's
-    /// `--initial-election-tick-advance`). The only voter of a cluster then campaigns at its first tick, and
-    /// other nodes campaign after two ticks at the earliest. Without `pre_vote`, nodes with peers wait for the
-    /// full timeout, because an early campaign would unseat a leader that they have not heard yet.
+    /// `--initial-election-tick-advance`). The only voter of a cluster then campaigns at its first
+    /// tick, and other nodes campaign after two ticks at the earliest. Without `pre_vote`, nodes
+    /// with peers wait for the full timeout, because an early campaign would unseat a leader that
+    /// they have not heard yet.
     pub initial_election_tick_advance: bool,
     /// The most bytes in one append. A single larger entry is still sent.
     pub append_bytes_max: u64,
@@ -30,7 +32,8 @@ pub struct Config {
     pub inflight_max: usize,
     /// The most bytes that may be unacknowledged by one peer.
     pub inflight_bytes_max: u64,
-    /// The node rejects proposals when the entries that are appended but not committed exceed this many bytes.
+    /// The node rejects proposals when the entries that are appended but not committed exceed this
+    /// many bytes.
     pub uncommitted_bytes_max: u64,
     /// The most bytes of committed entries in one [`Ready`](super::Ready).
     pub committed_bytes_max: u64,
@@ -39,7 +42,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Makes a configuration with etcd's proportions: one heartbeat per tick, and an election after ten ticks.
+    /// Makes a configuration with etcd's proportions: one heartbeat per tick, and an election after
+    /// ten ticks.
     pub fn new(id: NodeId) -> Self {
         Self {
             id,
@@ -67,34 +71,37 @@ impl Config {
     }
 }
 
-/// The state that a node restores when it starts, from the log on disk and from the durable state of the
-/// machine.
+/// The state that a node restores when it starts, from the log on disk and from the durable state
+/// of the machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
     /// The durable term, vote and commit index.
     pub hard_state: HardState,
     /// The configuration at `applied`.
     pub conf_state: ConfState,
-    /// The position right before the first entry. The log was last trimmed there, or replaced by a snapshot.
+    /// The position right before the first entry. The log was last trimmed there, or replaced by a
+    /// snapshot.
     pub base: LogPosition,
     /// The entries after `base`, without gaps.
     pub entries: Vec<Entry>,
     /// The last index that the machine has durably applied. Later entries are applied again.
     pub applied: Index,
-    /// A random number. NB: It must differ at each start of the node, because the ids of forwarded reads begin
-    /// with it. Otherwise, a late response to a request from before the restart could match a new request.
+    /// A random number. NB: It must differ at each start of the node, because the ids of forwarded
+    /// reads begin with it. Otherwise, a late response to a request from before the restart could
+    /// match a new request.
     pub seed: u64,
 }
 
 /// The position at which a new cluster's log begins.
 ///
-/// No entry contains the configuration of the initial members. The log therefore begins after index 1, as if it
-/// followed a snapshot. So every member that joins later with an empty log first receives a snapshot, which
-/// contains the configuration.
+/// No entry contains the configuration of the initial members. The log therefore begins after index
+/// 1, as if it followed a snapshot. So every member that joins later with an empty log first
+/// receives a snapshot, which contains the configuration.
 const BOOTSTRAP: LogPosition = LogPosition::new(Index(1), Term(1));
 
 impl Restored {
-    /// Makes the state of one initial member of a new cluster. All initial members must get the same members.
+    /// Makes the state of one initial member of a new cluster. All initial members must get the
+    /// same members.
     pub fn bootstrap(voters: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
         Self {
             hard_state: HardState { term: BOOTSTRAP.term, vote: None, commit: BOOTSTRAP.index },
@@ -121,8 +128,9 @@ impl Restored {
 
     /// Checks that the parts fit together, and raises the term to the term of the last entry.
     ///
-    /// The term can be too old after a crash, because the entries of a new term may reach the disk without the
-    /// hard state that belongs to them. The node has promised nothing in that term, so no vote is lost.
+    /// The term can be too old after a crash, because the entries of a new term may reach the disk
+    /// without the hard state that belongs to them. The node has promised nothing in that term, so
+    /// no vote is lost.
     pub(super) fn checked(mut self) -> Result<Self, RestoreError> {
         let mut last = self.base;
         for entry in &self.entries {
@@ -166,8 +174,9 @@ pub enum RestoreError {
         /// The end of the log.
         last: LogPosition,
     },
-    /// The machine's applied index is not within the log. If a crash interrupts the installation of a snapshot,
-    /// the driver notices this before it creates the node and drops the log (see `node/snapshot.rs`).
+    /// The machine's applied index is not within the log. If a crash interrupts the installation of
+    /// a snapshot, the driver notices this before it creates the node and drops the log (see
+    /// `node/snapshot.rs`).
     #[error("applied index {applied} is outside the log {base}..{last}")]
     AppliedOutsideLog {
         /// The machine's applied index.

@@ -1,13 +1,13 @@
-//! The entries of the log, and the state that must be on disk beside them. This is plain data. The log on disk
-//! and the transport use these types, and they use no other part of the core.
+//! The entries of the log, and the state that must be on disk beside them. This is plain data. The
+//! log on disk and the transport use these types, and they use no other part of the core.
 
 use bytes::Bytes;
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::membership::{ConfChange, ConfState};
 
-/// The memory that an entry without a payload needs. It counts towards the limits, so that a flood of small
-/// entries is bounded too.
+/// The memory that an entry without a payload needs. It counts towards the limits, so that a flood
+/// of small entries is bounded too.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
 /// One slot of the log.
@@ -36,8 +36,8 @@ impl Entry {
 /// The content of an entry. The core only interprets membership changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// No content. A new leader appends such an entry first, because it commits the remaining entries of older
-    /// terms.
+    /// No content. A new leader appends such an entry first, because it commits the remaining
+    /// entries of older terms.
     Empty,
     /// A command for the state machine. The core does not interpret it.
     Command(Bytes),
@@ -59,21 +59,23 @@ impl Payload {
 
 /// The state that a node must keep over a crash in addition to its log.
 ///
-/// `term` and `vote` are promises, so a message that depends on them is sent only after they are durable.
-/// `commit` only saves time at the next start. It may be too low, and it is never written on its own. The log
-/// itself proves the part of the commit index that a node must not forget (see the invariants of `Node`).
+/// `term` and `vote` are promises, so a message that depends on them is sent only after they are
+/// durable. `commit` only saves time at the next start. It may be too low, and it is never written
+/// on its own. The log itself proves the part of the commit index that a node must not forget (see
+/// the invariants of `Node`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The latest term the node has seen.
     pub term: Term,
     /// The candidate that it voted for in that term.
     pub vote: Option<NodeId>,
-    /// An index that is committed. Its entry was already durable on this node when this value was written.
+    /// An index that is committed. Its entry was already durable on this node when this value was
+    /// written.
     pub commit: Index,
 }
 
-/// Identifies a snapshot by the last entry that it contains and the configuration at that entry. The driver
-/// keeps the content of the snapshot, and the core never sees it.
+/// Identifies a snapshot by the last entry that it contains and the configuration at that entry.
+/// The driver keeps the content of the snapshot, and the core never sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotMeta {
     /// The last entry that is applied in the snapshot.

@@ -8,12 +8,14 @@ use super::entry::{Entry, Payload, SnapshotMeta};
 use super::message::Envelope;
 use super::ready::LogRead;
 
-/// One input. `Tick` stands for time. The time until `Persisted` arrives is the latency of the disk.
+/// One input. `Tick` stands for time. The time until `Persisted` arrives is the latency of the
+/// disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// One unit of time has passed. All timeouts are counted in ticks.
     Tick,
-    /// A message has arrived. Messages may be lost, delayed or repeated, and they may come from unknown nodes.
+    /// A message has arrived. Messages may be lost, delayed or repeated, and they may come from
+    /// unknown nodes.
     Message(Envelope),
     /// A client of this node proposes an entry.
     Propose(Proposal),
@@ -21,23 +23,24 @@ pub enum Input {
     ReadIndex(ReadId),
     /// Everything up to this ticket is durable.
     Persisted(Ticket),
-    /// The machine has applied all entries up to this index. For every configuration entry among them, the
-    /// driver must have stepped [`Input::ConfApplied`] before.
+    /// The machine has applied all entries up to this index. For every configuration entry among
+    /// them, the driver must have stepped [`Input::ConfApplied`] before.
     Applied(Index),
     /// The machine has applied the configuration entry at `index` and everything before it.
     ConfApplied {
         /// The index of the entry.
         index: Index,
-        /// Whether the machine accepted the change. If it did not, the change has no effect on any node.
+        /// Whether the machine accepted the change. If it did not, the change has no effect on any
+        /// node.
         accepted: bool,
     },
-    /// An operator, or a node that is about to stop, wants `target` to become the leader. Only the leader acts
-    /// on it.
+    /// An operator, or a node that is about to stop, wants `target` to become the leader. Only the
+    /// leader acts on it.
     TransferLeader(NodeId),
     /// A message to this peer could not be delivered.
     PeerUnreachable(NodeId),
-    /// The connection to this peer broke. If the peer is the leader, it may have crashed, so this node no
-    /// longer refuses to elect another one.
+    /// The connection to this peer broke. If the peer is the leader, it may have crashed, so this
+    /// node no longer refuses to elect another one.
     PeerConnectionLost(NodeId),
     /// A peer that is away replaces its state with a copy up to this index. This is only a hint.
     PeerCopies(NodeId, Index),
@@ -52,16 +55,17 @@ pub enum Input {
     },
     /// The snapshot from `Ready::install` is durable, and the machine now uses it.
     SnapshotInstalled(SnapshotMeta),
-    /// The machine now uses the state of another member at this position, and the log stays as it is. The node has
-    /// delivered the entry at this position, and the machine has not applied it.
+    /// The machine now uses the state of another member at this position, and the log stays as it
+    /// is. The node has delivered the entry at this position, and the machine has not applied it.
     StateReplaced(SnapshotMeta),
-    /// The node may drop the log up to and including this index from memory. It keeps entries that are not
-    /// applied. Peers that still need dropped entries get a snapshot.
+    /// The node may drop the log up to and including this index from memory. It keeps entries that
+    /// are not applied. Peers that still need dropped entries get a snapshot.
     Trim(Index),
-    /// The driver keeps the entries from this index onwards on disk. Peers that need nothing older get them instead of a
-    /// snapshot.
+    /// The driver keeps the entries from this index onwards on disk. Peers that need nothing older
+    /// get them instead of a snapshot.
     Retained(Option<Index>),
-    /// The driver has done a read from `Ready::log_reads`. If there are fewer than two entries, the peer gets a snapshot.
+    /// The driver has done a read from `Ready::log_reads`. If there are fewer than two entries, the
+    /// peer gets a snapshot.
     LogRead(LogRead, Vec<Entry>),
 }
 
@@ -76,8 +80,9 @@ pub struct Proposal {
 
 /// The driver's id for a proposal. Rejections contain it, including rejections from the leader.
 ///
-/// A rejection may arrive after the node has restarted. The number of the start shows that the rejection does not
-/// belong to a new proposal. Otherwise, the new proposal would be proposed twice.
+/// A rejection may arrive after the node has restarted. The number of the start shows that the
+/// rejection does not belong to a new proposal. Otherwise, the new proposal would be proposed
+/// twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId {
     /// The number of the node's start.
@@ -90,11 +95,12 @@ pub struct ProposalId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
-/// Identifies one hand-over to the disk. A hand-over may contain entries, hard state, or neither. An empty one
-/// only waits for those before it.
+/// Identifies one hand-over to the disk. A hand-over may contain entries, hard state, or neither.
+/// An empty one only waits for those before it.
 ///
-/// `last` alone would be ambiguous. After a truncation and a second append at the same index, a late
-/// confirmation of the old write would count for the new one. `number` distinguishes the two writes.
+/// `last` alone would be ambiguous. After a truncation and a second append at the same index, a
+/// late confirmation of the old write would count for the new one. `number` distinguishes the two
+/// writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket {
     /// The number of the hand-over since the start of the node, counted from 1.

@@ -1,16 +1,16 @@
-//! The consensus core: a deterministic function from inputs to effects. It does no I/O, uses no clock and no
-//! outside source of randomness, and does not interpret commands.
+//! The consensus core: a deterministic function from inputs to effects. It does no I/O, uses no
+//! clock and no outside source of randomness, and does not interpret commands.
 //!
 //! # The idea
 //!
-//! Raft (Ongaro & Ousterhout 2014) elects one leader per term, and the leader orders the entries of a log. An
-//! entry is *committed* when a majority of the voters has it on disk, and also has a later or equal entry of
-//! the leader's own term. Every later leader has all committed entries.
+//! Raft (Ongaro & Ousterhout 2014) elects one leader per term, and the leader orders the entries of
+//! a log. An entry is *committed* when a majority of the voters has it on disk, and also has a
+//! later or equal entry of the leader's own term. Every later leader has all committed entries.
 //!
-//! The disk is asynchronous too. The core hands over the data to write and continues, and [`Input::Persisted`]
-//! reports the end of the write. A message that promises something waits for this report, for example a vote or
-//! an accepted append. A message that promises nothing does not wait, for example a leader's append or a
-//! heartbeat.
+//! The disk is asynchronous too. The core hands over the data to write and continues, and
+//! [`Input::Persisted`] reports the end of the write. A message that promises something waits for
+//! this report, for example a vote or an accepted append. A message that promises nothing does not
+//! wait, for example a leader's append or a heartbeat.
 //!
 //! ```text
 //!    Tick, Message, Propose, ReadIndex,                     messages_now
@@ -21,34 +21,38 @@
 //!
 //! # Vocabulary
 //!
-//! - *Committed*: on a quorum. *Delivered*: given to the driver. *Applied*: in the machine. *Durable*: synced
-//!   on this node.
+//! - *Committed*: on a quorum. *Delivered*: given to the driver. *Applied*: in the machine.
+//!   *Durable*: synced on this node.
 //! - *Trim* drops the beginning of the log. *Truncate* drops the end that contradicts the leader.
 //! - A *snapshot* is the state of the machine, sent to a peer.
 //! - A *member* is in the configuration. A *peer* is another member, seen from this node.
 //!
 //! # What holds
 //!
-//! - There is one leader per term. A leader has every committed entry. All machines apply the same entries in
-//!   the same order. (`sim/src/raft_sim` checks this and more after every step of every seed.)
-//! - An entry that is appended but not durable never counts for a commit. This also holds in a cluster with one member.
+//! - There is one leader per term. A leader has every committed entry. All machines apply the same
+//!   entries in the same order. (`sim/src/raft_sim` checks this and more after every step of every
+//!   seed.)
+//! - An entry that is appended but not durable never counts for a commit. This also holds in a
+//!   cluster with one member.
 //! - Two nodes with the same inputs have the same effects, byte for byte.
-//! - Memory is bounded. The node rejects proposals when too many bytes are uncommitted, and a window limits the
-//!   data on its way to a slow peer. The driver limits the log with [`Input::Trim`]. A peer that needs trimmed
-//!   entries gets a snapshot.
-//! - A read is confirmed by responses that a quorum sent after the read began. It does not depend on clocks.
+//! - Memory is bounded. The node rejects proposals when too many bytes are uncommitted, and a
+//!   window limits the data on its way to a slow peer. The driver limits the log with
+//!   [`Input::Trim`]. A peer that needs trimmed entries gets a snapshot.
+//! - A read is confirmed by responses that a quorum sent after the read began. It does not depend
+//!   on clocks.
 //!
 //! # What is left out, and what that costs
 //!
 //! - There are no election priorities and no witnesses.
 //! - There are no leases for reads, so the reads of each turn cost one round of heartbeats.
-//! - The transport must not repeat a proposal (see [`Message`]). The core does not remove duplicate commands.
-//!   The machine has to do that.
+//! - The transport must not repeat a proposal (see [`Message`]). The core does not remove duplicate
+//!   commands. The machine has to do that.
 //!
 //! # Where to start
 //!
-//! Read [`Node`] in `node.rs` first, with its two functions `step` and `take_ready`. Then read the file in
-//! `node/` for the rule that interests you. Each script in `testscripts/` shows one situation.
+//! Read [`Node`] in `node.rs` first, with its two functions `step` and `take_ready`. Then read the
+//! file in `node/` for the rule that interests you. Each script in `testscripts/` shows one
+//! situation.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]

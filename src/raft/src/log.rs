@@ -1,5 +1,5 @@
-//! The part of the log that is in memory: all entries after the last trim. The disk has the same entries and
-//! older ones. The core only asks for those if a peer needs them.
+//! The part of the log that is in memory: all entries after the last trim. The disk has the same
+//! entries and older ones. The core only asks for those if a peer needs them.
 //!
 //! ```text
 //!   trimmed │ base+1 ……………… handed │ handed+1 ……… last
@@ -7,8 +7,8 @@
 //! ```
 //!
 //! - Indexes have no gaps, and terms never decrease. So the term at an index is one array access.
-//! - `handed` never exceeds the last index. A truncation lowers it, and the next hand-over includes the
-//!   truncation.
+//! - `handed` never exceeds the last index. A truncation lowers it, and the next hand-over includes
+//!   the truncation.
 //! - `conf` lists the indexes of the configuration entries in ascending order.
 
 use std::collections::VecDeque;
@@ -93,8 +93,9 @@ impl Log {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// Returns the last position whose index and term are both at most those of `position`. A log that ends
-    /// with `position` can agree with this log up to there. The result is never before the base.
+    /// Returns the last position whose index and term are both at most those of `position`. A log
+    /// that ends with `position` can agree with this log up to there. The result is never before
+    /// the base.
     pub(crate) fn last_agreeable(&self, position: LogPosition) -> LogPosition {
         let upto = position.index.min(self.last().index);
         let considered = self.slot(upto).map_or(0, |slot| slot + 1);
@@ -154,18 +155,20 @@ impl Log {
         assert!(self.handed >= upto, "{upto} was trimmed before it was handed over");
     }
 
-    /// Replaces the whole log by a snapshot that ends at `base`. The log on disk was replaced before.
+    /// Replaces the whole log by a snapshot that ends at `base`. The log on disk was replaced
+    /// before.
     pub(crate) fn reset(&mut self, base: LogPosition) {
         *self = Self::new(base, Vec::new());
     }
 
-    /// Returns the entries that begin at `from`. They have at most `bytes_max` bytes, but there is at least one
-    /// entry.
+    /// Returns the entries that begin at `from`. They have at most `bytes_max` bytes, but there is
+    /// at least one entry.
     pub(crate) fn slice(&self, from: Index, bytes_max: u64) -> (Vec<Entry>, u64) {
         self.page(from, self.last().index, bytes_max, usize::MAX)
     }
 
-    /// Returns the entries from `from` to `upto` as far as the limits allow, but at least one if there is one.
+    /// Returns the entries from `from` to `upto` as far as the limits allow, but at least one if
+    /// there is one.
     pub(crate) fn page(
         &self,
         from: Index,
@@ -201,8 +204,8 @@ impl Log {
         self.conf.get(at).copied()
     }
 
-    /// Returns the last configuration entry but one. This entry is committed: a leader appends a change only
-    /// after it has applied the previous one, so the last change in the log proves it.
+    /// Returns the last configuration entry but one. This entry is committed: a leader appends a
+    /// change only after it has applied the previous one, so the last change in the log proves it.
     pub(crate) fn last_conf_but_one(&self) -> Option<Index> {
         self.conf.iter().rev().nth(1).copied()
     }
@@ -212,8 +215,8 @@ impl Log {
         self.conf.back().copied()
     }
 
-    /// Takes the changes that the disk does not have yet: the index at which to truncate, and the entries to
-    /// append.
+    /// Takes the changes that the disk does not have yet: the index at which to truncate, and the
+    /// entries to append.
     pub(crate) fn hand_over(&mut self) -> (Option<Index>, Vec<Entry>) {
         let last = self.last().index;
         let entries = if self.handed < last {

@@ -1,16 +1,17 @@
-//! The members of a cluster. A [`ConfState`] is a configuration, and a [`ConfChange`] turns one configuration
-//! into the next.
+//! The members of a cluster. A [`ConfState`] is a configuration, and a [`ConfChange`] turns one
+//! configuration into the next.
 //!
 //! *Voters* count for elections and commits. *Learners* receive the log, but they do not count.
 //!
-//! A change concerns one member. So the old and the new set of voters differ by at most one. Therefore, a majority of the old
-//! set and a majority of the new one always have a member in common (Ongaro 2014, §4.1). As in etcd, no request changes
-//! several members at once, so there is no joint consensus.
+//! A change concerns one member. So the old and the new set of voters differ by at most one.
+//! Therefore, a majority of the old set and a majority of the new one always have a member in
+//! common (Ongaro 2014, §4.1). As in etcd, no request changes several members at once, so there is
+//! no joint consensus.
 //!
-//! A change takes effect when it is *applied*, not when it is appended. etcd does the same. This is safe only
-//! because of two rules. A leader proposes no change while an earlier one may be unapplied
-//! (`node/membership.rs`). A node does not campaign while it has a committed change to apply
-//! (`node/election.rs`).
+//! A change takes effect when it is *applied*, not when it is appended. etcd does the same. This is
+//! safe only because of two rules. A leader proposes no change while an earlier one may be
+//! unapplied (`node/membership.rs`). A node does not campaign while it has a committed change to
+//! apply (`node/election.rs`).
 //!
 //! - No member is a voter and a learner at the same time.
 //! - A change never leaves a configuration without voters.
@@ -25,8 +26,8 @@ use mainstay_types::NodeId;
 pub struct ConfChange {
     /// The change of the configuration.
     pub kind: ConfChangeKind,
-    /// Data for the state machine: the record of the member and the id of the request. The core does not
-    /// interpret it.
+    /// Data for the state machine: the record of the member and the id of the request. The core
+    /// does not interpret it.
     pub context: Bytes,
 }
 

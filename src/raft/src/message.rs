@@ -1,6 +1,7 @@
-//! The messages between nodes. Each variant has only the fields that it needs. The transport may lose, delay,
-//! reorder and duplicate all messages except [`Message::Propose`]. A repeated [`Message::Propose`] would append
-//! its proposals twice, so the transport must never send it again.
+//! The messages between nodes. Each variant has only the fields that it needs. The transport may
+//! lose, delay, reorder and duplicate all messages except [`Message::Propose`]. A repeated
+//! [`Message::Propose`] would append its proposals twice, so the transport must never send it
+//! again.
 
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 
@@ -24,16 +25,16 @@ pub struct Envelope {
 /// The kinds of message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Asks whether the receiver would vote for the sender in `next_term`. Neither the request nor the response
-    /// is binding, and no term changes (Ongaro 2014, §9.6).
+    /// Asks whether the receiver would vote for the sender in `next_term`. Neither the request nor
+    /// the response is binding, and no term changes (Ongaro 2014, §9.6).
     PreVote {
         /// The term in which the sender would campaign. It is one more than the sender's own term.
         next_term: Term,
         /// The end of the sender's log.
         last: LogPosition,
-        /// A position that the sender knows to be committed. If the receiver's log contains this position, the
-        /// receiver learns that its log is committed up to there. That part may contain the membership change
-        /// without which the receiver cannot campaign.
+        /// A position that the sender knows to be committed. If the receiver's log contains this
+        /// position, the receiver learns that its log is committed up to there. That part may
+        /// contain the membership change without which the receiver cannot campaign.
         commit: LogPosition,
     },
     /// The response to [`Message::PreVote`].
@@ -42,9 +43,9 @@ pub enum Message {
         next_term: Term,
         /// Whether the sender would vote for the receiver.
         granted: bool,
-        /// A position that the sender knows to be committed. If the receiver's log contains this position, the
-        /// receiver learns that its log is committed up to there. That part may contain the membership change
-        /// without which the receiver cannot win.
+        /// A position that the sender knows to be committed. If the receiver's log contains this
+        /// position, the receiver learns that its log is committed up to there. That part may
+        /// contain the membership change without which the receiver cannot win.
         commit: LogPosition,
     },
     /// Asks for the receiver's vote in the term of the envelope.
@@ -53,8 +54,8 @@ pub enum Message {
         last: LogPosition,
         /// A position that the candidate knows to be committed, as in [`Message::PreVote`].
         commit: LogPosition,
-        /// Whether the old leader asked for this campaign. Then the receiver votes even if it has heard that
-        /// leader recently.
+        /// Whether the old leader asked for this campaign. Then the receiver votes even if it has
+        /// heard that leader recently.
         transfer: bool,
     },
     /// The response to [`Message::Vote`]. A granted vote is sent only after it is durable.
@@ -62,8 +63,8 @@ pub enum Message {
         /// Whether the vote was given.
         granted: bool,
     },
-    /// Entries from the leader. They may not be durable at the leader yet, because this message promises
-    /// nothing.
+    /// Entries from the leader. They may not be durable at the leader yet, because this message
+    /// promises nothing.
     Append {
         /// The position right before the first entry. The receiver must have it.
         prev: LogPosition,
@@ -74,10 +75,11 @@ pub enum Message {
     },
     /// The response to [`Message::Append`] and [`Message::InstallSnapshot`].
     AppendResponse(AppendResponse),
-    /// Tells the receiver that the sender is still the leader. The clock triggers it, and it does not wait for
-    /// the disk.
+    /// Tells the receiver that the sender is still the leader. The clock triggers it, and it does
+    /// not wait for the disk.
     Heartbeat {
-        /// The commit index, but at most the index up to which the receiver is known to match the leader's log.
+        /// The commit index, but at most the index up to which the receiver is known to match the
+        /// leader's log.
         commit: Index,
         /// The latest read round that the leader has begun.
         round: u64,
@@ -87,14 +89,15 @@ pub enum Message {
         /// The round from the heartbeat. The response confirms this round and all earlier ones.
         round: u64,
     },
-    /// A snapshot has arrived completely at the receiver, and the receiver's *driver* has checked it. See
-    /// `node/snapshot.rs`.
+    /// A snapshot has arrived completely at the receiver, and the receiver's *driver* has checked
+    /// it. See `node/snapshot.rs`.
     InstallSnapshot {
         /// The last entry and the configuration of the snapshot.
         meta: SnapshotMeta,
     },
-    /// Proposals that a follower forwards to the leader. The leader appends them only in the term of the envelope. So when
-    /// the follower applies an entry of a later term, a proposal that it has not applied is lost for certain.
+    /// Proposals that a follower forwards to the leader. The leader appends them only in the term
+    /// of the envelope. So when the follower applies an entry of a later term, a proposal that it
+    /// has not applied is lost for certain.
     Propose {
         /// The proposals, in order.
         proposals: Vec<Proposal>,
@@ -115,14 +118,14 @@ pub enum Message {
     ReadIndexResponse {
         /// The id from the request.
         forward: u64,
-        /// The index that the reader must have applied. `None` if the receiver of the question could not
-        /// confirm that it is the leader.
+        /// The index that the reader must have applied. `None` if the receiver of the question
+        /// could not confirm that it is the leader.
         index: Option<Index>,
     },
     /// The leader asks the receiver to campaign immediately.
     TimeoutNow,
-    /// Responds to a message from an older term. It only tells an outdated leader or candidate that a newer term
-    /// exists.
+    /// Responds to a message from an older term. It only tells an outdated leader or candidate that
+    /// a newer term exists.
     NewerTerm,
 }
 
@@ -138,8 +141,9 @@ pub enum AppendResponse {
     Reject {
         /// The `prev.index` of the rejected append.
         prev: Index,
-        /// The last position in the follower's log that may match. Its index and its term are at most those of
-        /// `prev`. The leader uses it to skip whole terms (Ongaro & Ousterhout 2014, end of §5.3).
+        /// The last position in the follower's log that may match. Its index and its term are at
+        /// most those of `prev`. The leader uses it to skip whole terms (Ongaro & Ousterhout 2014,
+        /// end of §5.3).
         hint: LogPosition,
     },
 }

@@ -1,5 +1,5 @@
-//! The state machine of the core. It turns inputs into [`Ready`]. This file contains the node's state, its two
-//! main functions and its invariants. The files below contain one rule each.
+//! The state machine of the core. It turns inputs into [`Ready`]. This file contains the node's
+//! state, its two main functions and its invariants. The files below contain one rule each.
 //!
 //! | file | rule |
 //! |---|---|
@@ -39,18 +39,19 @@ use super::rng::Random;
 ///
 /// Invariants, asserted by [`Node::check`]:
 ///
-/// - `applied ≤ delivered ≤ commit ≤` the end of the log. The machine only applies entries that are on a quorum.
-/// - All configuration changes in the log except the last one count as committed, even if the commit index on
-///   disk is lower. They are committed, because a leader proposes a change only after it has applied the
-///   previous one. So a node that has a change in its log never campaigns in a configuration older than the one
-///   before that change.
+/// - `applied ≤ delivered ≤ commit ≤` the end of the log. The machine only applies entries that are
+///   on a quorum.
+/// - All configuration changes in the log except the last one count as committed, even if the
+///   commit index on disk is lower. They are committed, because a leader proposes a change only
+///   after it has applied the previous one. So a node that has a change in its log never campaigns
+///   in a configuration older than the one before that change.
 ///
-///   A node that only used the stored commit index after a restart could be elected in an older configuration.
-///   A majority of that configuration may have no member in common with a majority of the current one (script
-///   `changes_in_the_log`, `raft-sim` seed 3065309).
+///   A node that only used the stored commit index after a restart could be elected in an older
+///   configuration. A majority of that configuration may have no member in common with a majority
+///   of the current one (script `changes_in_the_log`, `raft-sim` seed 3065309).
 /// - The base of the log is at most `applied`, and the term of the last entry is at most `term`.
-/// - Only a leader has `peers`, with exactly one element for each other member. A leader is its own `leader`.
-///   It is a voter in its configuration, or it is transferring leadership.
+/// - Only a leader has `peers`, with exactly one element for each other member. A leader is its own
+///   `leader`. It is a voter in its configuration, or it is transferring leadership.
 /// - A candidate or pre-candidate is a voter, and it is not installing a snapshot.
 /// - A node that is installing a snapshot does not append, deliver or campaign.
 #[derive(Clone, Debug)]
@@ -73,7 +74,8 @@ pub struct Node {
     applied: Index,
     conf: ConfState,
 
-    /// Ticks since the election timer was restarted. For a leader, ticks since the last quorum check.
+    /// Ticks since the election timer was restarted. For a leader, ticks since the last quorum
+    /// check.
     elapsed: u32,
     /// The number of ticks after which a follower campaigns.
     timeout: u32,
@@ -180,8 +182,8 @@ impl Node {
         }
     }
 
-    /// Takes the work for the driver. Call this until it returns `None`, because committed entries come in
-    /// pages.
+    /// Takes the work for the driver. Call this until it returns `None`, because committed entries
+    /// come in pages.
     pub fn take_ready(&mut self) -> Option<Ready> {
         self.batch_reads();
         self.flush_appends();
@@ -199,8 +201,8 @@ impl Node {
     fn hand_over(&mut self) {
         let (truncate_from, entries) = self.log.hand_over();
         let vote = (self.term, self.vote);
-        // At most the durable part of the log. Otherwise, a crash during this hand-over could leave a commit
-        // index beyond the end of the log.
+        // At most the durable part of the log. Otherwise, a crash during this hand-over could leave
+        // a commit index beyond the end of the log.
         let commit = self.commit.min(self.persist.durable()).max(self.handed_commit);
         let rides_along = !entries.is_empty() && commit > self.handed_commit;
         if vote != self.handed_vote || rides_along {
@@ -237,14 +239,16 @@ impl Node {
         self.out.committed = page;
     }
 
-    /// Returns the last index that may be applied. A quorum has a committed entry, so nobody has to wait for this node's disk.
-    /// Only a change of the configuration waits, because a restart takes the configuration from the log.
+    /// Returns the last index that may be applied. A quorum has a committed entry, so nobody has to
+    /// wait for this node's disk. Only a change of the configuration waits, because a restart takes
+    /// the configuration from the log.
     fn appliable(&self) -> Index {
         let change = self.log.first_conf_after(self.durable());
         self.commit.min(change.and_then(Index::prev).unwrap_or(self.commit))
     }
 
-    /// Returns the last index that is durable on this node. It is this node's vote on the commit index.
+    /// Returns the last index that is durable on this node. It is this node's vote on the commit
+    /// index.
     fn durable(&self) -> Index {
         self.persist.durable()
     }
@@ -260,17 +264,17 @@ impl Node {
                     return;
                 }
                 match &message {
-                    // A pre-vote does not change the term. This applies to the question and to a granted
-                    // response.
+                    // A pre-vote does not change the term. This applies to the question and to a
+                    // granted response.
                     Message::PreVote { .. } | Message::PreVoteResponse { granted: true, .. } => {}
                     _ => self.become_follower(term, None),
                 }
             }
             Ordering::Less => match &message {
                 Message::PreVote { .. } | Message::PreVoteResponse { .. } => {}
-                // This node campaigned alone during a partition, so its term is newer. It ignores the leader,
-                // and the other nodes reject its pre-votes. With this response, the leader learns that it needs a
-                // newer term to get this node back.
+                // This node campaigned alone during a partition, so its term is newer. It ignores
+                // the leader, and the other nodes reject its pre-votes. With this response, the
+                // leader learns that it needs a newer term to get this node back.
                 Message::Append { .. }
                 | Message::Heartbeat { .. }
                 | Message::InstallSnapshot { .. }
@@ -464,7 +468,8 @@ impl Node {
         }
     }
 
-    /// Asserts the invariants that are listed on the type. A simulation can afford this after every step.
+    /// Asserts the invariants that are listed on the type. A simulation can afford this after every
+    /// step.
     pub fn check(&self) {
         self.log.check();
         self.reads.check();
@@ -502,8 +507,8 @@ impl Node {
     }
 }
 
-/// The state of a node for operators and for decisions about membership, such as whether a learner has caught
-/// up.
+/// The state of a node for operators and for decisions about membership, such as whether a learner
+/// has caught up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// The node.

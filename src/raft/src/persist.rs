@@ -1,14 +1,14 @@
-//! Knows which data is durable and which writes are still running. The core does not wait for the disk, because
-//! [`Input::Persisted`](super::Input::Persisted) reports the end of a write later.
+//! Knows which data is durable and which writes are still running. The core does not wait for the
+//! disk, because [`Input::Persisted`](super::Input::Persisted) reports the end of a write later.
 //!
-//! - Hand-overs become durable in order. A reported hand-over counts only when all earlier ones have been
-//!   reported too.
-//! - `durable` never exceeds the end of the *current* log. A truncation lowers it. The truncation also shortens
-//!   all running hand-overs to the part of the log that is left.
+//! - Hand-overs become durable in order. A reported hand-over counts only when all earlier ones
+//!   have been reported too.
+//! - `durable` never exceeds the end of the *current* log. A truncation lowers it. The truncation
+//!   also shortens all running hand-overs to the part of the log that is left.
 //!
-//! A comparison of index and term at the time of the report would not be enough. An entry can be truncated and
-//! later appended again *unchanged* by a third leader. The report of its first write would then confirm the
-//! entry, although the truncation on disk has undone that write.
+//! A comparison of index and term at the time of the report would not be enough. An entry can be
+//! truncated and later appended again *unchanged* by a third leader. The report of its first write
+//! would then confirm the entry, although the truncation on disk has undone that write.
 
 use std::collections::VecDeque;
 

@@ -7,29 +7,31 @@
 //!     └── reject, lost ────┘◀──────────── sent, or failed ──────────────┘
 //! ```
 //!
-//! - *Probe*: the leader does not know up to where the logs agree. It sends one append at a time. The next one
-//!   follows after a response to the append or to a heartbeat, so a lost append costs one heartbeat interval and
-//!   causes no flood.
-//! - *Replicate*: appends are pipelined. `next` is ahead of `matched` by the appends in the window. The window
-//!   is limited in number and in bytes, so a slow peer costs bounded memory. After each return from *Probe* the
-//!   window begins with one append and grows with each response, like the slow start of a TCP sender (RFC 5681,
-//!   §3.1).
-//! - *Snapshot*: the peer needs entries that the log does not have any more. The leader sends only heartbeats
-//!   until the driver reports the end of the transfer.
+//! - *Probe*: the leader does not know up to where the logs agree. It sends one append at a time.
+//!   The next one follows after a response to the append or to a heartbeat, so a lost append costs
+//!   one heartbeat interval and causes no flood.
+//! - *Replicate*: appends are pipelined. `next` is ahead of `matched` by the appends in the window.
+//!   The window is limited in number and in bytes, so a slow peer costs bounded memory. After each
+//!   return from *Probe* the window begins with one append and grows with each response, like the
+//!   slow start of a TCP sender (RFC 5681, §3.1).
+//! - *Snapshot*: the peer needs entries that the log does not have any more. The leader sends only
+//!   heartbeats until the driver reports the end of the transfer.
 //!
-//! Heartbeats overtake appends, so a response to a heartbeat does not show that an append is lost. The append may
-//! just need many heartbeat intervals on a slow link. So the leader only asks, with an empty append that follows the
-//! others. It sends entries again when the response shows that the peer lacks them.
+//! Heartbeats overtake appends, so a response to a heartbeat does not show that an append is lost.
+//! The append may just need many heartbeat intervals on a slow link. So the leader only asks, with
+//! an empty append that follows the others. It sends entries again when the response shows that the
+//! peer lacks them.
 //!
-//! Responses have to open the window for the following reason. If the network reorders messages, the peer rejects
-//! each append that arrives before its predecessor. These rejections may arrive after the leader has found out
-//! that the logs agree again. If each rejection made the leader send the whole window again, a larger window
-//! would cause more rejections, and these would cause more appends. So only a response with new information opens
-//! the window, and a rejection closes it. The amount of data that the leader sends is then limited by the amount
-//! that arrives for the first time.
+//! Responses have to open the window for the following reason. If the network reorders messages,
+//! the peer rejects each append that arrives before its predecessor. These rejections may arrive
+//! after the leader has found out that the logs agree again. If each rejection made the leader send
+//! the whole window again, a larger window would cause more rejections, and these would cause more
+//! appends. So only a response with new information opens the window, and a rejection closes it.
+//! The amount of data that the leader sends is then limited by the amount that arrives for the
+//! first time.
 //!
-//! Invariants: `matched < next`. `matched` never decreases within a term. The window contains ascending indexes
-//! in `matched+1 .. next`, and it is empty outside *Replicate*.
+//! Invariants: `matched < next`. `matched` never decreases within a term. The window contains
+//! ascending indexes in `matched+1 .. next`, and it is empty outside *Replicate*.
 
 use std::collections::VecDeque;
 
@@ -60,7 +62,8 @@ pub(crate) struct Progress {
     window: Window,
     /// Whether the entries from `next` on were sent in *Probe*.
     probed: bool,
-    /// Entries for this peer that the driver has read back, because the log in memory begins after them.
+    /// Entries for this peer that the driver has read back, because the log in memory begins after
+    /// them.
     pub(crate) backlog: Option<Log>,
     /// Whether the driver is reading the next backlog.
     pub(crate) reading: bool,
@@ -68,7 +71,8 @@ pub(crate) struct Progress {
     pub(crate) active: bool,
     /// The latest read round that the peer has acknowledged.
     pub(crate) round: u64,
-    /// The highest commit index that an append has told the peer. It is at most the end of that append.
+    /// The highest commit index that an append has told the peer. It is at most the end of that
+    /// append.
     pub(crate) commit_sent: Index,
     /// Whether a heartbeat of the clock still awaits its response.
     pub(crate) asked: bool,
@@ -127,7 +131,8 @@ impl Progress {
         }
     }
 
-    /// Tells whether an append without entries may be sent now. A full window does not prevent that.
+    /// Tells whether an append without entries may be sent now. A full window does not prevent
+    /// that.
     pub(crate) fn may_poke(&self) -> bool {
         matches!(self.state, PeerState::Probe { waiting: false } | PeerState::Replicate)
     }
@@ -149,8 +154,8 @@ impl Progress {
         }
     }
 
-    /// Handles a response that says the peer has everything up to `matched`. `base` is the base of the leader's log.
-    /// Tells whether the response has new information.
+    /// Handles a response that says the peer has everything up to `matched`. `base` is the base of
+    /// the leader's log. Tells whether the response has new information.
     pub(crate) fn on_accept(&mut self, matched: Index, base: Index) -> bool {
         let news = matched > self.matched;
         self.matched = self.matched.max(matched);
@@ -160,7 +165,8 @@ impl Progress {
         }
         match self.state {
             PeerState::Probe { .. } => self.become_replicate(),
-            // A late response does not end this state, unless it shows that the peer needs no snapshot.
+            // A late response does not end this state, unless it shows that the peer needs no
+            // snapshot.
             PeerState::Snapshot if self.matched >= base => self.become_replicate(),
             PeerState::Replicate | PeerState::Snapshot => {
                 self.next = self.next.max(self.matched.next());
@@ -169,8 +175,8 @@ impl Progress {
         news
     }
 
-    /// Handles a response that says the append after `prev` did not fit. `hint` is the last index at which the logs
-    /// may agree. Tells whether the response has new information.
+    /// Handles a response that says the append after `prev` did not fit. `hint` is the last index
+    /// at which the logs may agree. Tells whether the response has new information.
     pub(crate) fn on_reject(&mut self, prev: Index, hint: Index) -> bool {
         match self.state {
             // The response is older than the last match.
@@ -210,15 +216,16 @@ impl Progress {
         self.state = PeerState::Snapshot;
     }
 
-    /// Ends the wait for a snapshot. The peer has the snapshot up to `at`, or the transfer has failed.
+    /// Ends the wait for a snapshot. The peer has the snapshot up to `at`, or the transfer has
+    /// failed.
     pub(crate) fn on_snapshot_sent(&mut self, ok: bool, at: Index) {
         if self.state != PeerState::Snapshot {
             return;
         }
         let held = if ok { at.max(self.matched) } else { self.matched };
         self.become_probe(held.next());
-        // The peer sends a response when it has installed the snapshot. If not, the response to a heartbeat causes
-        // a retry.
+        // The peer sends a response when it has installed the snapshot. If not, the response to a
+        // heartbeat causes a retry.
         self.state = PeerState::Probe { waiting: true };
     }
 
@@ -267,8 +274,8 @@ impl Progress {
 struct Window {
     sent: VecDeque<(Index, u64)>,
     bytes: u64,
-    /// How many appends may be in flight at the same time. The number grows with each response after the last
-    /// *Probe*.
+    /// How many appends may be in flight at the same time. The number grows with each response
+    /// after the last *Probe*.
     earned: usize,
 }
 

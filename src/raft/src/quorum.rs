@@ -1,5 +1,5 @@
-//! Majorities. A number is *agreed* when a majority of the voters has reached it. [`agreed`] decides on commit indexes and
-//! read rounds. [`tally`] decides on elections and quorum checks.
+//! Majorities. A number is *agreed* when a majority of the voters has reached it. [`agreed`]
+//! decides on commit indexes and read rounds. [`tally`] decides on elections and quorum checks.
 
 use mainstay_types::NodeId;
 
@@ -33,8 +33,8 @@ pub fn agreed(conf: &ConfState, of: impl Fn(NodeId) -> u64) -> u64 {
     }
     let reached = if large.is_empty() { &mut small[..count] } else { &mut large[..] };
     reached.sort_unstable();
-    // The voter at (n-1)/2 in ascending order and all voters after it have reached this number. They are a
-    // majority.
+    // The voter at (n-1)/2 in ascending order and all voters after it have reached this number.
+    // They are a majority.
     reached[(count - 1) / 2]
 }
 
@@ -49,8 +49,8 @@ pub enum Tally {
     Pending,
 }
 
-/// Counts a vote. `of` returns the vote of each voter, or `None` if it has not voted yet. Other votes do
-/// not count.
+/// Counts a vote. `of` returns the vote of each voter, or `None` if it has not voted yet. Other
+/// votes do not count.
 ///
 /// In a configuration without voters, nobody can win.
 pub fn tally(conf: &ConfState, of: impl Fn(NodeId) -> Option<bool>) -> Tally {
@@ -121,7 +121,8 @@ mod tests {
             (conf, numbers) in conf_and_numbers()
         ) {
             // 0 and 1 vote no, 2 and 3 yes, the rest nothing yet.
-            let response = |id: NodeId| match numbers[&id] { 0 | 1 => Some(false), 2 | 3 => Some(true), _ => None };
+            let response = |id: NodeId| match numbers[&id] { 0 | 1 => Some(false), 2 | 3 =>
+                Some(true), _ => None };
             let if_rest = |rest: bool| {
                 let yes = |id: &NodeId| response(*id).unwrap_or(rest);
                 !conf.voters.is_empty() && has_majority(&conf.voters, yes)
@@ -150,8 +151,8 @@ mod tests {
             let Ok(after) = before.changed(&ConfChange::member(item, bytes::Bytes::new())) else {
                 return Ok(());
             };
-            // If the voters in `yes` are a quorum of one configuration, the others cannot be a quorum of its
-            // neighbour.
+            // If the voters in `yes` are a quorum of one configuration, the others cannot be a
+            // quorum of its neighbour.
             for (a, b) in [(&before, &after), (&after, &before)] {
                 let with = tally(a, |id| Some(yes.contains(&id)));
                 let without = tally(b, |id| Some(!yes.contains(&id)));

@@ -1,14 +1,16 @@
-//! Reads that write nothing to the log (Ongaro 2014, §6.4). A leader that has committed an entry of its term
-//! knows the commit index. If a quorum still follows this leader *after* the read began, no other leader has
-//! committed anything. A machine that has applied the commit index may then serve the read.
+//! Reads that write nothing to the log (Ongaro 2014, §6.4). A leader that has committed an entry of
+//! its term knows the commit index. If a quorum still follows this leader *after* the read began,
+//! no other leader has committed anything. A machine that has applied the commit index may then
+//! serve the read.
 //!
-//! All reads that wait when the driver asks for work share one *round*. Heartbeats contain the number of the
-//! round, and their responses return it. A response to a round also confirms every earlier round.
+//! All reads that wait when the driver asks for work share one *round*. Heartbeats contain the
+//! number of the round, and their responses return it. A response to a round also confirms every
+//! earlier round.
 //!
-//! - The number of a round is used only once between two starts of the node, and responses from other terms are
-//!   dropped earlier. So a response never confirms a round that began after it.
-//! - A follower numbers its requests to the leader, beginning with a random number. So a late response never
-//!   matches a question from after a restart or to another leader.
+//! - The number of a round is used only once between two starts of the node, and responses from
+//!   other terms are dropped earlier. So a response never confirms a round that began after it.
+//! - A follower numbers its requests to the leader, beginning with a random number. So a late
+//!   response never matches a question from after a restart or to another leader.
 //! - Waiting rounds are ordered by number, and their indexes never decrease.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -128,7 +130,8 @@ impl Reads {
         self.asked.remove(&forward).map_or_else(Vec::new, |forward| forward.reads)
     }
 
-    /// Follower: counts a tick and takes the reads whose request got no response within `limit` ticks.
+    /// Follower: counts a tick and takes the reads whose request got no response within `limit`
+    /// ticks.
     pub(crate) fn tick(&mut self, limit: u32) -> Vec<ReadId> {
         let mut expired = Vec::new();
         self.asked.retain(|_, forward| {

@@ -1,4 +1,5 @@
-//! The work that a node wants the driver to do: the effects of all inputs since the driver last asked.
+//! The work that a node wants the driver to do: the effects of all inputs since the driver last
+//! asked.
 
 use mainstay_types::{Index, NodeId, Term};
 
@@ -9,31 +10,34 @@ use super::message::{Envelope, Message};
 /// Work for the driver. The driver must handle the fields in this order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ready {
-    /// The leader or the role of this node has changed. This field comes first, because the driver may have to
-    /// fail waiting requests before it responds to others.
+    /// The leader or the role of this node has changed. This field comes first, because the driver
+    /// may have to fail waiting requests before it responds to others.
     pub soft_state: Option<SoftState>,
-    /// Messages that do not depend on unwritten data. They include a leader's appends, so the leader's disk and
-    /// the disks of its peers work at the same time.
+    /// Messages that do not depend on unwritten data. They include a leader's appends, so the
+    /// leader's disk and the disks of its peers work at the same time.
     pub messages_now: Vec<Envelope>,
-    /// The term, vote and commit index to write. The parts of one hand-over may be written in any order.
+    /// The term, vote and commit index to write. The parts of one hand-over may be written in any
+    /// order.
     pub hard_state: Option<HardState>,
     /// The index at which the log must be truncated before `entries` are appended.
     pub truncate_from: Option<Index>,
     /// The entries to append. They follow the previously handed over entries without a gap.
     pub entries: Vec<Entry>,
-    /// Identifies this hand-over. Write hand-overs in the order of their tickets, and step [`Input::Persisted`]
-    /// when this one *and all earlier ones* are durable. A ticket without entries or hard state only waits for
-    /// the earlier ones.
+    /// Identifies this hand-over. Write hand-overs in the order of their tickets, and step
+    /// [`Input::Persisted`] when this one *and all earlier ones* are durable. A ticket without
+    /// entries or hard state only waits for the earlier ones.
     ///
     /// [`Input::Persisted`]: super::Input::Persisted
     pub ticket: Option<Ticket>,
-    /// Promises. Send them only when the ticket is durable. If the node crashes before, they must be lost too.
+    /// Promises. Send them only when the ticket is durable. If the node crashes before, they must
+    /// be lost too.
     pub messages_after_persist: Vec<Envelope>,
-    /// The received snapshot to install (see `node/snapshot.rs`). Install it after all earlier hand-overs and
-    /// before all later ones.
+    /// The received snapshot to install (see `node/snapshot.rs`). Install it after all earlier
+    /// hand-overs and before all later ones.
     pub install: Option<SnapshotMeta>,
-    /// Entries to apply. They are on a quorum, but perhaps not durable on this node yet. The machine must not store an entry
-    /// before [`Node::persisted`](super::Node::persisted) has reached it. There may be more of them in the next `Ready`.
+    /// Entries to apply. They are on a quorum, but perhaps not durable on this node yet. The
+    /// machine must not store an entry before [`Node::persisted`](super::Node::persisted) has
+    /// reached it. There may be more of them in the next `Ready`.
     pub committed: Vec<Entry>,
     /// Reads that may be served when their index is applied.
     pub reads: Vec<ReadState>,
@@ -43,9 +47,11 @@ pub struct Ready {
     pub rejected: Vec<RejectedProposal>,
     /// Peers that need a snapshot.
     pub snapshots_to_send: Vec<SnapshotRequest>,
-    /// Entries that peers need, and that only the disk has. Always step `Input::LogRead` for each of them.
+    /// Entries that peers need, and that only the disk has. Always step `Input::LogRead` for each
+    /// of them.
     pub log_reads: Vec<LogRead>,
-    /// Well-formed messages that a correct peer would not send. The node has rejected them. Log them at ERROR.
+    /// Well-formed messages that a correct peer would not send. The node has rejected them. Log
+    /// them at ERROR.
     pub violations: Vec<Violation>,
 }
 
@@ -132,8 +138,8 @@ pub enum Rejection {
     /// There may be an earlier membership change that is not applied.
     #[error("another membership change is pending")]
     ConfChangePending,
-    /// The leader has committed nothing in its term, so it does not know whether a membership change is
-    /// pending.
+    /// The leader has committed nothing in its term, so it does not know whether a membership
+    /// change is pending.
     #[error("the leader has not committed an entry of its term")]
     LeaderNotReady,
     /// The change does not fit the configuration.
@@ -148,7 +154,8 @@ pub struct LogRead {
     pub to: NodeId,
     /// The leader's term.
     pub term: Term,
-    /// The first entry to read. The peer has it, and the leader needs its term. The driver chooses how many follow.
+    /// The first entry to read. The peer has it, and the leader needs its term. The driver chooses
+    /// how many follow.
     pub from: Index,
 }
 
@@ -157,15 +164,16 @@ pub struct LogRead {
 pub struct SnapshotRequest {
     /// The peer.
     pub to: NodeId,
-    /// The leader's term. The envelope must contain this term even if the node is in a newer term by now.
+    /// The leader's term. The envelope must contain this term even if the node is in a newer term
+    /// by now.
     pub term: Term,
     /// The snapshot must contain at least this index. The applied state of the machine always does.
     pub at_least: Index,
 }
 
 impl SnapshotRequest {
-    /// Makes the envelope for the snapshot. The sender transmits it before the content, and the receiver steps
-    /// it after the content.
+    /// Makes the envelope for the snapshot. The sender transmits it before the content, and the
+    /// receiver steps it after the content.
     pub fn envelope(&self, from: NodeId, meta: SnapshotMeta) -> Envelope {
         let message = Message::InstallSnapshot { meta };
         Envelope { from, to: self.to, term: self.term, message }
@@ -197,10 +205,11 @@ pub enum Violation {
         /// The sender.
         from: NodeId,
     },
-    /// This node has acknowledged entries that it does not have, because its disk reported a write as done and
-    /// then lost it. The message is etcd's, and an etcd member stops in this case too.
+    /// This node has acknowledged entries that it does not have, because its disk reported a write
+    /// as done and then lost it. The message is etcd's, and an etcd member stops in this case too.
     #[error(
-        "tocommit({}) is out of range [lastIndex({})]. Was the raft log corrupted, truncated, or lost?",
+        "tocommit({}) is out of range [lastIndex({})]. Was the raft log corrupted, truncated, or \
+         lost?",
         acknowledged.0, last.0
     )]
     LostEntries {

@@ -1,9 +1,9 @@
-//! The core's random numbers. The generator is seeded once, so the core does not depend on outside randomness,
-//! and two nodes with the same inputs behave the same. The core draws election timeouts and the first number of
-//! forwarded reads. Do not use the generator for secrets.
+//! The core's random numbers. The generator is seeded once, so the core does not depend on outside
+//! randomness, and two nodes with the same inputs behave the same. The core draws election timeouts
+//! and the first number of forwarded reads. Do not use the generator for secrets.
 
-/// A SplitMix64 generator (Steele, Lea & Flood 2014). Its state is one word, and its quality is sufficient to
-/// give candidates different timeouts.
+/// A SplitMix64 generator (Steele, Lea & Flood 2014). Its state is one word, and its quality is
+/// sufficient to give candidates different timeouts.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
@@ -28,7 +28,8 @@ impl Random {
     /// If `n` is zero.
     pub fn below(&mut self, n: u64) -> u64 {
         assert!(n > 0, "a draw from nothing");
-        // Takes the high half of a 128-bit product. The bias is negligible, and no division is needed.
+        // Takes the high half of a 128-bit product. The bias is negligible, and no division is
+        // needed.
         let wide = u128::from(self.next_u64()) * u128::from(n);
         u64::try_from(wide >> 64).expect("the high half of a product of two 64-bit numbers")
     }

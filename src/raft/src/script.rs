@@ -249,8 +249,8 @@ impl Stage {
         }
     }
 
-    /// Takes matching messages from the network. The words may name a sender and receiver (`1>2`, `1>`, `>2`)
-    /// and a kind.
+    /// Takes matching messages from the network. The words may name a sender and receiver (`1>2`,
+    /// `1>`, `>2`) and a kind.
     fn take(&mut self, words: &[&str]) -> Vec<Envelope> {
         let matches = |envelope: &Envelope| {
             words.iter().all(|word| match word.split_once('>') {
@@ -571,7 +571,8 @@ fn scripts_show_the_effects_they_record() {
 
 #[test]
 fn the_same_inputs_give_the_same_outputs() {
-    let script = "(cluster 3)\n(lead 1)\npropose 1 a\nread 2 1\nsettle\nlost 2 1\nlost 3 1\nsettle 2 3\n---\n";
+    let script = "(cluster 3)\n(lead 1)\npropose 1 a\nread 2 1\nsettle\nlost 2 1\nlost 3 \
+                  1\nsettle 2 3\n---\n";
     assert_eq!(replay(script, &mut Stage::default()), replay(script, &mut Stage::default()));
 }
 

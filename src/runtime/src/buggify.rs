@@ -1,20 +1,21 @@
-//! Places where the code sometimes takes an unusual but correct path. In production this is rare or never
-//! happens, and a simulation makes it frequent.
+//! Places where the code sometimes takes an unusual but correct path. In production this is rare or
+//! never happens, and a simulation makes it frequent.
 //!
-//! Examples are a full queue, a batch of one, a repeated message, and a page that ends early. Callers must
-//! handle all of these, but none of them happens on its own in a run of a few seconds. `buggify!("site")` at
-//! such a place is false, unless a simulator has installed a [`Decider`] that returns true. The idea and the
-//! name come from FoundationDB (Zhou and others, SIGMOD 2021, §4).
+//! Examples are a full queue, a batch of one, a repeated message, and a page that ends early.
+//! Callers must handle all of these, but none of them happens on its own in a run of a few seconds.
+//! `buggify!("site")` at such a place is false, unless a simulator has installed a [`Decider`] that
+//! returns true. The idea and the name come from FoundationDB (Zhou and others, SIGMOD 2021, §4).
 //!
 //! Rules for a site:
-//! - The unusual path must be *correct*. It must not break any promise to a client, a peer or the disk.
-//! - The name of a site is unique. `sim buggify` lists all sites with the numbers of times they were reached
-//!   and taken.
+//! - The unusual path must be *correct*. It must not break any promise to a client, a peer or the
+//!   disk.
+//! - The name of a site is unique. `sim buggify` lists all sites with the numbers of times they
+//!   were reached and taken.
 //!
-//! Without debug assertions (in the release server), a site is the constant `false`, and its name is not in the
-//! program. The decider is a static variable, although everything else comes from the value of the runtime. The
-//! reason is that a site deep in the store or in HTTP has no access to the runtime. The variable contains a
-//! plain function and no state of a run.
+//! Without debug assertions (in the release server), a site is the constant `false`, and its name
+//! is not in the program. The decider is a static variable, although everything else comes from the
+//! value of the runtime. The reason is that a site deep in the store or in HTTP has no access to
+//! the runtime. The variable contains a plain function and no state of a run.
 
 use std::sync::OnceLock;
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use time::UtcDateTime;
 
-/// Formats a time since 1970 like etcd, in UTC: `2006-01-02T15:04:05.000000Z`. The calendar ends with the year 9999.
+/// Formats a time since 1970 like etcd, in UTC: `2006-01-02T15:04:05.000000Z`. The calendar ends
+/// with the year 9999.
 pub fn timestamp(since: Duration) -> String {
     let seconds = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
     let time = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);

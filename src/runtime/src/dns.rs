@@ -1,7 +1,7 @@
 //! Lookups that `getaddrinfo` cannot do: the names of an address, and SRV records.
 //!
-//! Each lookup reads `/etc/resolv.conf` and `/etc/hosts` again, and it has a resolver of its own. So no lookup gets an old
-//! result, and a change of the files needs no restart.
+//! Each lookup reads `/etc/resolv.conf` and `/etc/hosts` again, and it has a resolver of its own.
+//! So no lookup gets an old result, and a change of the files needs no restart.
 
 use std::io;
 use std::net::IpAddr;
@@ -12,7 +12,8 @@ use hickory_resolver::proto::rr::{Name, RData};
 
 use super::Service;
 
-/// Returns the names of an address from the hosts file. If there are none, it returns those from DNS.
+/// Returns the names of an address from the hosts file. If there are none, it returns those from
+/// DNS.
 pub(super) async fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
     let answer = resolver().await?.reverse_lookup(address).await;
     let answer = answer.map_err(|error| failed(&address.to_string(), &error))?;

@@ -1,7 +1,7 @@
 //! The file system of the kernel. This is the production implementation of the runtime's disk.
 //!
-//! Each call makes one or two system calls on the calling thread. Only the owner can read the files. Left out:
-//! preallocation (the WAL writes zeros itself) and memory maps.
+//! Each call makes one or two system calls on the calling thread. Only the owner can read the
+//! files. Left out: preallocation (the WAL writes zeros itself) and memory maps.
 
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -71,8 +71,8 @@ impl Disk for Files {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         match std::fs::File::open(dir)?.sync_all() {
-            // Some file systems cannot sync directories (EINVAL). The directory above the data can be on one of them, such as
-            // the read-only root of a small Linux distribution.
+            // Some file systems cannot sync directories (EINVAL). The directory above the data can
+            // be on one of them, such as the read-only root of a small Linux distribution.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         }
@@ -83,7 +83,8 @@ impl Disk for Files {
     }
 
     fn file_id(&self, path: &Path) -> io::Result<FileId> {
-        // NB: Ask for no timestamps. Otherwise, Linux 6.13 and later update the inode at the next write.
+        // NB: Ask for no timestamps. Otherwise, Linux 6.13 and later update the inode at the next
+        // write.
         #[cfg(target_os = "linux")]
         {
             use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};

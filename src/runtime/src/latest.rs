@@ -1,12 +1,12 @@
 //! A channel for a single value. Receivers wait for changes and read the newest state.
 //!
-//! Tokio's `watch` channel distributes its waiting receivers over eight lists with a random number that no seed
-//! controls. So the order in which they wake differs between two runs of the same simulation. Here, they wake
-//! in the order in which they began to wait.
+//! Tokio's `watch` channel distributes its waiting receivers over eight lists with a random number
+//! that no seed controls. So the order in which they wake differs between two runs of the same
+//! simulation. Here, they wake in the order in which they began to wait.
 //!
 //! Invariants:
-//! - A receiver that calls [`Receiver::changed`] misses no change. It always gets the newest state at least
-//!   once.
+//! - A receiver that calls [`Receiver::changed`] misses no change. It always gets the newest state
+//!   at least once.
 //! - It may skip states in between.
 //! - When the sender is gone, receivers first get the last state and then the end.
 
@@ -81,7 +81,8 @@ impl<T> Sender<T> {
         });
     }
 
-    /// Changes the value. Receivers are only notified if `change` returns true. Returns that result.
+    /// Changes the value. Receivers are only notified if `change` returns true. Returns that
+    /// result.
     pub fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let mut value = self.0.value.write().unwrap_or_else(PoisonError::into_inner);
         let matters = change(&mut value);
@@ -123,7 +124,8 @@ impl<T> Receiver<T> {
         value
     }
 
-    /// Waits for an unseen change, which then counts as seen. Returns an error if the sender is gone.
+    /// Waits for an unseen change, which then counts as seen. Returns an error if the sender is
+    /// gone.
     pub async fn changed(&mut self) -> Result<(), Closed> {
         loop {
             // NB: Create this before the check, so that a later change wakes it.

@@ -1,12 +1,13 @@
 //! The abstract runtime: small traits for everything that a node needs from its machine.
 //!
-//! A node needs a clock, random numbers, tasks, one or two ordered worker threads, byte-stream sockets and a
-//! disk. It gets all of them from one value, its [`Runtime`]. There are two implementations of its trait, the
-//! [`System`]. [`tokio`] is for production. The other one is in `sim/`, where one seed decides every delay, every order of
-//! tasks and every fault.
+//! A node needs a clock, random numbers, tasks, one or two ordered worker threads, byte-stream
+//! sockets and a disk. It gets all of them from one value, its [`Runtime`]. There are two
+//! implementations of its trait, the [`System`]. [`tokio`] is for production. The other one is in
+//! `sim/`, where one seed decides every delay, every order of tasks and every fault.
 //!
-//! All of them are behind pointers. So no code is generic over its runtime, and the compiler translates each function once.
-//! The price is a call through a pointer for each use, and an allocation for each task, timer and connection.
+//! All of them are behind pointers. So no code is generic over its runtime, and the compiler
+//! translates each function once. The price is a call through a pointer for each use, and an
+//! allocation for each task, timer and connection.
 //!
 //! Vocabulary:
 //! - An *executor* is the thread on which a task runs ([`Executor`]).
@@ -14,22 +15,23 @@
 //! - A *crash point* is a named moment between two effects. A simulation can stop the member there.
 //!
 //! Invariants that users rely on:
-//! - [`System::now`] never goes back. [`System::wall`] may go back, so do not use it to order anything.
-//! - Dropping a [`TaskHandle`] does not end the task. Only [`TaskHandle::abort`] ends it early, at one of its
-//!   awaits.
+//! - [`System::now`] never goes back. [`System::wall`] may go back, so do not use it to order
+//!   anything.
+//! - Dropping a [`TaskHandle`] does not end the task. Only [`TaskHandle::abort`] ends it early, at
+//!   one of its awaits.
 //! - Jobs of one [`Worker`] run one at a time and in the order of the calls to [`Worker::run`].
-//! - [`DiskFile::write_at`] writes all bytes or returns an error. A power loss can destroy any part of the data
-//!   that [`DiskFile::sync_data`] has not made durable, in any order. A new or changed name is durable only
-//!   after [`Disk::sync_dir`] of its directory.
-//! - The disk is synchronous. Only worker jobs and the start of a member use it, never a task that serves
-//!   requests.
+//! - [`DiskFile::write_at`] writes all bytes or returns an error. A power loss can destroy any part
+//!   of the data that [`DiskFile::sync_data`] has not made durable, in any order. A new or changed
+//!   name is durable only after [`Disk::sync_dir`] of its directory.
+//! - The disk is synchronous. Only worker jobs and the start of a member use it, never a task that
+//!   serves requests.
 //! - Nagle's algorithm is off for all streams.
 //! - A lookup of a host or an address outlives its caller, so that a retry gets the answer. Only
 //!   slow answers are kept for a noticeable time, because answers decide which peers may connect.
 //!
-//! Left out: UDP, asynchronous files, process control, and signals, which only a `main` function needs.
-//! Channels, `Notify` and `select!` (always with `biased;`) come from tokio directly, because they need no
-//! runtime.
+//! Left out: UDP, asynchronous files, process control, and signals, which only a `main` function
+//! needs. Channels, `Notify` and `select!` (always with `biased;`) come from tokio directly,
+//! because they need no runtime.
 
 #![deny(unsafe_code)]
 
@@ -81,8 +83,8 @@ pub trait Resolver: Send + Sync {
         Box::pin(std::future::ready(Err(no_names())))
     }
 
-    /// Returns the SRV records of a name such as `_etcd-server._tcp.example.com`. They are sorted by priority, host and
-    /// port.
+    /// Returns the SRV records of a name such as `_etcd-server._tcp.example.com`. They are sorted
+    /// by priority, host and port.
     fn services<'a>(&'a self, _name: &'a str) -> BoxFuture<'a, io::Result<Vec<Service>>> {
         Box::pin(std::future::ready(Err(no_names())))
     }
@@ -157,7 +159,8 @@ pub trait System: Resolver + 'static {
     /// Completes when `d` has passed on the monotonic clock.
     fn sleep(&self, d: Duration) -> BoxFuture<'static, ()>;
 
-    /// Returns a random number. It is unpredictable in production and depends on the seed in a simulation.
+    /// Returns a random number. It is unpredictable in production and depends on the seed in a
+    /// simulation.
     fn random_u64(&self) -> u64;
 
     /// Starts a task for [`Runtime::spawn`].
@@ -178,11 +181,12 @@ pub trait System: Resolver + 'static {
     /// hand-off between threads.
     fn for_peers(&self) -> Runtime;
 
-    /// Returns a runtime for each thread that serves clients. The [`Executor::Serve`] of each one is that thread. The first
-    /// one is the thread of the runtime with which the process started.
+    /// Returns a runtime for each thread that serves clients. The [`Executor::Serve`] of each one
+    /// is that thread. The first one is the thread of the runtime with which the process started.
     fn for_clients(&self) -> Vec<Runtime>;
 
-    /// Returns how long the thread of [`Executor::Serve`] has worked since its start. A simulation returns zero.
+    /// Returns how long the thread of [`Executor::Serve`] has worked since its start. A simulation
+    /// returns zero.
     fn busy(&self) -> Duration {
         Duration::ZERO
     }
@@ -190,13 +194,15 @@ pub trait System: Resolver + 'static {
     /// Starts a worker. It is a separate thread in production and a task in a simulation.
     fn worker(&self, name: &'static str) -> Worker;
 
-    /// Starts a worker for long computations, which does not use the disk. If it is `quiet`, its thread has a
-    /// lower priority than all others.
+    /// Starts a worker for long computations, which does not use the disk. If it is `quiet`, its
+    /// thread has a lower priority than all others.
     ///
-    /// NB: A quiet worker hardly runs while other programs of the machine are busy. So nobody may wait for its work.
+    /// NB: A quiet worker hardly runs while other programs of the machine are busy. So nobody may
+    /// wait for its work.
     fn computer(&self, name: &'static str, quiet: bool) -> Worker;
 
-    /// Opens a listening socket. With port 0, the kernel chooses a free port. See [`Listener::local_addr`].
+    /// Opens a listening socket. With port 0, the kernel chooses a free port. See
+    /// [`Listener::local_addr`].
     fn listen<'a>(&'a self, at: &'a Address) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
     /// Connects to a listening socket. It has no timeout of its own.
@@ -207,8 +213,8 @@ pub trait System: Resolver + 'static {
         rustls::crypto::ring::default_provider()
     }
 
-    /// Returns the address of this machine for connections to other networks, or `None` if there is no default
-    /// route.
+    /// Returns the address of this machine for connections to other networks, or `None` if there is
+    /// no default route.
     fn default_address(&self) -> Option<IpAddr> {
         None
     }
@@ -221,8 +227,8 @@ pub trait System: Resolver + 'static {
         4
     }
 
-    /// Returns the maximum number of files and sockets that this process may open, without those that further serving threads
-    /// need for themselves.
+    /// Returns the maximum number of files and sockets that this process may open, without those
+    /// that further serving threads need for themselves.
     fn descriptors_max(&self) -> usize {
         usize::MAX
     }
@@ -247,8 +253,8 @@ pub trait System: Resolver + 'static {
         None
     }
 
-    /// Marks a moment between two effects. It does nothing in production. A simulation can stop the member
-    /// here.
+    /// Marks a moment between two effects. It does nothing in production. A simulation can stop the
+    /// member here.
     fn crash_point(&self, name: &'static str);
 }
 
@@ -286,9 +292,10 @@ pub struct Program {
     pub threads: Vec<(u64, String, Duration)>,
 }
 
-/// The thread of a task. Client I/O runs on [`Executor::Serve`], and Raft and the machine run on [`Executor::Engine`]. I/O with
-/// other members runs there too, see [`System::for_peers`]. Further threads can serve clients, see
-/// [`System::for_clients`]. So many requests on one executor do not delay another one, except by the kernel's scheduling.
+/// The thread of a task. Client I/O runs on [`Executor::Serve`], and Raft and the machine run on
+/// [`Executor::Engine`]. I/O with other members runs there too, see [`System::for_peers`]. Further
+/// threads can serve clients, see [`System::for_clients`]. So many requests on one executor do not
+/// delay another one, except by the kernel's scheduling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Executor {
     /// Sockets, TLS, HTTP, request handling.
@@ -326,7 +333,8 @@ impl AddAssign<Duration> for Instant {
 impl Sub for Instant {
     type Output = Duration;
 
-    /// Returns the time in between, or zero if `earlier` is later, like [`Instant::saturating_since`].
+    /// Returns the time in between, or zero if `earlier` is later, like
+    /// [`Instant::saturating_since`].
     fn sub(self, earlier: Self) -> Duration {
         self.saturating_since(earlier)
     }
@@ -343,7 +351,8 @@ impl TaskHandle {
         Self { abort: Box::new(abort) }
     }
 
-    /// Ends the task at its next await and drops its future. Does nothing if the task has already ended.
+    /// Ends the task at its next await and drops its future. Does nothing if the task has already
+    /// ended.
     pub fn abort(&self) {
         (self.abort)();
     }
@@ -361,8 +370,8 @@ pub type Job = Box<dyn FnOnce() + Send>;
 /// A boxed future, which may borrow for `'a`.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Runs synchronous jobs one after the other, in order. Clones use the same queue. The worker ends when the
-/// last clone is dropped and the queue is empty.
+/// Runs synchronous jobs one after the other, in order. Clones use the same queue. The worker ends
+/// when the last clone is dropped and the queue is empty.
 #[derive(Clone)]
 pub struct Worker {
     queue: Arc<dyn Fn(Job) + Send + Sync>,
@@ -456,11 +465,12 @@ impl FromStr for Address {
 
 /// A connected byte stream. Nagle's algorithm is off.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {
-    /// Returns the address of the other side as `host:port`, for logs. It may be empty for a Unix socket.
+    /// Returns the address of the other side as `host:port`, for logs. It may be empty for a Unix
+    /// socket.
     fn peer_addr(&self) -> String;
 
-    /// Moves the stream to the thread of the calling task. Without this, another thread would wake the task for each
-    /// event of the socket. Nobody may have read or written before.
+    /// Moves the stream to the thread of the calling task. Without this, another thread would wake
+    /// the task for each event of the socket. Nobody may have read or written before.
     ///
     /// # Errors
     /// If the kernel rejects it. Then the connection is lost.
@@ -469,8 +479,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {
 
 /// A socket that accepts streams.
 pub trait Listener: Send + 'static {
-    /// Waits for the next connection. An error only means that *one* connection was lost, or that the process
-    /// has no free descriptor. The caller should wait a moment and continue.
+    /// Waits for the next connection. An error only means that *one* connection was lost, or that
+    /// the process has no free descriptor. The caller should wait a moment and continue.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 
     /// Returns the actual address. If port 0 was requested, it has the chosen port.
@@ -528,13 +538,14 @@ pub trait Disk: Send + Sync + 'static {
     /// The next use of the path reports it.
     fn exists(&self, path: &Path) -> bool;
 
-    /// Returns the identity of the file that a path names now. The default only tells existing files from missing ones.
+    /// Returns the identity of the file that a path names now. The default only tells existing
+    /// files from missing ones.
     fn file_id(&self, path: &Path) -> io::Result<FileId> {
         if self.exists(path) { Ok(FileId::default()) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
-    /// Takes an exclusive lock on a file, which is created if necessary. The error is `WouldBlock` if another
-    /// process has the lock.
+    /// Takes an exclusive lock on a file, which is created if necessary. The error is `WouldBlock`
+    /// if another process has the lock.
     fn lock(&self, path: &Path) -> io::Result<Lock>;
 
     /// Returns how many bytes can still be written to the disk of a directory.
@@ -561,7 +572,8 @@ pub trait DiskFile: Send + 'static {
     /// Returns the length.
     fn len(&self) -> io::Result<u64>;
 
-    /// Drops a range of bytes from the page cache. This is a hint, and it never changes the content.
+    /// Drops a range of bytes from the page cache. This is a hint, and it never changes the
+    /// content.
     fn evict(&self, _range: std::ops::Range<u64>) {}
 
     /// Returns the identity that the file has now. See [`Disk::file_id`].
@@ -616,8 +628,8 @@ impl FileId {
         self.check(disk, path).or_else(|error| file.id().map_err(|_| error)?.check(disk, path))
     }
 
-    /// Checks that `path` still names this file. Writes to an open file succeed after it was deleted, moved or replaced,
-    /// but the next start does not find them.
+    /// Checks that `path` still names this file. Writes to an open file succeed after it was
+    /// deleted, moved or replaced, but the next start does not find them.
     pub fn check(self, disk: &dyn Disk, path: &Path) -> io::Result<()> {
         use io::ErrorKind::{Interrupted, OutOfMemory, PermissionDenied};
         let what = match disk.file_id(path) {

@@ -1,14 +1,16 @@
 //! Fits the number of threads to the limits of the process.
 //!
-//! The threads grow with the CPUs, but an operator's limits on open files and on addresses do not. Settings that work on a
-//! small machine must also work on a large one. So the process leaves the CPUs unused that it cannot afford.
+//! The threads grow with the CPUs, but an operator's limits on open files and on addresses do not.
+//! Settings that work on a small machine must also work on a large one. So the process leaves the
+//! CPUs unused that it cannot afford.
 
 use std::io;
 
 use mainstay_types::SERVING_THREADS_MAX;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// A serving thread keeps four descriptors for its event queue. It opens a fifth one to read a certificate.
+/// A serving thread keeps four descriptors for its event queue. It opens a fifth one to read a
+/// certificate.
 const THREAD_DESCRIPTORS: usize = 5;
 
 /// A CPU brings up to two threads, and the C library reserves 66 MiB of addresses for each of them.
@@ -25,7 +27,8 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Raises the soft limit on open files to the hard limit, and returns the limits that apply then.
+    /// Raises the soft limit on open files to the hard limit, and returns the limits that apply
+    /// then.
     pub(super) fn raised() -> Self {
         let maximum = getrlimit(Resource::Nofile).maximum;
         // After an error, the old limit applies.
@@ -49,8 +52,8 @@ impl Limits {
         let (needed, limit) = (2 * taken, self.descriptors);
         if needed > limit {
             return Err(io::Error::other(format!(
-                "{serving_threads} serving threads need a limit of {needed} open files, but it is {limit}; \
-                 lower --serving-threads, or raise the limit (ulimit -n, LimitNOFILE=)"
+                "{serving_threads} serving threads need a limit of {needed} open files, but it is \
+                 {limit}; lower --serving-threads, or raise the limit (ulimit -n, LimitNOFILE=)"
             )));
         }
         Ok(limit - taken)
@@ -69,8 +72,9 @@ fn current(resource: Resource) -> usize {
 /// Explains why the kernel may have rejected a thread.
 pub(super) fn no_thread(name: &str, error: &io::Error) -> io::Error {
     io::Error::other(format!(
-        "the kernel cannot create the thread {name:?}: {error}; lower the server's --serving-threads, or raise the limit on \
-         tasks (ulimit -u, TasksMax=, pids.max) or on addresses (ulimit -v, LimitAS=)"
+        "the kernel cannot create the thread {name:?}: {error}; lower the server's \
+         --serving-threads, or raise the limit on tasks (ulimit -u, TasksMax=, pids.max) or on \
+         addresses (ulimit -v, LimitAS=)"
     ))
 }
 

@@ -1,13 +1,15 @@
 //! Limits the log lines about problems that last.
 //!
-//! A member notices many problems again and again: a peer that does not respond, a peer that it rejects, or a client without
-//! TLS. [`LogLimit`] lets the first line about each problem through, and then one line per interval. A client may cause many
-//! different problems. So the number of lines per interval has a limit too, and each line tells how many were left out before
-//! it.
+//! A member notices many problems again and again: a peer that does not respond, a peer that it
+//! rejects, or a client without TLS. [`LogLimit`] lets the first line about each problem through,
+//! and then one line per interval. A client may cause many different problems. So the number of
+//! lines per interval has a limit too, and each line tells how many were left out before it.
 //!
-//! Each line also tells since when the problem exists. A problem has ended if nobody reports it for a whole interval.
+//! Each line also tells since when the problem exists. A problem has ended if nobody reports it for
+//! a whole interval.
 //!
-//! Two reasons that differ only in numbers are the same problem, because some reasons contain the time.
+//! Two reasons that differ only in numbers are the same problem, because some reasons contain the
+//! time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -52,10 +54,11 @@ impl LogLimit {
         Self { clock, interval, recent: Arc::default() }
     }
 
-    /// Calls `write` if a line about this problem is due. `who` is the other side, and `why` is the reason.
+    /// Calls `write` if a line about this problem is due. `who` is the other side, and `why` is the
+    /// reason.
     ///
-    /// `write` gets the timestamp of the problem's beginning. It also gets the number of lines that were left out since the last
-    /// one, or `None` if there were none.
+    /// `write` gets the timestamp of the problem's beginning. It also gets the number of lines that
+    /// were left out since the last one, or `None` if there were none.
     pub fn log(&self, who: &str, why: &str, write: impl FnOnce(&str, Option<u64>)) {
         let why: String = why.chars().filter(|c| !c.is_ascii_digit()).collect();
         let (key, (now, wall)) = (format!("{who} {why}"), (self.clock)());
@@ -103,7 +106,8 @@ mod tests {
         (LogLimit { clock: Arc::new(clock), interval, recent: Arc::default() }, seconds)
     }
 
-    /// Returns the number of lines before this one that were left out, or `None` if this one is left out too.
+    /// Returns the number of lines before this one that were left out, or `None` if this one is
+    /// left out too.
     fn log(limit: &LogLimit, who: &str, why: &str) -> Option<u64> {
         let mut written = None;
         limit.log(who, why, |_, left_out| written = Some(left_out.unwrap_or(0)));

@@ -7,7 +7,8 @@ use std::path::Path;
 pub struct Memory {
     /// The memory of the whole machine.
     pub machine: usize,
-    /// The lowest limit of the process's cgroup and its ancestors, if one is below the machine's memory.
+    /// The lowest limit of the process's cgroup and its ancestors, if one is below the machine's
+    /// memory.
     pub limit: Option<usize>,
 }
 
@@ -50,7 +51,8 @@ impl Memory {
     }
 }
 
-/// Returns the lowest limit in the hierarchy of one line of `mountinfo`. The formats are in proc(5) and cgroups(7).
+/// Returns the lowest limit in the hierarchy of one line of `mountinfo`. The formats are in proc(5)
+/// and cgroups(7).
 fn limit_under(mount: &str, groups: &str, file: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
     let (paths, kind) = mount.split_once(" - ")?;
     let has = |list: &str, controller: &str| list.split(',').any(|it| it == controller);

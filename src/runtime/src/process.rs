@@ -1,7 +1,7 @@
 //! Reads data about this process from Linux's `/proc/self`, for metrics, and locks its memory.
 //!
-//! If one file is missing or has an unknown format, there is no data at all, because incomplete data would only
-//! confuse its readers.
+//! If one file is missing or has an unknown format, there is no data at all, because incomplete
+//! data would only confuse its readers.
 
 use std::fs;
 use std::time::Duration;
@@ -64,8 +64,8 @@ struct Stat {
     resident_pages: u64,
 }
 
-/// Parses `/proc/self/stat`. The second field is the name of the program and may contain anything. The numbers
-/// begin with the third field, after the last parenthesis.
+/// Parses `/proc/self/stat`. The second field is the name of the program and may contain anything.
+/// The numbers begin with the third field, after the last parenthesis.
 fn stat(text: &str) -> Option<Stat> {
     let (_, rest) = text.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
@@ -87,8 +87,8 @@ fn limit(text: &str, name: &str) -> Option<u64> {
     }
 }
 
-/// Returns the numbers of bytes that were received and sent over IP. Each pair of lines in the table has names
-/// and numbers.
+/// Returns the numbers of bytes that were received and sent over IP. Each pair of lines in the
+/// table has names and numbers.
 fn octets(text: &str) -> Option<(u64, u64)> {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (names, numbers) = (lines.next()?, lines.next()?);
@@ -103,18 +103,21 @@ fn octets(text: &str) -> Option<(u64, u64)> {
 #[cfg(target_os = "linux")]
 const CAP_IPC_LOCK: u32 = 14;
 
-/// Asks the kernel not to use huge pages for this process. The kernel has to clear a page before its first use. For a huge
-/// page, this took 6 ms on a virtual machine, and everybody waits for the thread that needs the memory.
+/// Asks the kernel not to use huge pages for this process. The kernel has to clear a page before
+/// its first use. For a huge page, this took 6 ms on a virtual machine, and everybody waits for the
+/// thread that needs the memory.
 pub(super) fn avoid_huge_pages() {
     // An error means that the kernel does not know huge pages.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Keeps all pages of this process in memory from their first use on. If that is not possible, logs a warning.
+/// Keeps all pages of this process in memory from their first use on. If that is not possible, logs
+/// a warning.
 ///
-/// NB: The kernel counts the whole address space against the limit on locked memory, also the parts that are never used,
-/// and the store reserves a large part. With a limit, the store could not be opened later. So a limit is an error here.
+/// NB: The kernel counts the whole address space against the limit on locked memory, also the parts
+/// that are never used, and the store reserves a large part. With a limit, the store could not be
+/// opened later. So a limit is an error here.
 #[cfg(target_os = "linux")]
 pub(super) fn lock_memory() {
     use rustix::mm::{MlockAllFlags, mlockall};

@@ -1,8 +1,9 @@
 //! ECDSA on the curve P-521, which ring does not have.
 //!
-//! etcd's `--auto-tls` makes keys on this curve, and some certificate authorities do too. This module adds the
-//! curve to the provider of rustls for certificate chains, for the keys of the other side and for our own keys.
-//! The signatures need no random numbers (RFC 6979), so simulated runs stay deterministic.
+//! etcd's `--auto-tls` makes keys on this curve, and some certificate authorities do too. This
+//! module adds the curve to the provider of rustls for certificate chains, for the keys of the
+//! other side and for our own keys. The signatures need no random numbers (RFC 6979), so simulated
+//! runs stay deterministic.
 //!
 //! Left out: key exchange on this curve. Both sides always support a better one.
 
@@ -36,8 +37,8 @@ static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     let ring = rustls::crypto::ring::default_provider().signature_verification_algorithms;
     let mut mapping = ring.mapping.to_vec();
     for (scheme, algorithms) in &mut mapping {
-        // In TLS 1.2, the hash does not depend on the curve, so a peer may use a shorter hash with its key. In
-        // TLS 1.3, it does, and rustls only uses the first algorithm.
+        // In TLS 1.2, the hash does not depend on the curve, so a peer may use a shorter hash with
+        // its key. In TLS 1.3, it does, and rustls only uses the first algorithm.
         let own = match *scheme {
             SignatureScheme::ECDSA_NISTP256_SHA256 => &OWN[..1],
             SignatureScheme::ECDSA_NISTP384_SHA384 => &OWN[1..2],
@@ -45,8 +46,8 @@ static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
         };
         *algorithms = [*algorithms, own].concat().leak();
     }
-    // This must be the last one. A peer with a key on another curve must not choose it, because ring does not
-    // have this combination.
+    // This must be the last one. A peer with a key on another curve must not choose it, because
+    // ring does not have this combination.
     mapping.push((SCHEME, &OWN[2..]));
     WebPkiSupportedAlgorithms { all: [ring.all, &OWN].concat().leak(), mapping: mapping.leak() }
 });

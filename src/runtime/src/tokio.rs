@@ -1,24 +1,27 @@
 //! The production runtime, based on tokio's clock, tasks and sockets.
 //!
-//! Each thread that runs tasks has a current-thread tokio runtime. [`Executor::Serve`] is the thread that called
-//! [`Tokio::start`]. [`Executor::Engine`] has its own thread. It is also the serving
-//! executor of [`Tokio::for_peers`]. [`Settings::serving_threads`] adds further threads for clients.
+//! Each thread that runs tasks has a current-thread tokio runtime. [`Executor::Serve`] is the
+//! thread that called [`Tokio::start`]. [`Executor::Engine`] has its own thread. It is also the
+//! serving executor of [`Tokio::for_peers`]. [`Settings::serving_threads`] adds further threads for
+//! clients.
 //!
-//! A worker is an operating system thread that reads a queue. There is no work-stealing thread pool. So data
-//! moves to another thread only where the code says so.
+//! A worker is an operating system thread that reads a queue. There is no work-stealing thread
+//! pool. So data moves to another thread only where the code says so.
 //!
 //! Guarantees:
-//! - A socket or sleep belongs to the executor of the task that created it. [`Stream::move_here`] moves a socket.
-//! - A panic in the engine or in a worker job ends the process. It may have left the replicated state or the
-//!   log half changed, and only a restart can find out what is on disk. A panic in a task that serves requests
-//!   only ends this task.
-//! - If the kernel rejects the thread of a worker, the process reports it and exits with 1. A panic would only end the task that
-//!   needs the worker, and the member would serve without it.
-//! - [`Tokio::start`] returns when both executors have ended and the queues of the workers are empty. If a job
-//!   hangs, it returns after `WORKERS_WAIT`.
-//! - The process may open as many files as the kernel's hard limit allows. Service managers often set a soft
-//!   limit of only 1,024.
-//! - If [`Settings::lock_memory`] cannot be fulfilled, the process runs without it and logs a warning.
+//! - A socket or sleep belongs to the executor of the task that created it. [`Stream::move_here`]
+//!   moves a socket.
+//! - A panic in the engine or in a worker job ends the process. It may have left the replicated
+//!   state or the log half changed, and only a restart can find out what is on disk. A panic in a
+//!   task that serves requests only ends this task.
+//! - If the kernel rejects the thread of a worker, the process reports it and exits with 1. A panic
+//!   would only end the task that needs the worker, and the member would serve without it.
+//! - [`Tokio::start`] returns when both executors have ended and the queues of the workers are
+//!   empty. If a job hangs, it returns after `WORKERS_WAIT`.
+//! - The process may open as many files as the kernel's hard limit allows. Service managers often
+//!   set a soft limit of only 1,024.
+//! - If [`Settings::lock_memory`] cannot be fulfilled, the process runs without it and logs a
+//!   warning.
 //!
 //! Left out: Windows.
 
@@ -57,27 +60,28 @@ use super::{
 /// How long [`Tokio::start`] waits for the workers at its end.
 const WORKERS_WAIT: Duration = Duration::from_secs(10);
 
-/// After this time without data, the kernel sends a probe on a connection. This is also the time between two
-/// probes.
+/// After this time without data, the kernel sends a probe on a connection. This is also the time
+/// between two probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// The number of bytes that the kernel accepts for a connection beyond those that it can send now. By default, it keeps up to four
-/// megabytes for each client that does not read.
+/// The number of bytes that the kernel accepts for a connection beyond those that it can send now.
+/// By default, it keeps up to four megabytes for each client that does not read.
 #[cfg(target_os = "linux")]
 const TCP_UNSENT_MAX: u32 = 128 << 10;
 
 /// The priority of a quiet worker's thread. A higher number means a lower priority.
 const QUIET_NICE: i32 = 10;
 
-/// A serving thread looks for new bytes from clients after this number of tasks. A task can be a connection with much
-/// work, so tokio's default of 61 would be too long.
+/// A serving thread looks for new bytes from clients after this number of tasks. A task can be a
+/// connection with much work, so tokio's default of 61 would be too long.
 const SERVE_POLLS: u32 = 16;
 
-/// The maximum number of connections that the kernel completes before `accept`. The kernel also applies
-/// `net.core.somaxconn`.
+/// The maximum number of connections that the kernel completes before `accept`. The kernel also
+/// applies `net.core.somaxconn`.
 const BACKLOG: i32 = 4096;
 
-/// If a host has several addresses, the next one is tried after this time without a response. The value is Go's.
+/// If a host has several addresses, the next one is tried after this time without a response. The
+/// value is Go's.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
 
 /// The settings of the production runtime.
@@ -85,7 +89,8 @@ const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
 pub struct Settings {
     /// Sets `SO_REUSEPORT` on listening sockets (`--socket-reuse-port`).
     pub reuse_port: bool,
-    /// The address from which connections to other members start. `None` leaves the choice to the kernel.
+    /// The address from which connections to other members start. `None` leaves the choice to the
+    /// kernel.
     pub peer_source: Option<IpAddr>,
     /// Keeps the memory of this process out of the swap space (`--memory-mlock`).
     pub lock_memory: bool,
@@ -98,9 +103,11 @@ pub struct Settings {
 /// The functions of the log that the runtime uses. By default, there is no log.
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessLog {
-    /// Waits a short time until all lines are written. The runtime calls it before it ends the process.
+    /// Waits a short time until all lines are written. The runtime calls it before it ends the
+    /// process.
     pub finish: fn(),
-    /// Reports why the process must end, with a message and an error. The default prints them to standard error.
+    /// Reports why the process must end, with a message and an error. The default prints them to
+    /// standard error.
     pub fatal: fn(&str, &str),
     /// Returns the number of lines that could not be written.
     pub lost_lines: fn() -> u64,
@@ -149,7 +156,8 @@ impl Tokio {
     /// Runs `main` on the serving executor, which is the calling thread. Returns its result.
     ///
     /// # Errors
-    /// If the kernel rejects an event queue, a thread or random numbers, or if the serving threads need too many descriptors.
+    /// If the kernel rejects an event queue, a thread or random numbers, or if the serving threads
+    /// need too many descriptors.
     pub fn start<M, F>(settings: Settings, main: M) -> io::Result<F::Output>
     where
         M: FnOnce(Runtime) -> F,
@@ -164,7 +172,8 @@ impl Tokio {
         Ok(output.expect("the future of `main` has ended"))
     }
 
-    /// NB: It is not generic. Otherwise, the compiler would translate tokio's scheduler again for each caller.
+    /// NB: It is not generic. Otherwise, the compiler would translate tokio's scheduler again for
+    /// each caller.
     fn run<'m>(
         settings: Settings,
         main: Box<dyn FnOnce(Runtime) -> Main<'m> + 'm>,
@@ -202,8 +211,8 @@ impl Tokio {
             }),
         };
         serve.block_on(main(Runtime::new(runtime.clone())));
-        // End the executors first. Their tasks hold the workers, and a worker thread ends when its last holder is
-        // gone.
+        // End the executors first. Their tasks hold the workers, and a worker thread ends when its
+        // last holder is gone.
         drop(others);
         drop(engine);
 
@@ -225,16 +234,17 @@ impl Tokio {
     }
 }
 
-/// Returns the number of CPUs that this process may use. It respects the affinity of the process, the quota of its
-/// control group, and its limits on open files and addresses. It first raises the soft limit on open files.
+/// Returns the number of CPUs that this process may use. It respects the affinity of the process,
+/// the quota of its control group, and its limits on open files and addresses. It first raises the
+/// soft limit on open files.
 #[must_use]
 pub fn cpus() -> usize {
     let available = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     Limits::raised().cpus(available)
 }
 
-/// Completes with the name of the first SIGTERM or SIGINT. Call it from a task on the serving executor. After
-/// the call, these signals do not end the process any more.
+/// Completes with the name of the first SIGTERM or SIGINT. Call it from a task on the serving
+/// executor. After the call, these signals do not end the process any more.
 ///
 /// # Errors
 /// If the kernel rejects the signal handlers.
@@ -251,7 +261,8 @@ pub fn stop_signal() -> io::Result<BoxFuture<'static, &'static str>> {
     }))
 }
 
-/// Completes with the first SIGHUP, like [`stop_signal`]. It never completes if the process ignores that signal, as under `nohup`.
+/// Completes with the first SIGHUP, like [`stop_signal`]. It never completes if the process ignores
+/// that signal, as under `nohup`.
 ///
 /// # Errors
 /// If the kernel rejects the signal handler.
@@ -325,7 +336,8 @@ impl Drop for AbortOnPanic {
     }
 }
 
-/// NB: These lookups block no executor. The system's resolver runs on a thread of its own, and `dns` uses asynchronous sockets.
+/// NB: These lookups block no executor. The system's resolver runs on a thread of its own, and
+/// `dns` uses asynchronous sockets.
 impl Resolver for Tokio {
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         Box::pin(async move {
@@ -413,8 +425,8 @@ impl System for Tokio {
     fn computer(&self, name: &'static str, quiet: bool) -> Worker {
         self.start_worker(name, move || {
             if quiet {
-                // On Linux, this changes the priority of the calling thread. If it fails, the thread keeps its
-                // normal priority.
+                // On Linux, this changes the priority of the calling thread. If it fails, the
+                // thread keeps its normal priority.
                 let _ = rustix::process::nice(QUIET_NICE);
             }
         })
@@ -429,8 +441,8 @@ impl System for Tokio {
     }
 
     fn default_address(&self) -> Option<IpAddr> {
-        // Connecting a UDP socket sends nothing, but the kernel chooses the route. Both addresses are reserved
-        // for documentation.
+        // Connecting a UDP socket sends nothing, but the kernel chooses the route. Both addresses
+        // are reserved for documentation.
         let routes = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
         routes.into_iter().find_map(|(from, to)| {
             let socket = std::net::UdpSocket::bind(from).ok()?;
@@ -508,13 +520,14 @@ impl Tokio {
             Address::Tcp { host, port } => {
                 let address = address_to_bind(host, *port).await?;
                 let listener = bind(address, self.shared.settings.reuse_port)?;
-                // The events of the socket must arrive on the thread that will accept connections. This may be
-                // a different thread.
+                // The events of the socket must arrive on the thread that will accept connections.
+                // This may be a different thread.
                 let _executor = self.serve.enter();
                 Ok(AnyListener::Tcp(TcpListener::from_std(listener.into())?, host.clone()))
             }
             Address::Unix(path) => {
-                // The file of a socket remains after its process has ended, and would make the next bind fail.
+                // The file of a socket remains after its process has ended, and would make the next
+                // bind fail.
                 match std::fs::remove_file(path) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                     _ => {}
@@ -560,10 +573,12 @@ impl Tokio {
     }
 }
 
-/// Connects to the first of several addresses that responds. An address may never respond, for example if the network drops
-/// all packets of IPv6. So the next address gets its turn soon, while the earlier attempts continue.
+/// Connects to the first of several addresses that responds. An address may never respond, for
+/// example if the network drops all packets of IPv6. So the next address gets its turn soon, while
+/// the earlier attempts continue.
 ///
-/// With `source`, the connections start from this address. Then only addresses of the same IP version matter.
+/// With `source`, the connections start from this address. Then only addresses of the same IP
+/// version matter.
 async fn connect_any(source: Option<IpAddr>, to: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let suits = |to: &SocketAddr| source.is_none_or(|from| from.is_ipv4() == to.is_ipv4());
     let mut left = to.into_iter().filter(suits).peekable();
@@ -593,8 +608,8 @@ async fn connect_any(source: Option<IpAddr>, to: Vec<SocketAddr>) -> io::Result<
     }
 }
 
-/// Returns the address on which to listen for a host. The empty name means all addresses. If a name has IPv4 and IPv6
-/// addresses, it returns an IPv4 address, like Go.
+/// Returns the address on which to listen for a host. The empty name means all addresses. If a name
+/// has IPv4 and IPv6 addresses, it returns an IPv4 address, like Go.
 async fn address_to_bind(host: &str, port: u16) -> io::Result<SocketAddr> {
     if host.is_empty() {
         return Ok((Ipv6Addr::UNSPECIFIED, port).into());
@@ -604,8 +619,8 @@ async fn address_to_bind(host: &str, port: u16) -> io::Result<SocketAddr> {
     best.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no such host: {host}")))
 }
 
-/// Turns an IPv4 address that is written as an IPv6 address (`::ffff:10.0.0.1`) into an ordinary one. A socket for both
-/// versions reports its IPv4 clients in the first form.
+/// Turns an IPv4 address that is written as an IPv6 address (`::ffff:10.0.0.1`) into an ordinary
+/// one. A socket for both versions reports its IPv4 clients in the first form.
 fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => (ip, address.port()).into(),
@@ -614,8 +629,8 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Opens the listening socket by Go's rules. `0.0.0.0` and `::` both mean all addresses of both IP versions. If the
-/// machine has no IPv6, the socket listens on all IPv4 addresses.
+/// Opens the listening socket by Go's rules. `0.0.0.0` and `::` both mean all addresses of both IP
+/// versions. If the machine has no IPv6, the socket listens on all IPv4 addresses.
 fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
     let attempt = |address: SocketAddr| -> io::Result<Socket> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
@@ -643,8 +658,8 @@ fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
     }
 }
 
-/// Applies the settings for every TCP connection: Nagle's algorithm is off, the kernel probes silent connections, and it keeps
-/// few bytes for a receiver that does not read.
+/// Applies the settings for every TCP connection: Nagle's algorithm is off, the kernel probes
+/// silent connections, and it keeps few bytes for a receiver that does not read.
 fn tuned(stream: TcpStream) -> io::Result<AnyStream> {
     stream.set_nodelay(true)?;
     // Some emulated kernels do not have this setting.
@@ -787,7 +802,8 @@ fn seeded_by_the_kernel() -> io::Result<StdRng> {
     Ok(StdRng::from_seed(seed))
 }
 
-/// Locks a mutex. It ignores a panic of another thread, because the data is consistent at every moment.
+/// Locks a mutex. It ignores a panic of another thread, because the data is consistent at every
+/// moment.
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

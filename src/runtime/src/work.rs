@@ -1,7 +1,8 @@
 //! Tells a simulation how long a computation takes.
 //!
-//! A simulation estimates the time of a computation from its allocations. A loop that allocates nothing calls [`count`]
-//! instead, if a client chooses its length. As with [`buggify!`](crate::buggify!), the release server has no such calls.
+//! A simulation estimates the time of a computation from its allocations. A loop that allocates
+//! nothing calls [`count`] instead, if a client chooses its length. As with
+//! [`buggify!`](crate::buggify!), the release server has no such calls.
 
 use std::sync::OnceLock;
 

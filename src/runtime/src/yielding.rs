@@ -1,10 +1,12 @@
 //! Makes a busy serving thread offer its CPU to other threads.
 //!
-//! By default, there are as many serving threads as CPUs. If all of them are busy, the kernel may let `engine` or `log` wait
-//! for its next timer tick, which often comes only every 4 ms. One put wakes these threads three times.
+//! By default, there are as many serving threads as CPUs. If all of them are busy, the kernel may
+//! let `engine` or `log` wait for its next timer tick, which often comes only every 4 ms. One put
+//! wakes these threads three times.
 //!
-//! NB: The CPU may also go to another program, which keeps it for a whole time slice. So a thread works as long as it
-//! has waited before its next offer. Without this rule, puts beside a busy program lost a quarter of their rate.
+//! NB: The CPU may also go to another program, which keeps it for a whole time slice. So a thread
+//! works as long as it has waited before its next offer. Without this rule, puts beside a busy
+//! program lost a quarter of their rate.
 
 #![allow(
     clippy::disallowed_methods,
@@ -31,7 +33,8 @@ pub(super) fn woke_up() {
     NEXT_OFFER.set(NEXT_OFFER.get().max(Some(Instant::now() + WORK_MIN)));
 }
 
-/// Offers the CPU if this thread has worked long enough. Call it between two tasks, when the thread holds no lock.
+/// Offers the CPU if this thread has worked long enough. Call it between two tasks, when the thread
+/// holds no lock.
 pub(super) fn offer_if_due() {
     let Some(due) = NEXT_OFFER.get() else { return };
     let before = Instant::now();

@@ -1,7 +1,7 @@
 //! The server: the part of a member that waits, does I/O and can fail.
 //!
-//! Raft and the state machine are functions of their inputs. This crate provides the inputs and carries out their requests.
-//! Each module imports only from those after it:
+//! Raft and the state machine are functions of their inputs. This crate provides the inputs and
+//! carries out their requests. Each module imports only from those after it:
 //!
 //! | module | owns |
 //! |---|---|
@@ -16,8 +16,8 @@
 //!
 //! # Threads
 //!
-//! **No request, entry, stream or disk delays another one for more than a few milliseconds.** So long work never
-//! runs on a thread that others wait for:
+//! **No request, entry, stream or disk delays another one for more than a few milliseconds.** So
+//! long work never runs on a thread that others wait for:
 //!
 //! | thread | does | hands over |
 //! |---|---|---|
@@ -28,8 +28,8 @@
 //! | `history` | reads of old events for watchers | events to the watch hub |
 //! | `log`, `store` | the two disks' writes, in order | reports to the driver |
 //!
-//! A connection stays on one serving thread, and each of these threads has a `LocalMember` of its own. They share the
-//! following:
+//! A connection stays on one serving thread, and each of these threads has a `LocalMember` of its
+//! own. They share the following:
 //!
 //! | shared | why two threads cannot harm it |
 //! |---|---|
@@ -50,16 +50,18 @@
 //! | certificates | files are read without a lock; who finds another certificate reads it again under the lock |
 //! | tokens, disk space, memory for responses, metrics | short locks and atomic numbers |
 //!
-//! Nobody holds one of these locks while waiting, or for a long computation. `sim/interleavings` runs these structures through
-//! thousands of interleavings.
+//! Nobody holds one of these locks while waiting, or for a long computation. `sim/interleavings`
+//! runs these structures through thousands of interleavings.
 //!
 //! The following rules ensure this:
 //! - The `engine` thread never waits for a client's work, so no client can delay a heartbeat.
-//! - Wherever requests of clients wait, their connections share a `fair_queue`. So a client with few requests does not wait
-//!   for all requests of another one. Renewals of leases and requests about alarms do not wait there at all.
-//! - A thread holds a view of the store for at most one batch of keys, because a view keeps old data. No change waits for a
-//!   view for more than some microseconds.
-//! - A thread that changes the store prepares a large change before it takes a lock that readers need.
+//! - Wherever requests of clients wait, their connections share a `fair_queue`. So a client with
+//!   few requests does not wait for all requests of another one. Renewals of leases and requests
+//!   about alarms do not wait there at all.
+//! - A thread holds a view of the store for at most one batch of keys, because a view keeps old
+//!   data. No change waits for a view for more than some microseconds.
+//! - A thread that changes the store prepares a large change before it takes a lock that readers
+//!   need.
 //! - In the simulation, the same jobs run as tasks. The seed determines how long each one takes.
 
 #![deny(unsafe_code)]
@@ -74,7 +76,8 @@ mod maintenance;
 mod start;
 mod transport;
 
-// The binary, the simulator and the fuzzers use these. Everything else is private, so the compiler reports dead code.
+// The binary, the simulator and the fuzzers use these. Everything else is private, so the compiler
+// reports dead code.
 pub use api::convert;
 pub use common::{ServeError, StopReason};
 pub use frontend::LocalMember;

@@ -1,4 +1,5 @@
-//! Everything that a member stores: the write-ahead log, the MVCC store on LMDB, and the state machine above them.
+//! Everything that a member stores: the write-ahead log, the MVCC store on LMDB, and the state
+//! machine above them.
 //!
 //! No module here knows gRPC, sockets or flags. ARCHITECTURE.md has the map of all modules.
 

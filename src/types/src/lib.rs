@@ -1,13 +1,14 @@
-//! The ids and numbers that several crates use. Each has its own type, so that an index cannot be mistaken for a
-//! revision. Their printed forms are short: `n1` for a node, `t3` for a term, `i42` for an index, and `r17` for
-//! a revision. This crate has no dependencies.
+//! The ids and numbers that several crates use. Each has its own type, so that an index cannot be
+//! mistaken for a revision. Their printed forms are short: `n1` for a node, `t3` for a term, `i42`
+//! for an index, and `r17` for a revision. This crate has no dependencies.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 use std::fmt;
 
-/// The most threads that serve clients. Each one needs one of the store's 1,024 places for readers, and the workers need some too.
+/// The most threads that serve clients. Each one needs one of the store's 1,024 places for readers,
+/// and the workers need some too.
 pub const SERVING_THREADS_MAX: usize = 256;
 
 macro_rules! number {
@@ -70,7 +71,8 @@ macro_rules! counter {
 }
 
 number!(
-    /// The id of a member in its cluster. It is never 0. Use `Option<NodeId>` if there may be no node.
+    /// The id of a member in its cluster. It is never 0. Use `Option<NodeId>` if there may be no
+    /// node.
     NodeId(u64), "n");
 number!(
     /// A Raft term (Ongaro & Ousterhout 2014, §5.1). It is 0 before the first election.
@@ -91,7 +93,8 @@ number!(
     /// The number of a client's connection since the start of the member.
     ConnectionId(u64), "conn");
 
-/// A generation of the formats that members store and send to each other. A release supports all levels up to its newest one.
+/// A generation of the formats that members store and send to each other. A release supports all
+/// levels up to its newest one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FormatLevel(u32);
 
@@ -155,8 +158,8 @@ counter!(Revision);
 /// The index and term of an entry. They identify the log up to this entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, PartialOrd, Ord)]
 pub struct LogPosition {
-    /// The term of the entry at `index`. It comes first, because Raft compares the terms of two logs before
-    /// their indexes.
+    /// The term of the entry at `index`. It comes first, because Raft compares the terms of two
+    /// logs before their indexes.
     pub term: Term,
     /// The index of the entry.
     pub index: Index,

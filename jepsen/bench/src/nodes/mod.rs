@@ -1,21 +1,23 @@
 //! How many Kubernetes nodes can a cluster carry?
 //!
-//! Three apiservers write what the nodes and their pods cause, and watch the objects. Each step has another number of nodes.
-//! A step succeeds if 99 % of the lease renewals, and of the events at each apiserver, take less than [`LIMIT`] from the due
-//! time of the write. The number of nodes doubles until a step fails. Then the search halves the distance.
+//! Three apiservers write what the nodes and their pods cause, and watch the objects. Each step has
+//! another number of nodes. A step succeeds if 99 % of the lease renewals, and of the events at
+//! each apiserver, take less than [`LIMIT`] from the due time of the write. The number of nodes
+//! doubles until a step fails. Then the search halves the distance.
 //!
-//! After the search, the largest successful step runs again while one apiserver starts, which means that it lists everything.
-//! This may take longer than a step, and it happens seldom. So it has its own columns, and does not change the number of
-//! nodes.
+//! After the search, the largest successful step runs again while one apiserver starts, which means
+//! that it lists everything. This may take longer than a step, and it happens seldom. So it has its
+//! own columns, and does not change the number of nodes.
 //!
-//! The writes come from [`kubernetes_objects`]. They have the rates of the steady state, so a step needs no pods that live for
-//! an hour. If all objects would be too large, only a part of the nodes has a status and pods. These change more often.
+//! The writes come from [`kubernetes_objects`]. They have the rates of the steady state, so a step
+//! needs no pods that live for an hour. If all objects would be too large, only a part of the nodes
+//! has a status and pods. These change more often.
 //!
-//! Each member has a disk with the first of the [profiles](super::volumes::Profile). The limits are off while objects are created
-//! between two steps.
+//! Each member has a disk with the first of the [profiles](super::volumes::Profile). The limits are
+//! off while objects are created between two steps.
 //!
-//! In production, the apiservers have CPUs of their own. So the kernel prefers the client to the servers, if it
-//! permits that.
+//! In production, the apiservers have CPUs of their own. So the kernel prefers the client to the
+//! servers, if it permits that.
 
 mod watcher;
 mod writer;
@@ -47,7 +49,8 @@ const FIRST: u64 = 15_000;
 const PRECISION: u64 = 10;
 /// The longest time for 99 % of the renewals and events.
 const LIMIT: Duration = Duration::from_secs(1);
-/// The longest time from the end of the load to the last event. More means that the servers were too slow for the load.
+/// The longest time from the end of the load to the last event. More means that the servers were
+/// too slow for the load.
 const BACKLOG: Duration = Duration::from_millis(500);
 /// A server that needs longer for the rest of a load does not work.
 const REST: Duration = Duration::from_secs(120);
@@ -111,7 +114,11 @@ impl Step {
 }
 
 impl Capacity {
-    pub(super) const HEADING: &'static str = "| case | server | most nodes | writes/s | renewal p50 ms | p99 | event p50 ms | p99 | CPUs of the servers | of the client | of other programs | nodes with pods | an apiserver starts in s | renewal p99 ms meanwhile | event p99 | failed with |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
+    pub(super) const HEADING: &'static str = "\
+        | case | server | most nodes | writes/s | renewal p50 ms | p99 | event p50 ms | p99 | \
+         CPUs of the servers | of the client | of other programs | nodes with pods | an apiserver \
+         starts in s | renewal p99 ms meanwhile | event p99 | failed with \
+         |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
 
     pub(super) fn row(&self) -> String {
         let beyond = self.beyond.as_ref().map_or("–".to_owned(), |step| {
@@ -127,7 +134,8 @@ impl Capacity {
         };
         let times = [step.renewals, step.events].concat().into_iter().map(millis);
         format!(
-            "| {} | {} | **{}** | {:.0} | {} | {:.2} | {:.2} | {:.2} | {} | {:.1} | {} | {} | {beyond} |",
+            "| {} | {} | **{}** | {:.0} | {} | {:.2} | {:.2} | {:.2} | {} | {:.1} | {} | {} | \
+             {beyond} |",
             self.case,
             self.server,
             step.nodes,
@@ -144,7 +152,8 @@ impl Capacity {
     }
 }
 
-/// Repeats a call between two steps for up to [`REST`], because a server may still be busy with the writes before it.
+/// Repeats a call between two steps for up to [`REST`], because a server may still be busy with the
+/// writes before it.
 async fn patiently<T>(call: impl AsyncFn() -> Result<T>) -> Result<T> {
     let begun = Instant::now();
     loop {
@@ -273,7 +282,8 @@ impl Cluster {
         Ok(result)
     }
 
-    /// Creates the objects that are missing for this number of nodes. Returns how many nodes have a status and pods.
+    /// Creates the objects that are missing for this number of nodes. Returns how many nodes have a
+    /// status and pods.
     async fn grow(&mut self, nodes: u64) -> Result<u64> {
         // The objects of earlier steps stay.
         let complete =
@@ -299,12 +309,14 @@ impl Cluster {
         Ok(complete)
     }
 
-    /// Runs the load of this number of nodes. If `starts` is true, one of the apiservers starts at the same time.
+    /// Runs the load of this number of nodes. If `starts` is true, one of the apiservers starts at
+    /// the same time.
     async fn step(&mut self, nodes: u64, starts: bool) -> Result<Step> {
         let complete_nodes = self.grow(nodes).await?;
         // An apiserver compacts every five minutes, so the store does not grow without limit.
         let revision = patiently(async || {
-            // A compaction that has timed out may have happened, and the same revision cannot be compacted twice.
+            // A compaction that has timed out may have happened, and the same revision cannot be
+            // compacted twice.
             self.subject
                 .kv()
                 .put(pb::PutRequest { key: "compact_rev_key".into(), ..Default::default() })
@@ -386,7 +398,8 @@ impl Cluster {
     }
 }
 
-/// Returns the median and the 99th percentile of the times from the due time of a write to its event at each apiserver.
+/// Returns the median and the 99th percentile of the times from the due time of a write to its
+/// event at each apiserver.
 fn delays(revision: i64, seen: &[Seen], arrivals: &[Arrivals]) -> Result<[Duration; 2]> {
     let place = |of: i64| usize::try_from(of - revision).unwrap_or(0);
     let last = seen.iter().flat_map(|seen| &seen.writes).map(|write| place(write.0)).max();
@@ -427,7 +440,9 @@ fn report(search: &Capacity, step: &Step) {
         format!(", beside the start of an apiserver in {:.1} s", step.listed.as_secs_f64())
     };
     eprintln!(
-        "{}, {}: {} nodes{start}: {} writes, {} errors, p99 of renewals {} ms, of events {} ms, {:.2} CPUs for the servers, {:.2} for the client and {:.2} for other programs, sent {} ms late: {}",
+        "{}, {}: {} nodes{start}: {} writes, {} errors, p99 of renewals {} ms, of events {} ms, \
+         {:.2} CPUs for the servers, {:.2} for the client and {:.2} for other programs, sent {} \
+         ms late: {}",
         search.case,
         search.server,
         step.nodes,

@@ -1,6 +1,7 @@
 //! The watches of one apiserver: one for each kind of objects except events, on one connection.
 //!
-//! An apiserver that starts first lists all objects in pages at one revision, and then watches from that revision.
+//! An apiserver that starts first lists all objects in pages at one revision, and then watches from
+//! that revision.
 
 use std::time::Instant;
 
@@ -62,7 +63,8 @@ enum Next {
     Fail,
 }
 
-/// Watches from a revision, or lists everything before that. Returns after the last event of each kind.
+/// Watches from a revision, or lists everything before that. Returns after the last event of each
+/// kind.
 pub async fn watch(endpoint: &Endpoint, from: Option<i64>, begun: Instant) -> Result<Arrivals> {
     tokio::time::sleep_until(begun.into()).await;
     let mut wire = Wire::connect(endpoint).await?;

@@ -1,8 +1,8 @@
 //! The writes of one apiserver for its part of the nodes.
 //!
-//! Each write has a due time, and is sent then, whether or not earlier ones have completed. Its latency counts from the
-//! due time. A write applies only to the revision that the apiserver knows. Otherwise, the response contains the object,
-//! and the apiserver sends the write again.
+//! Each write has a due time, and is sent then, whether or not earlier ones have completed. Its
+//! latency counts from the due time. A write applies only to the revision that the apiserver knows.
+//! Otherwise, the response contains the object, and the apiserver sends the write again.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -19,7 +19,8 @@ use super::watcher::is_watched;
 use crate::cas_txn::{Response, cas_txn};
 use crate::wire::{Method, Wire};
 
-/// After this many seconds without responses, the writer stops. The servers would need too long for the rest.
+/// After this many seconds without responses, the writer stops. The servers would need too long for
+/// the rest.
 const OVERLOAD_SECONDS: f64 = 2.0;
 
 /// The number of requests in flight while the objects are created.
@@ -45,7 +46,8 @@ pub struct Seen {
     pub late: Vec<u32>,
     /// The number of successful writes.
     pub succeeded: usize,
-    /// The revision of each successful write to a watched object, and when it was due after the begin.
+    /// The revision of each successful write to a watched object, and when it was due after the
+    /// begin.
     pub writes: Vec<(i64, u32)>,
     /// The writes that the server rejected.
     pub errors: Vec<Write>,

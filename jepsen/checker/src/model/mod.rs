@@ -1,8 +1,9 @@
 //! A sequential etcd. It does one operation at a time, and responds to each one as etcd would.
 //!
-//! `Etcd::default()` is a fresh store at revision 1. [`Etcd::step`] applies one operation and returns the reply or
-//! the rejection, and `==` compares two states. The model is slow where etcd is fast, because it walks a range to
-//! count its keys. It forgets nothing, so any revision can be read and undone.
+//! `Etcd::default()` is a fresh store at revision 1. [`Etcd::step`] applies one operation and
+//! returns the reply or the rejection, and `==` compares two states. The model is slow where etcd
+//! is fast, because it walks a range to count its keys. It forgets nothing, so any revision can be
+//! read and undone.
 //!
 //! Invariants:
 //! * `live[k]` is the number of the last change of `k`, and that is a put;
@@ -90,8 +91,8 @@ impl Default for Etcd {
 }
 
 impl Etcd {
-    /// Creates a fresh store that accepts any lease. Replays by revision need this, because grants have no
-    /// revision of their own.
+    /// Creates a fresh store that accepts any lease. Replays by revision need this, because grants
+    /// have no revision of their own.
     pub fn with_any_lease() -> Self {
         Etcd { leases_known: false, ..Etcd::default() }
     }
@@ -217,8 +218,8 @@ impl Etcd {
         })
     }
 
-    /// Ends a lease, as a revoke or an expiry does: removes its keys, in order, in one revision. Returns whether
-    /// it had any keys.
+    /// Ends a lease, as a revoke or an expiry does: removes its keys, in order, in one revision.
+    /// Returns whether it had any keys.
     pub fn end_lease(&mut self, lease: i64) -> bool {
         self.leases.remove(&lease);
         let keys: Vec<Blob> = self.attached(lease).cloned().collect();
@@ -268,8 +269,8 @@ impl Etcd {
         reply
     }
 
-    /// Returns the revision that reads and empty deletes inside an open revision report. This is the new revision
-    /// only after the first change.
+    /// Returns the revision that reads and empty deletes inside an open revision report. This is
+    /// the new revision only after the first change.
     fn revision_inside(&self) -> i64 {
         let open = self.revision();
         if self.timeline.at(open).is_empty() { open - 1 } else { open }
@@ -426,9 +427,9 @@ impl Etcd {
         RangeReply { header: self.header(), kvs, more: more && !range.count_only, count }
     }
 
-    /// Returns everything that a range selects, filtered and sorted but without its limit; the count; and whether
-    /// keys were left out before sorting. With the order NONE and a target, etcd applies the limit first, in key
-    /// order.
+    /// Returns everything that a range selects, filtered and sorted but without its limit; the
+    /// count; and whether keys were left out before sorting. With the order NONE and a target, etcd
+    /// applies the limit first, in key order.
     pub(crate) fn select(&self, range: &Range, at: i64) -> (Vec<KeyValue>, i64, bool) {
         let found: Box<dyn Iterator<Item = &KeyValue>> = if at == self.revision() {
             self.scan_live(&range.key, &range.range_end)

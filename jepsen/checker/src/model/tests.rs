@@ -168,7 +168,8 @@ fn a_branch_may_not_write_a_key_twice() {
     let either =
         Txn { success: vec![put("k", "3")], failure: vec![put("k", "4")], ..Txn::default() };
     assert!(txn(vec![Operation::Txn(either)]).is_ok());
-    // etcd takes the open end literally. So it accepts this txn, and both operations happen in order.
+    // etcd takes the open end literally. So it accepts this txn, and both operations happen in
+    // order.
     assert!(txn(vec![delete("k", "\0"), put("k", "2")]).is_ok());
     assert_eq!(s.get(b"k").unwrap().version, 1);
     let many = vec![delete("x", ""); TXN_OPERATIONS_MAX + 1];

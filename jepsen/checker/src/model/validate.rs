@@ -1,5 +1,5 @@
-//! The requests that etcd rejects without looking at its state: missing keys, contradictory flags, and txns that
-//! are too large or write a key twice.
+//! The requests that etcd rejects without looking at its state: missing keys, contradictory flags,
+//! and txns that are too large or write a key twice.
 
 use std::collections::BTreeSet;
 
@@ -55,8 +55,9 @@ fn validate_txn(txn: &Txn, room: usize) -> Result<(), Rejection> {
 
 type Deletes<'a> = Vec<(&'a Blob, &'a Blob)>;
 
-/// Returns the keys that a branch puts and the ranges that it deletes. Rejects a key that is written twice. Like
-/// etcd, this takes the end of an open range literally, so such a delete conflicts with nothing.
+/// Returns the keys that a branch puts and the ranges that it deletes. Rejects a key that is
+/// written twice. Like etcd, this takes the end of an open range literally, so such a delete
+/// conflicts with nothing.
 fn writes(branch: &[Operation]) -> Result<(BTreeSet<&Blob>, Deletes<'_>), Rejection> {
     let hit = |deletes: &Deletes<'_>, key: &Blob| {
         deletes.iter().any(|(start, end)| match end.is_empty() {

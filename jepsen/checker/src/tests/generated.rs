@@ -36,7 +36,8 @@ fn right_histories_with_many_unknown_outcomes_pass() {
         assert!(verdict.is_ok(), "{plan:?}\n{verdict}");
     }
     assert!(unclaimed > 1_200, "the histories had gaps to explain: {unclaimed}");
-    // Half of all operations have an unknown outcome here, so a small budget is not enough for some histories.
+    // Half of all operations have an unknown outcome here, so a small budget is not enough for some
+    // histories.
     assert!(undecided <= 6, "{undecided} of 120 histories stay undecided");
 }
 

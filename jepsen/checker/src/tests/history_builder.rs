@@ -1,4 +1,5 @@
-//! Small histories that tests build step by step. Each step is correct, and a test then damages one.
+//! Small histories that tests build step by step. Each step is correct, and a test then damages
+//! one.
 
 use crate::blob::Blob;
 use crate::history::{Record, WatchRecord, WatchRequest, What};

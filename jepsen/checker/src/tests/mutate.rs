@@ -1,7 +1,8 @@
-//! Damages correct histories at random. Whatever the seed, the right check must reject the damaged one.
+//! Damages correct histories at random. Whatever the seed, the right check must reject the damaged
+//! one.
 //!
-//! Each test looks for a place where its kind of damage is possible, and does the damage once. All outcomes in
-//! these histories are known, so nothing can explain the damage.
+//! Each test looks for a place where its kind of damage is possible, and does the damage once. All
+//! outcomes in these histories are known, so nothing can explain the damage.
 
 use std::collections::BTreeMap;
 
@@ -238,7 +239,10 @@ fn wrong_prev_kv(run: &mut Generated, random: &mut Random) -> bool {
 }
 
 fn wrong_deleted(run: &mut Generated, random: &mut Random) -> bool {
-    let some = |_: usize, what: &What| matches!(what, What::Ok(Reply::DeleteRange(reply)) if reply.deleted > 0);
+    let some = |_: usize, what: &What| {
+        matches!(what, What::Ok(Reply::DeleteRange(reply))
+        if reply.deleted > 0)
+    };
     let Some(at) = pick(&run.records, random, some) else { return false };
     let What::Ok(Reply::DeleteRange(reply)) = &mut run.records[at].what else { panic!() };
     reply.deleted += 1;

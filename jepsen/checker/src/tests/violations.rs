@@ -80,8 +80,8 @@ fn stale_linearizable_read_is_found() {
 }
 
 impl HistoryBuilder {
-    /// The named check must reject the history. Other checks may do so only if they judge the same fact.
-    /// another side do.
+    /// The named check must reject the history. Other checks may do so only if they judge the same
+    /// fact. another side do.
     #[track_caller]
     fn assert_only_with_registers(&self, checker: &str) {
         let verdict = self.verdict();
@@ -556,8 +556,9 @@ fn lease_that_expires_early_is_found() {
     tell(true).assert_only("lease-early");
 }
 
-/// A put without a response may have moved the key to a lease that was due. Here, the replay finds this at once. Only
-/// seed 60002950 of the simulator's corpus shows the case where the replay first tries another explanation.
+/// A put without a response may have moved the key to a lease that was due. Here, the replay finds
+/// this at once. Only seed 60002950 of the simulator's corpus shows the case where the replay first
+/// tries another explanation.
 #[test]
 fn a_lease_is_not_blamed_for_a_key_that_may_have_left_it() {
     let mut s = HistoryBuilder::new();

@@ -4,7 +4,8 @@ use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::*;
 use crate::tests::history_builder::*;
 
-/// Six revisions: puts of a and b, one txn of both (r5), a delete of a (r6), and a put of it anew (r7).
+/// Six revisions: puts of a and b, one txn of both (r5), a delete of a (r6), and a put of it anew
+/// (r7).
 fn told() -> HistoryBuilder {
     let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
@@ -40,8 +41,8 @@ fn right_watches_are_accepted() {
     assert_eq!(s.verdict().stats.events, 7);
 }
 
-/// Three writes have no response. Only the event of one revision shows which of them was first, because two could
-/// have made it. It is not enough to go back to that revision alone.
+/// Three writes have no response. Only the event of one revision shows which of them was first,
+/// because two could have made it. It is not enough to go back to that revision alone.
 #[test]
 fn a_gap_that_is_explained_otherwise_still_has_to_fit_its_events() {
     let mut s = HistoryBuilder::new();

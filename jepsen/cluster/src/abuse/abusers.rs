@@ -1,4 +1,5 @@
-//! The abusive clients. Their requests are encoded once, because they share the CPUs with the members.
+//! The abusive clients. Their requests are encoded once, because they share the CPUs with the
+//! members.
 
 use std::io::Write;
 use std::time::Duration;
@@ -237,7 +238,8 @@ fn tree(widths: &[usize], leaf: &mut dyn FnMut() -> Request) -> pb::TxnRequest {
         .map(|_| if inner.is_empty() { leaf() } else { Request::RequestTxn(tree(inner, leaf)) }))
 }
 
-/// Returns 108,000 deletes and 108,000 puts. A naive search for keys that are written twice compares all pairs.
+/// Returns 108,000 deletes and 108,000 puts. A naive search for keys that are written twice
+/// compares all pairs.
 fn huge_txn() -> pb::TxnRequest {
     let (widths, mut number) = ([4, 30, 30, 30], 0_u32);
     let delete = pb::DeleteRangeRequest { key: "d".into(), ..Default::default() };

@@ -1,4 +1,5 @@
-//! The ways to send abusive requests. An attack never ends by itself, and dropping it closes its connections.
+//! The ways to send abusive requests. An attack never ends by itself, and dropping it closes its
+//! connections.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -256,7 +257,8 @@ async fn idle(address: &str, greeting: &[u8]) -> Result<String> {
     anyhow::bail!("closed")
 }
 
-/// Posts a body and returns the status. The connection stays open in `socket`, with the rest of the response.
+/// Posts a body and returns the status. The connection stays open in `socket`, with the rest of the
+/// response.
 async fn post(
     target: &Target,
     path: &str,

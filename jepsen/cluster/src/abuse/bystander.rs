@@ -1,7 +1,7 @@
 //! The well-behaved client of one member. It never repeats a request, so it counts every error.
 //!
-//! It puts and gets at a fixed rate, whether or not earlier requests have completed. It watches its own key, renews a lease,
-//! and probes `/health`. Only the probes have connections of their own.
+//! It puts and gets at a fixed rate, whether or not earlier requests have completed. It watches its
+//! own key, renews a lease, and probes `/health`. Only the probes have connections of their own.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -74,7 +74,8 @@ impl Bystander {
         tokio::join!(sessions, probes);
     }
 
-    /// Waits until the watch has reported all puts so far, and until open requests and the lease would have timed out.
+    /// Waits until the watch has reported all puts so far, and until open requests and the lease
+    /// would have timed out.
     pub async fn finish(&self) {
         let written = self.written.load(Relaxed);
         sleep(DEADLINE).await;

@@ -1,10 +1,12 @@
 //! Tests whether three members with little memory survive many abusive clients at once.
 //!
-//! Each member runs in a [`cgroup`], and is restarted if it dies. All [`abusers`] attack every member in rounds. A janitor
-//! compacts, so that the store does not fill. Meanwhile, a well-behaved client, the [`bystander`], uses each member.
+//! Each member runs in a [`cgroup`], and is restarted if it dies. All [`abusers`] attack every
+//! member in rounds. A janitor compacts, so that the store does not fill. Meanwhile, a well-behaved
+//! client, the [`bystander`], uses each member.
 //!
-//! The server passes if no member dies, there is no election, and the bystanders see no error. All clients have the same
-//! address. With `--auth`, the bystanders and the abusers are different users, and the abusers send no token in every second round.
+//! The server passes if no member dies, there is no election, and the bystanders see no error. All
+//! clients have the same address. With `--auth`, the bystanders and the abusers are different
+//! users, and the abusers send no token in every second round.
 
 mod abusers;
 mod attack;
@@ -66,15 +68,21 @@ pub struct Options {
     #[arg(long, value_delimiter = ',')]
     skip: Vec<String>,
     /// The members to attack. Number 0 is the first leader.
-    #[arg(long, value_delimiter = ',', default_value = "0,1,2", value_parser = clap::value_parser!(u8).range(..3))]
+    #[arg(
+        long, value_delimiter = ',', default_value = "0,1,2", value_parser =
+        clap::value_parser!(u8).range(..3)
+    )]
     members: Vec<u8>,
-    /// The longest pause before each round of an abuser, in seconds. Long pauses make the load lighter.
+    /// The longest pause before each round of an abuser, in seconds. Long pauses make the load
+    /// lighter.
     #[arg(long, default_value_t = 1)]
     pause: u32,
-    /// Fail only if a member dies or a result is wrong. Use it for debug builds and on busy machines.
+    /// Fail only if a member dies or a result is wrong. Use it for debug builds and on busy
+    /// machines.
     #[arg(long)]
     survival_only: bool,
-    /// Where to create the data directories. This must be on a disk, because files in memory count towards the limit.
+    /// Where to create the data directories. This must be on a disk, because files in memory count
+    /// towards the limit.
     #[arg(long, default_value = "target/abuse")]
     directory: PathBuf,
     /// Keep the data directories and the logs.
@@ -167,7 +175,10 @@ async fn test(binary: &Path, abusers: &[Arc<Abuser>], options: &Options) -> Resu
         sleep(Duration::from_secs(seconds)).await;
         tasks.shutdown().await;
         let [own, all] = [0, 1].map(|place| cpu()[place] - before[place]);
-        report.event(&format!("the abuse has ended; the clients took {own:.0} s of CPU time, and the whole machine {all:.0} s"));
+        report.event(&format!(
+            "the abuse has ended; the clients took {own:.0} s of CPU time, and the whole machine \
+             {all:.0} s"
+        ));
         tokio::join!(bystanders[0].finish(), bystanders[1].finish(), bystanders[2].finish());
         anyhow::Ok(())
     };
@@ -351,7 +362,8 @@ impl Apart {
     }
 }
 
-/// Runs the bystanders on a thread with a high priority. In production, they would not wait for the members' CPUs.
+/// Runs the bystanders on a thread with a high priority. In production, they would not wait for the
+/// members' CPUs.
 fn run_apart(bystanders: Vec<Arc<Bystander>>) -> Result<Apart> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut stopped, stop) = tokio::sync::oneshot::channel();
@@ -401,7 +413,8 @@ impl Access {
         Ok(client.status(pb::StatusRequest {}).await?.into_inner())
     }
 
-    /// Gets a new token for each user, and tries until it has them. A restart may have made the old ones invalid.
+    /// Gets a new token for each user, and tries until it has them. A restart may have made the old
+    /// ones invalid.
     async fn authenticate(self: Arc<Self>) {
         for (place, name) in User::NAMES.into_iter().enumerate() {
             let attempt = || async {

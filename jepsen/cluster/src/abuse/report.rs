@@ -100,7 +100,8 @@ impl Report {
         lock(&self.terms).map_or(0, |(first, last)| last - first)
     }
 
-    /// Returns whether all members lived and gave right results. This does not depend on the machine's speed.
+    /// Returns whether all members lived and gave right results. This does not depend on the
+    /// machine's speed.
     pub fn has_survived(&self) -> bool {
         self.kills.total() + self.wrong_results.total() == 0
     }
@@ -138,7 +139,8 @@ impl fmt::Display for Report {
         write!(f, "\njanitor: {} compactions\n{}", self.compactions.total(), self.compactions)?;
         writeln!(
             f,
-            "\nA request without a status was still open at the end of its round, or nobody read its response."
+            "\nA request without a status was still open at the end of its round, or nobody read \
+             its response."
         )?;
         for (name, tally) in &*lock(&self.abusers) {
             write!(f, "{name}: {} sent\n{}", tally.sent.load(Relaxed), tally.statuses)?;
@@ -147,7 +149,8 @@ impl fmt::Display for Report {
     }
 }
 
-/// How often each message has occurred. Messages that differ only in numbers count as one, except for HTTP statuses.
+/// How often each message has occurred. Messages that differ only in numbers count as one, except
+/// for HTTP statuses.
 #[derive(Default)]
 pub struct Counts(Mutex<BTreeMap<String, (u64, String)>>);
 

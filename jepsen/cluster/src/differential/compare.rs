@@ -1,8 +1,10 @@
-//! Decides whether two responses are equal, which differences are allowed, and how to show a difference.
+//! Decides whether two responses are equal, which differences are allowed, and how to show a
+//! difference.
 //!
-//! Ids and terms are never compared, because each cluster has its own. The protocol leaves three more things open:
-//! the order of a lease's keys, the exact remaining seconds of a lease, and the order of keys that are equal in
-//! the sorted field. [`KNOWN`] lists all other allowed differences with their reasons.
+//! Ids and terms are never compared, because each cluster has its own. The protocol leaves three
+//! more things open: the order of a lease's keys, the exact remaining seconds of a lease, and the
+//! order of keys that are equal in the sorted field. [`KNOWN`] lists all other allowed differences
+//! with their reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -85,7 +87,8 @@ pub const KNOWN: &[Known] = &[
     },
     Known {
         before: (3, 4, 34),
-        reason: "older ones remove a tombstone at the compacted revision, so a watch from there misses the delete",
+        reason: "older ones remove a tombstone at the compacted revision, so a watch from there \
+                 misses the delete",
         mask: |request, ours, theirs| {
             if let (
                 Request::WatchSync { compacted, .. },
@@ -112,7 +115,8 @@ pub const KNOWN: &[Known] = &[
     },
     Known {
         before: (3, 6, 0),
-        reason: "older ones check all puts of a txn before all its ranges, so of two rejections they name another",
+        reason: "older ones check all puts of a txn before all its ranges, so of two rejections \
+                 they name another",
         mask: |request, ours, theirs| {
             if let (Request::Txn(_), Response::Error(range), Response::Error(put)) =
                 (request, &*ours, &*theirs)
@@ -170,7 +174,8 @@ pub fn compare(
     if let (Response::LeaseTimeToLive(ours), Response::LeaseTimeToLive(theirs)) =
         (&ours, &mut theirs)
     {
-        // Both clocks count whole seconds. After a restart, the reference begins again with the full TTL.
+        // Both clocks count whole seconds. After a restart, the reference begins again with the
+        // full TTL.
         let near = (ours.ttl - theirs.ttl).abs() <= seconds + 2;
         if near && ours.ttl.min(theirs.ttl) > 0 {
             theirs.ttl = ours.ttl;
@@ -248,7 +253,8 @@ fn each_inner_range(
     }
 }
 
-/// Removes deletes at the compacted revision from our events, if the reference's watcher did not get them.
+/// Removes deletes at the compacted revision from our events, if the reference's watcher did not
+/// get them.
 fn mask_tombstones(
     compacted: i64,
     ours: &mut BTreeMap<i64, Vec<Event>>,
@@ -265,7 +271,8 @@ fn mask_tombstones(
     ours.retain(|_, events| !events.is_empty());
 }
 
-/// Makes both lists equal if they are sorted as requested and differ only in keys that compare equal.
+/// Makes both lists equal if they are sorted as requested and differ only in keys that compare
+/// equal.
 fn mask_ties(
     range: &pb::RangeRequest,
     ours: &mut pb::RangeResponse,
@@ -337,7 +344,8 @@ fn difference(ours: &Response, theirs: &Response) -> String {
     text
 }
 
-/// Returns the string without fields that have their default value. Long runs of one character are shortened.
+/// Returns the string without fields that have their default value. Long runs of one character are
+/// shortened.
 pub fn terse(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -403,7 +411,8 @@ mod tests {
         assert!(!equal(&request, one.clone(), range(vec![c.clone(), a.clone(), b.clone()], false)));
         let by_key = Request::Range(pb::RangeRequest { sort_target: 0, ..asked });
         assert!(!equal(&by_key, one, range(vec![b.clone(), a.clone(), c.clone()], false)));
-        // If the limit cuts the last group, any keys of that group may appear, but not those of an earlier group.
+        // If the limit cuts the last group, any keys of that group may appear, but not those of an
+        // earlier group.
         assert!(equal(&request, range(vec![a.clone()], true), range(vec![b.clone()], true)));
         assert!(!equal(&request, range(vec![a, c.clone()], true), range(vec![b, c], true)));
     }

@@ -1,9 +1,9 @@
-//! Generates the stream of requests. It is random, but the same seed and the same responses always give the same
-//! stream.
+//! Generates the stream of requests. It is random, but the same seed and the same responses always
+//! give the same stream.
 //!
-//! There are few keys, values and leases, and revisions are near the present. So most requests find something. The
-//! reference's responses tell which revisions, leases and watchers exist, and nothing else influences the next
-//! request.
+//! There are few keys, values and leases, and revisions are near the present. So most requests find
+//! something. The reference's responses tell which revisions, leases and watchers exist, and
+//! nothing else influences the next request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +17,8 @@ use super::request::{Request, Response};
 
 /// How many operations a txn may have by default.
 const TXN_OPERATIONS_MAX: usize = 128;
-/// The last stream is for watchers that begin in the future. On another stream, they would delay its progress
-/// notices.
+/// The last stream is for watchers that begin in the future. On another stream, they would delay
+/// its progress notices.
 pub const STREAMS: usize = 4;
 
 /// The source of requests.
@@ -34,8 +34,8 @@ pub struct Generator {
     fresh: u64,
 }
 
-/// The requests that both servers understand. If a request changes the store of an older reference and a newer
-/// server rejects it, the two stores would differ from then on.
+/// The requests that both servers understand. If a request changes the store of an older reference
+/// and a newer server rejects it, the two stores would differ from then on.
 pub struct Abilities {
     /// `RangeStream`; since 3.7.
     pub stream_ranges: bool,
@@ -153,8 +153,8 @@ impl Generator {
         }
     }
 
-    /// Returns the two ends of a range: usually a prefix or a span, sometimes one key, everything, or an invalid
-    /// range.
+    /// Returns the two ends of a range: usually a prefix or a span, sometimes one key, everything,
+    /// or an invalid range.
     fn range_ends(&mut self) -> (Bytes, Bytes) {
         match self.random.random_range(0..20) {
             0..7 => (self.key(), Bytes::new()),
@@ -228,8 +228,8 @@ impl Generator {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.random.random() }
     }
 
-    /// Returns a revision to read at: usually the current one, sometimes a past one, and rarely one that was
-    /// compacted or does not exist yet.
+    /// Returns a revision to read at: usually the current one, sometimes a past one, and rarely one
+    /// that was compacted or does not exist yet.
     fn revision_to_ask(&mut self) -> i64 {
         match self.random.random_range(0..100) {
             0..40 => 0,
@@ -289,8 +289,8 @@ impl Generator {
             range.sort_target = 0;
             range.sort_order = range.sort_order.min(1);
         }
-        // The reference has a known bug with order NONE and another target: its responses have duplicates and
-        // gaps.
+        // The reference has a known bug with order NONE and another target: its responses have
+        // duplicates and gaps.
         if range.sort_order == 0 {
             range.sort_target = range.sort_target.min(0);
         }
@@ -359,7 +359,8 @@ impl Generator {
     }
 
     fn lease_grant(&mut self) -> Request {
-        // Never 0, because the server would then choose an id, and never a TTL that ends during the run.
+        // Never 0, because the server would then choose an id, and never a TTL that ends during the
+        // run.
         let id = match self.random.random_range(0..20) {
             0 => self.pick(&[-5, -6, i64::MAX, i64::MIN, 1 << 40]),
             _ => self.random.random_range(1..60),
@@ -375,8 +376,8 @@ impl Generator {
         let revision = match self.random.random_range(0..20) {
             0 => self.revision + 1,
             1 => self.compacted,
-            // Revision 0 is only sent when both servers reject it. After a compaction there, etcd's hash of the current
-            // revision never changes again. Mainstay differs on purpose.
+            // Revision 0 is only sent when both servers reject it. After a compaction there, etcd's
+            // hash of the current revision never changes again. Mainstay differs on purpose.
             2 => self.pick(&[-1, self.compacted.min(0), i64::MAX, i64::MIN]),
             3..8 => self.revision,
             _ => self.past(),
@@ -402,13 +403,15 @@ impl Generator {
             0..8 => 0,
             8 if self.abilities.start_checked => self.pick(&[-1, i64::MIN]),
             9 if !future => self.compacted,
-            // The last stream has only such watchers, because nobody can tell whether they have caught up.
+            // The last stream has only such watchers, because nobody can tell whether they have
+            // caught up.
             _ if future => self.revision + self.random.random_range(1..60),
             10 if self.compacted > 1 => self.random.random_range(1..self.compacted),
             11 => self.revision + 1,
             _ => self.past(),
         };
-        // At most a dozen on each stream, because every event would otherwise arrive a hundred times.
+        // At most a dozen on each stream, because every event would otherwise arrive a hundred
+        // times.
         if self.watches.get(&stream).is_some_and(|watches| watches.len() >= 12) {
             return self.watch_cancel();
         }

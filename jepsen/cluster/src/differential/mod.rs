@@ -1,23 +1,25 @@
-//! The differential test. It sends one random stream of requests to Mainstay and to an etcd. Both responses must be
-//! equal, field by field. This includes rejections and watch events.
+//! The differential test. It sends one random stream of requests to Mainstay and to an etcd. Both
+//! responses must be equal, field by field. This includes rejections and watch events.
 //!
-//! It sends one request at a time, to both servers at once, and draws the next request when both have responded. So
-//! events have the same order on both servers. During the test, both servers are killed and started again on their
-//! data. Before each compaction or kill, and sometimes in between, the test asks the watch streams for progress.
-//! Then it compares all events until that point.
+//! It sends one request at a time, to both servers at once, and draws the next request when both
+//! have responded. So events have the same order on both servers. During the test, both servers are
+//! killed and started again on their data. Before each compaction or kill, and sometimes in
+//! between, the test asks the watch streams for progress. Then it compares all events until that
+//! point.
 //!
-//! At the beginning, it sends bad requests one by one. Each must get the right code and message ([`rejections`]).
+//! At the beginning, it sends bad requests one by one. Each must get the right code and message
+//! ([`rejections`]).
 //!
-//! A compaction takes effect at once, but its old rows go later. Until then, older etcds may return a hash that
-//! belongs to no state. So the test waits until each compaction is finished: it sends a second, physical one,
-//! which queues behind the first. It also asks our server for its hashes before that, because they must already be
-//! those of the finished compaction.
+//! A compaction takes effect at once, but its old rows go later. Until then, older etcds may return
+//! a hash that belongs to no state. So the test waits until each compaction is finished: it sends a
+//! second, physical one, which queues behind the first. It also asks our server for its hashes
+//! before that, because they must already be those of the finished compaction.
 //!
-//! Vocabulary: *ours* is the server under test, and *the reference* is the etcd. [`compare`] lists the allowed
-//! differences.
+//! Vocabulary: *ours* is the server under test, and *the reference* is the etcd. [`compare`] lists
+//! the allowed differences.
 //!
-//! Left out: concurrency, which the checkers of histories cover; lease expiry, because the clocks differ; and
-//! auth.
+//! Left out: concurrency, which the checkers of histories cover; lease expiry, because the clocks
+//! differ; and auth.
 
 mod compare;
 mod generate;
@@ -200,8 +202,8 @@ impl Run {
         revisions.map(|revision| Request::HashKv(pb::HashKvRequest { revision })).to_vec()
     }
 
-    /// Waits until the last compaction is finished, and compares the hashes: those of both servers, and ours with
-    /// its own response from before the end.
+    /// Waits until the last compaction is finished, and compares the hashes: those of both servers,
+    /// and ours with its own response from before the end.
     async fn compacted(&mut self) {
         let requests = self.whole_hashes();
         let mut early = Vec::new();
@@ -215,16 +217,17 @@ impl Run {
             if early != late {
                 self.differences += 1;
                 println!(
-                    "\nDIFFERENCE {} at operation {}: {request:?} before and after the physical compaction of {}:\n  {early:?}\n  \
-                     {late:?}",
+                    "\nDIFFERENCE {} at operation {}: {request:?} before and after the physical \
+                     compaction of {}:\n  {early:?}\n  {late:?}",
                     self.differences, self.sent, self.generator.compacted
                 );
             }
         }
     }
 
-    /// After a restart, the reference no longer knows the hashes of earlier compactions, but our server does. So
-    /// this compares our response with the reference's response from before the restart.
+    /// After a restart, the reference no longer knows the hashes of earlier compactions, but our
+    /// server does. So this compares our response with the reference's response from before the
+    /// restart.
     fn remember(&mut self, request: &Request, ours: &Response, theirs: &mut Response) {
         let Request::HashKv(asked) = request else { return };
         if asked.revision > self.generator.compacted {
@@ -243,7 +246,8 @@ impl Run {
         }
     }
 
-    /// Sends a request to both servers, compares the responses, and lets the generator learn. Returns our response.
+    /// Sends a request to both servers, compares the responses, and lets the generator learn.
+    /// Returns our response.
     async fn ask(&mut self, request: Request) -> Response {
         let (ours, mut theirs) = tokio::join!(self.ours.ask(&request), self.theirs.ask(&request));
         self.tally.note(&request, &theirs);
@@ -263,7 +267,8 @@ impl Run {
             Verdict::Different(lines) => {
                 self.differences += 1;
                 println!(
-                    "\nDIFFERENCE {} at operation {} (revision {}, compacted {}; - reference, + server):\n  {}\n{lines}",
+                    "\nDIFFERENCE {} at operation {} (revision {}, compacted {}; - reference, + \
+                     server):\n  {}\n{lines}",
                     self.differences,
                     self.sent,
                     self.generator.revision,
@@ -284,15 +289,17 @@ impl Run {
 
     /// Compares the events of all watchers until now.
     async fn sync_watches(&mut self, streams: Vec<usize>) {
-        // The last stream may have watchers that begin in the future, and then it gets no progress notice. So this
-        // makes a put that the stream's first watcher sees. All earlier events arrive before it.
+        // The last stream may have watchers that begin in the future, and then it gets no progress
+        // notice. So this makes a put that the stream's first watcher sees. All earlier events
+        // arrive before it.
         let put = pb::PutRequest { key: "\0sentinel".into(), ..Default::default() };
         self.ask(Request::Put(put)).await;
         let (revision, compacted) = (self.generator.revision, self.generator.compacted);
         self.ask(Request::WatchSync { streams, revision, compacted }).await;
     }
 
-    /// Compares everything that can be read at the end of a part: all keys at several revisions, and all leases.
+    /// Compares everything that can be read at the end of a part: all keys at several revisions,
+    /// and all leases.
     async fn whole_store(&mut self) {
         let all =
             pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
@@ -322,8 +329,8 @@ impl Run {
         }
         if self.recalled > 0 {
             println!(
-                "accepted {} times: a restart takes the memory of compactions' hashes from the reference; ours equals \
-                 what it said before",
+                "accepted {} times: a restart takes the memory of compactions' hashes from the \
+                 reference; ours equals what it said before",
                 self.recalled
             );
         }
@@ -331,8 +338,8 @@ impl Run {
             println!("last words of the server:\n{}", self.ours.log_tail());
         }
         println!(
-            "{} operations (seed {}) at {:.0} requests/s, {} of them rejected alike, {} watch events, {} hashes up to \
-             revision {}, {} restarts: {}",
+            "{} operations (seed {}) at {:.0} requests/s, {} of them rejected alike, {} watch \
+             events, {} hashes up to revision {}, {} restarts: {}",
             self.sent,
             self.options.seed,
             self.rate(),

@@ -1,8 +1,9 @@
-//! Sends bad requests one by one. Clients depend on the codes and messages of the rejections, so this file lists each
-//! of them.
+//! Sends bad requests one by one. Clients depend on the codes and messages of the rejections, so
+//! this file lists each of them.
 //!
-//! [`CASES`] holds the responses of etcd 3.7. Our server must give exactly these responses, and so must the reference.
-//! If an older reference is known to respond otherwise, its response is listed as well and must match exactly.
+//! [`CASES`] holds the responses of etcd 3.7. Our server must give exactly these responses, and so
+//! must the reference. If an older reference is known to respond otherwise, its response is listed
+//! as well and must match exactly.
 
 use anyhow::{Result, bail};
 use mainstay_proto::etcdserverpb::{self as pb, request_op};
@@ -19,7 +20,8 @@ enum Says {
     Yes,
     /// An error.
     No(Code, String),
-    /// A watch that was not created, or that was created and canceled at once: reason and compacted revision.
+    /// A watch that was not created, or that was created and canceled at once: reason and compacted
+    /// revision.
     Canceled(&'static str, i64),
 }
 
@@ -47,7 +49,8 @@ pub async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
     let cases = cases();
     let count = cases.len();
     for Case { what, request, says, older: known, ours: own } in cases {
-        if matches!(&request, Request::Range(range) if range.sort_order > 2 || range.sort_target > 4)
+        if matches!(&request, Request::Range(range)
+            if range.sort_order > 2 || range.sort_target > 4)
             && theirs.version < (3, 6, 0)
         {
             // The reference would crash here, because it has no sorter for an unknown target.
@@ -70,8 +73,8 @@ pub async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
         }
     }
     println!(
-        "{count} bad requests one by one: {wrong} wrong, {older} otherwise in older references, {on_purpose} \
-         otherwise in ours on purpose"
+        "{count} bad requests one by one: {wrong} wrong, {older} otherwise in older references, \
+         {on_purpose} otherwise in ours on purpose"
     );
     Ok(wrong)
 }

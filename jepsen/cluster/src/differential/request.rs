@@ -4,7 +4,8 @@ use std::fmt;
 
 use mainstay_proto::etcdserverpb as pb;
 
-/// A request to one server. Those about watches name the stream by its place in the list of streams.
+/// A request to one server. Those about watches name the stream by its place in the list of
+/// streams.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
 pub enum Request {
@@ -31,8 +32,8 @@ pub enum Request {
         stream: usize,
         watch: i64,
     },
-    /// All events of the streams' watchers up to `revision`. `compacted` is the compacted revision, which has not
-    /// changed since the last such request.
+    /// All events of the streams' watchers up to `revision`. `compacted` is the compacted revision,
+    /// which has not changed since the last such request.
     WatchSync {
         streams: Vec<usize>,
         revision: i64,

@@ -1,5 +1,5 @@
-//! One of the two servers: its process, its connection and its watch streams. It takes a request and returns the
-//! response.
+//! One of the two servers: its process, its connection and its watch streams. It takes a request
+//! and returns the response.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -26,7 +26,8 @@ use super::request::{Error, Request, Response, Synced};
 /// The longest time to wait for one response.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The id of the first watcher on every stream. It sees the puts that separate the parts of the run.
+/// The id of the first watcher on every stream. It sees the puts that separate the parts of the
+/// run.
 const SENTINEL: i64 = 1 << 50;
 
 /// One server and everything that is connected to it.
@@ -46,8 +47,8 @@ struct Connected {
     lease: LeaseClient<Channel>,
     maintenance: MaintenanceClient<Channel>,
     streams: Vec<Stream>,
-    /// Whether the server sends a progress notice before the events that it covers: a bug of etcd before 3.4.25
-    /// and 3.5.8.
+    /// Whether the server sends a progress notice before the events that it covers: a bug of etcd
+    /// before 3.4.25 and 3.5.8.
     patient: bool,
     beats: mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>,
     beaten: Streaming<pb::LeaseKeepAliveResponse>,
@@ -182,7 +183,8 @@ impl Connected {
             }
             Request::WatchCancel { stream, watch } => self.streams[stream].cancel(watch).await,
             Request::WatchSync { streams, revision, .. } => {
-                // Watchers of the last stream may begin in the future. Then the stream gets no progress notice.
+                // Watchers of the last stream may begin in the future. Then the stream gets no
+                // progress notice.
                 let last = self.streams.len() - 1;
                 let all = streams.iter().map(|&stream| {
                     self.streams[stream].sync(revision, stream != last, self.patient)
@@ -226,7 +228,8 @@ struct Heard {
     reached: BTreeMap<i64, i64>,
     /// The promise of a progress notice to each watcher: no events up to this revision will follow.
     promised: BTreeMap<i64, i64>,
-    /// The watchers that asked for progress notices. Each gets one every ten minutes, so they depend on timing.
+    /// The watchers that asked for progress notices. Each gets one every ten minutes, so they
+    /// depend on timing.
     notified: BTreeSet<i64>,
     /// Set by every message.
     spoke: bool,
@@ -307,7 +310,8 @@ impl Stream {
         }
         if let (true, Some(created)) = (compacted, created) {
             said.extend(self.control(TIMEOUT / 3).await);
-            // A real client does the same. Until then, etcd sends no progress notices on the stream.
+            // A real client does the same. Until then, etcd sends no progress notices on the
+            // stream.
             self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
                 watch_id: created.watch_id,
             }));
@@ -321,9 +325,9 @@ impl Stream {
         Response::Watch(self.control(TIMEOUT / 3).await.into_iter().collect())
     }
 
-    /// Waits until all events up to `revision` have arrived. At this revision, there is a put that the stream's
-    /// first watcher sees. Where `progress` notices work, this asks for one. Otherwise, it waits for that
-    /// watcher's event and a short silence.
+    /// Waits until all events up to `revision` have arrived. At this revision, there is a put that
+    /// the stream's first watcher sees. Where `progress` notices work, this asks for one.
+    /// Otherwise, it waits for that watcher's event and a short silence.
     async fn sync(&self, revision: i64, progress: bool, patient: bool) -> Synced {
         let until = Instant::now() + TIMEOUT / 2;
         let synced = |heard: &mut Heard| {

@@ -1,5 +1,5 @@
-//! Counts requests and responses. A run without requests would find no difference either, so the counts prove that
-//! it tested something.
+//! Counts requests and responses. A run without requests would find no difference either, so the
+//! counts prove that it tested something.
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-/// A clock that either jumps or drifts. It cannot do both, because a drift includes the monotonic clock, which never jumps.
+/// A clock that either jumps or drifts. It cannot do both, because a drift includes the monotonic
+/// clock, which never jumps.
 pub struct Clock {
     /// libfaketime reads the offset from this file once per second.
     file: PathBuf,

@@ -61,11 +61,14 @@ impl Disk {
 
     /// Blocks writes for 200 ms at a time, with 20 ms in between.
     pub fn slow_down(&mut self) -> Result<()> {
-        self.freeze("while read -t 0.2; (($? > 128)); do fsfreeze -u $0; read -t 0.02; fsfreeze -f $0; done")
+        self.freeze(
+            "while read -t 0.2; (($? > 128)); do fsfreeze -u $0; read -t 0.02; fsfreeze -f $0; \
+             done",
+        )
     }
 
-    /// NB: No signal ends a process that waits for a frozen file system. So the freezer must outlive this process, and it
-    /// has its own process group, which Ctrl-C does not reach.
+    /// NB: No signal ends a process that waits for a frozen file system. So the freezer must
+    /// outlive this process, and it has its own process group, which Ctrl-C does not reach.
     fn freeze(&mut self, meanwhile: &str) -> Result<()> {
         self.thaw()?;
         self.open_root()?;
@@ -98,7 +101,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Stops the file system without writing its dirty pages or its journal. So data that nobody has synced is lost.
+    /// Stops the file system without writing its dirty pages or its journal. So data that nobody
+    /// has synced is lost.
     pub fn power_off(&mut self) -> Result<()> {
         const EXT4_IOC_SHUTDOWN: libc::Ioctl = libc::_IOR::<u32>(b'X' as u32, 125);
         const NO_LOG_FLUSH: u32 = 2;

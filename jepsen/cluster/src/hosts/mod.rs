@@ -1,7 +1,8 @@
 //! Gives each member a host: a network namespace with an address, a small file system, and a clock.
 //!
-//! The process that tests one cluster runs in a *sandbox*, which consists of new namespaces for mounts and for the network.
-//! All hosts are inside the sandbox. So the kernel removes them when the processes end, even after `kill -9`.
+//! The process that tests one cluster runs in a *sandbox*, which consists of new namespaces for
+//! mounts and for the network. All hosts are inside the sandbox. So the kernel removes them when
+//! the processes end, even after `kill -9`.
 
 mod clock;
 mod disk;

@@ -1,8 +1,9 @@
-//! The network between the hosts. Each host has a TUN device, and threads of this process carry the IP packets between them.
+//! The network between the hosts. Each host has a TUN device, and threads of this process carry the
+//! IP packets between them.
 //!
-//! So one mechanism cuts, delays and loses packets in each direction, and it needs neither a packet filter nor netem in the
-//! kernel. TCP is the kernel's own. The clients have a device too, and their links have no faults. So they reach both sides of
-//! a partition.
+//! So one mechanism cuts, delays and loses packets in each direction, and it needs neither a packet
+//! filter nor netem in the kernel. TCP is the kernel's own. The clients have a device too, and
+//! their links have no faults. So they reach both sides of a partition.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,7 +1,8 @@
 //! Injects faults. An *episode* consists of one fault, its repair, and the recovery of the cluster.
 //!
-//! After each episode, every member must serve a linearizable read and the cluster must accept writes. A member may end by
-//! itself only if its disk is full, or while it joins or leaves the cluster.
+//! After each episode, every member must serve a linearizable read and the cluster must accept
+//! writes. A member may end by itself only if its disk is full, or while it joins or leaves the
+//! cluster.
 
 mod operator;
 
@@ -126,7 +127,8 @@ impl<'a> Nemesis<'a> {
                 self.start(places)?;
             }
             HangThenPowerLoss => {
-                // If one of these members acknowledges an entry before its sync, the next leader lacks a committed entry.
+                // If one of these members acknowledges an entry before its sync, the next leader
+                // lacks a committed entry.
                 let majority = &places[(places.len() - 1) / 2..];
                 majority.iter().try_for_each(|place| self.hosts().disks[*place].hang())?;
                 tokio::time::sleep(Duration::from_secs(1)).await;

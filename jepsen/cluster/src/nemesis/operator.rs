@@ -132,7 +132,8 @@ async fn change(members: &Members, place: usize, goal: Goal) -> Result<()> {
         .context(Broken("membership"))
 }
 
-/// Reads the list of members first, because an earlier attempt without a response may have succeeded.
+/// Reads the list of members first, because an earlier attempt without a response may have
+/// succeeded.
 async fn try_change(members: &Members, place: usize, goal: Goal) -> Result<()> {
     let (mut cluster, url) = (other_member(members, place).await?, &members.plans[place].peer_url);
     let list =

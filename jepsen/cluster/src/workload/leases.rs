@@ -36,8 +36,8 @@ pub async fn round(client: &mut Client) -> Option<()> {
 
 /// Takes the lock and writes with a fencing token, which is the revision of the lock's key.
 ///
-/// Some holders sleep until their lease has expired. The checker replays each comparison, so it finds both a second holder and
-/// an accepted write with an old token.
+/// Some holders sleep until their lease has expired. The checker replays each comparison, so it
+/// finds both a second holder and an accepted write with an old token.
 pub async fn lock_round(client: &mut Client) -> Option<()> {
     let (id, lock) = (grant(client).await?, Blob::from("session/lock"));
     let held_since = |revision| vec![equal(&lock, op::Target::Mod(revision))];

@@ -1,6 +1,8 @@
-//! Appends unique numbers to lists. Each read shows the order of all earlier appends, so the search for cycles needs no revisions.
+//! Appends unique numbers to lists. Each read shows the order of all earlier appends, so the search
+//! for cycles needs no revisions.
 //!
-//! The API has no append. A client reads a list, and writes the longer list if the key has not changed.
+//! The API has no append. A client reads a list, and writes the longer list if the key has not
+//! changed.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +31,8 @@ pub async fn round(client: &mut Client) -> Option<()> {
     client.paced(txn(compare, success)).await.map(drop)
 }
 
-/// Returns the current keys in random order. A new key replaces the oldest one every few seconds, so the lists stay short.
+/// Returns the current keys in random order. A new key replaces the oldest one every few seconds,
+/// so the lists stay short.
 fn keys(client: &mut Client) -> [Blob; 6] {
     let oldest = client.recorder.now().as_secs() / 5;
     let mut keys = [0, 1, 2, 3, 4, 5].map(|step| format!("{PREFIX}{}", oldest + step).into());
@@ -53,7 +56,8 @@ fn find(reply: &Reply, key: &Blob) -> op::KeyValue {
     found
 }
 
-/// Searches the transactions on lists for cycles, for lists that contradict each other, and for numbers that nobody appended.
+/// Searches the transactions on lists for cycles, for lists that contradict each other, and for
+/// numbers that nobody appended.
 pub fn check(records: &[Record]) -> Vec<Violation> {
     let (mut open, mut transactions) = (BTreeMap::new(), Vec::new());
     for (number, record) in records.iter().enumerate() {
@@ -88,7 +92,8 @@ fn list_operations(operation: &Operation, reply: Option<&Reply>) -> Vec<ListOp> 
             vec![ListOp::Read(range.key.clone(), numbers(&find(reply, &range.key).value))]
         }
         (Operation::Put(put), _) if is_list(&put.key) => {
-            // An acknowledged append proves that the list had this value, even if nobody reads it later.
+            // An acknowledged append proves that the list had this value, even if nobody reads it
+            // later.
             let list = numbers(&put.value);
             let last = *list.last().expect("the client has appended a number");
             vec![ListOp::Append(put.key.clone(), last), ListOp::Read(put.key.clone(), list)]

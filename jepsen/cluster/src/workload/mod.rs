@@ -1,6 +1,8 @@
-//! What the clients do. All workloads run at the same time on different keys, and they share one history.
+//! What the clients do. All workloads run at the same time on different keys, and they share one
+//! history.
 //!
-//! A workload consists of *rounds*. A round ends at its first error, and the next round assumes nothing about it.
+//! A workload consists of *rounds*. A round ends at its first error, and the next round assumes
+//! nothing about it.
 
 mod leases;
 pub mod lists;
@@ -27,8 +29,8 @@ pub enum Workload {
     Locks,
     Leases,
     Users,
-    /// Writes and reads at one place with a short deadline. So every member gets requests during every fault, and the end of
-    /// a pause is noticed soon.
+    /// Writes and reads at one place with a short deadline. So every member gets requests during
+    /// every fault, and the end of a pause is noticed soon.
     Probe(usize),
 }
 
@@ -40,7 +42,8 @@ impl Workload {
         general.chain((0..places).map(Probe)).chain([Gateway, Users]).collect()
     }
 
-    /// Runs rounds until the client must stop. Returns the broken promises that the history does not show.
+    /// Runs rounds until the client must stop. Returns the broken promises that the history does
+    /// not show.
     pub async fn run(self, mut client: Client) -> Vec<Finding> {
         client.gateway = self == Self::Gateway;
         if let Self::Probe(place) = self {
@@ -76,7 +79,8 @@ pub fn prefix(name: &str) -> Operation {
     Operation::Range(op::Range { key, range_end, ..Default::default() })
 }
 
-/// Returns a write of a key that must still have this mod revision, in the form that Kubernetes uses.
+/// Returns a write of a key that must still have this mod revision, in the form that Kubernetes
+/// uses.
 pub fn update(key: &Blob, revision: i64, value: Blob) -> Operation {
     Operation::Txn(op::Txn {
         compare: vec![equal(key, op::Target::Mod(revision))],

@@ -1,8 +1,9 @@
 //! Reads, writes and compares registers, and adds to a set.
 //!
-//! Registers under `reg/` get all kinds of operations, and the checker judges them by their revisions. Registers
-//! under `plain/` get only the operations of a simple register: read, write, compare-and-set and delete. So the
-//! checker can also search for a valid order of their operations without looking at revisions.
+//! Registers under `reg/` get all kinds of operations, and the checker judges them by their
+//! revisions. Registers under `plain/` get only the operations of a simple register: read, write,
+//! compare-and-set and delete. So the checker can also search for a valid order of their operations
+//! without looking at revisions.
 
 use checker::blob::Blob;
 use checker::op::{self, Operation, Reply};

@@ -1,7 +1,8 @@
 //! Users and permissions. When one member has acknowledged a change, every member must obey it.
 //!
-//! Each round has a new user and a new role, so a change with an unknown outcome cannot affect a later round. The right response
-//! is therefore always known, and the workload judges it. The checker judges the reads and writes themselves.
+//! Each round has a new user and a new role, so a change with an unknown outcome cannot affect a
+//! later round. The right response is therefore always known, and the workload judges it. The
+//! checker judges the reads and writes themselves.
 
 use harness::Channel;
 use http::HeaderValue;

@@ -132,12 +132,13 @@ fn put(revision: i64) -> Event {
     Event::Put { kv, sub: 0, prev: None }
 }
 
-/// The engine publishes, another thread supplies the history, and each watcher registers on its own thread.
+/// The engine publishes, another thread supplies the history, and each watcher registers on its own
+/// thread.
 fn a_watcher_misses_no_event() {
     let behind = Arc::new(Notify::new());
     let hub = Hub::new(Revision(0), HubOptions::default(), behind.clone());
-    // The hub is a type of another crate, which has the real lock. So a thread can be interrupted before each use, but not while it
-    // holds the lock.
+    // The hub is a type of another crate, which has the real lock. So a thread can be interrupted
+    // before each use, but not while it holds the lock.
     let hub = Arc::new(RealMutex::new(hub));
     let last = Arc::new(AtomicUsize::new(0));
     let engine = {

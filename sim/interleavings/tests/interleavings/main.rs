@@ -1,8 +1,9 @@
 //! Runs what the serving threads share through many interleavings of these threads.
 //!
-//! All tasks of a simulation run on one thread, and change only at an await. So no seed of `sim` can show a race between two
-//! threads. This program compiles the sources of the shared structures with other locks (see the library of this package).
-//! A seed decides at each lock which thread goes on. A thread that waits for ever is an error, too.
+//! All tasks of a simulation run on one thread, and change only at an await. So no seed of `sim`
+//! can show a race between two threads. This program compiles the sources of the shared structures
+//! with other locks (see the library of this package). A seed decides at each lock which thread
+//! goes on. A thread that waits for ever is an error, too.
 //!
 //! A failure prints the command that repeats it.
 
@@ -26,7 +27,8 @@ use shuttle::{Config, Runner};
 /// The number of interleavings of each check.
 const SEEDS: u64 = 2000;
 
-/// With every second seed, a thread is only interrupted this often. This finds other races than random changes.
+/// With every second seed, a thread is only interrupted this often. This finds other races than
+/// random changes.
 const INTERRUPTIONS: usize = 3;
 
 /// The variable with the only seed.

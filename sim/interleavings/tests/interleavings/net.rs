@@ -8,7 +8,8 @@ use shuttle::thread;
 #[path = "../../../../src/net/src/http2/stream_executor.rs"]
 pub mod stream_executor;
 
-/// A held lock. After its release, another thread may go on. By itself, shuttle only changes threads when one takes a lock.
+/// A held lock. After its release, another thread may go on. By itself, shuttle only changes
+/// threads when one takes a lock.
 pub struct Held<'a, T>(Option<MutexGuard<'a, T>>);
 
 impl<T> Deref for Held<'_, T> {

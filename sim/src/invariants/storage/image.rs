@@ -138,7 +138,8 @@ pub struct Opened {
 }
 
 impl Opened {
-    /// Opens a disk as a start does, and changes no more than a start. Returns `None` if there is no member on it.
+    /// Opens a disk as a start does, and changes no more than a start. Returns `None` if there is
+    /// no member on it.
     ///
     /// # Errors
     /// If something cannot be read, with the reason.

@@ -1,14 +1,16 @@
-//! The properties that a stopped member's disk must have, one in each file. Each run checks them at its end.
+//! The properties that a stopped member's disk must have, one in each file. Each run checks them at
+//! its end.
 //!
-//! When a run is over, all members are killed, and their disks hold what their kernels had received. The
-//! production code reads each disk into a [`DiskImage`]: it opens the log and uses the store's views. All checks
-//! look at that image.
+//! When a run is over, all members are killed, and their disks hold what their kernels had
+//! received. The production code reads each disk into a [`DiskImage`]: it opens the log and uses
+//! the store's views. All checks look at that image.
 //!
-//! After that, the committed entries of the cluster are applied to each store in memory. Members that reach the
-//! same entry are then compared byte by byte. This finds more than a hash of the keys.
+//! After that, the committed entries of the cluster are applied to each store in memory. Members
+//! that reach the same entry are then compared byte by byte. This finds more than a hash of the
+//! keys.
 //!
-//! A disk without a member is skipped. It was never used, or was wiped and has not joined again. Each check knows
-//! which differences a kill may cause.
+//! A disk without a member is skipped. It was never used, or was wiped and has not joined again.
+//! Each check knows which differences a kill may cause.
 
 mod files;
 pub mod image;
@@ -54,8 +56,8 @@ const OF_TABLES: &[Check] = &[
     tables::members::check,
 ];
 
-/// Checks the disks of a run, by the names of their machines. No process may run on them, and each store must be
-/// closed. This closes what it opens.
+/// Checks the disks of a run, by the names of their machines. No process may run on them, and each
+/// store must be closed. This closes what it opens.
 pub fn check(disks: &[(&str, &Arc<HostDisk>)]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut opened = Vec::new();

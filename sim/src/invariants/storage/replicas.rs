@@ -1,10 +1,10 @@
-//! Members that have applied the same entries hold the same data, byte for byte, because a machine is a function
-//! of its log (Raft, figure 3: state machine safety).
+//! Members that have applied the same entries hold the same data, byte for byte, because a machine
+//! is a function of its log (Raft, figure 3: state machine safety).
 //!
-//! Each store is at the position of its last commit. So this first applies the member's own log in memory, up to
-//! the last entry that any member knows to be committed. Then it compares members that have reached the same
-//! entry. It leaves out what belongs to one member alone: the fences of counts, links between rows, and rows that
-//! no reader can reach any more.
+//! Each store is at the position of its last commit. So this first applies the member's own log in
+//! memory, up to the last entry that any member knows to be committed. Then it compares members
+//! that have reached the same entry. It leaves out what belongs to one member alone: the fences of
+//! counts, links between rows, and rows that no reader can reach any more.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! A small member in which the tests make mistakes. Its store has the bootstrap entries, keys, a lease, a learner
-//! and a compaction, and its log has some more entries.
+//! A small member in which the tests make mistakes. Its store has the bootstrap entries, keys, a
+//! lease, a learner and a compaction, and its log has some more entries.
 
 use std::sync::Arc;
 
@@ -156,8 +156,8 @@ pub(super) fn fires_on(change: impl FnOnce(&mut WriteTxn<'_>)) -> Vec<String> {
     })
 }
 
-/// Flips a bit at the last place with these bytes, in a file of the store or the log. Returns the checks that
-/// fail.
+/// Flips a bit at the last place with these bytes, in a file of the store or the log. Returns the
+/// checks that fail.
 pub(super) fn flipped(part: &str, bytes: &[u8]) -> Vec<String> {
     member(|host| {
         let paths = paths(host);

@@ -1,12 +1,13 @@
-//! The properties that must hold after every step, one in each file, with their sources. [`Oracle`] holds the notes
-//! of an observer who sees all nodes. No node sees these notes.
+//! The properties that must hold after every step, one in each file, with their sources. [`Oracle`]
+//! holds the notes of an observer who sees all nodes. No node sees these notes.
 //!
-//! Figures and sections: *Raft* is Ongaro & Ousterhout, "In Search of an Understandable Consensus Algorithm"
-//! (extended version, 2014). *Thesis* is Ongaro's thesis of the same year.
+//! Figures and sections: *Raft* is Ongaro & Ousterhout, "In Search of an Understandable Consensus
+//! Algorithm" (extended version, 2014). *Thesis* is Ongaro's thesis of the same year.
 //!
 //! `sim/src/invariants/catalogue.rs` lists each property under the name that a verdict gives it.
 
-/// Returns [`Broken`] with the property's name and the values that were seen, unless the condition holds.
+/// Returns [`Broken`] with the property's name and the values that were seen, unless the condition
+/// holds.
 macro_rules! must {
     ($name:literal, $holds:expr, $($detail:tt)+) => {
         if !$holds {

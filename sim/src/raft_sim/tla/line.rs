@@ -1,8 +1,9 @@
 //! One line of a trace, with the field names that the public spec reads.
 //!
-//! A line says what happened (`name`), at which node (`nid`), that node's state at the time (`state`, `role`,
-//! `log`, `conf`), and the message, if there is one (`msg`). Node ids are strings, and `"0"` means no node.
-//! Indexes and terms are numbers. `applied` is for people who read the file, because the spec does not use it.
+//! A line says what happened (`name`), at which node (`nid`), that node's state at the time
+//! (`state`, `role`, `log`, `conf`), and the message, if there is one (`msg`). Node ids are
+//! strings, and `"0"` means no node. Indexes and terms are numbers. `applied` is for people who
+//! read the file, because the spec does not use it.
 
 use std::fmt;
 
@@ -40,8 +41,8 @@ impl View {
     }
 }
 
-/// A message as the spec knows it. The spec stores equal messages as one record. An append does not list its
-/// entries, because the sender's term and their indexes determine them.
+/// A message as the spec knows it. The spec stores equal messages as one record. An append does not
+/// list its entries, because the sender's term and their indexes determine them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Wire {
     pub(super) from: NodeId,
@@ -59,7 +60,8 @@ pub(super) enum Kind {
     VoteResponse { granted: bool },
     /// `count` entries after `prev`. The commit index is not beyond the last of them.
     Append { prev: LogPosition, count: u64, commit: Index },
-    /// The response to an append: the last index up to which the logs match, or `None` if the append was rejected.
+    /// The response to an append: the last index up to which the logs match, or `None` if the
+    /// append was rejected.
     AppendResponse { matched: Option<Index> },
     /// A leader's heartbeat.
     Heartbeat { commit: Index },
@@ -68,7 +70,8 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Returns the name of a message's kind. The names of the events that send or receive the message end with it.
+    /// Returns the name of a message's kind. The names of the events that send or receive the
+    /// message end with it.
     fn names(&self) -> (&'static str, &'static str) {
         match self {
             Kind::Vote { .. } => ("MsgVote", "RequestVoteRequest"),
@@ -174,7 +177,8 @@ fn write_ids(f: &mut fmt::Formatter<'_>, ids: &[NodeId]) -> fmt::Result {
     f.write_str("]")
 }
 
-/// Returns the name of a role. The spec has no pre-candidates, and the plan of a recorded run produces none.
+/// Returns the name of a role. The spec has no pre-candidates, and the plan of a recorded run
+/// produces none.
 fn role_name(role: Role) -> &'static str {
     match role {
         Role::Follower => "StateFollower",

@@ -1,8 +1,9 @@
 //! Watches the nodes of a run from outside, and translates their actions to the spec's.
 //!
-//! The recorder sees each input before and after its step, and each [`Ready`]. It also keeps the spec's bag of
-//! messages, because the spec receives only what is in that bag. It rejects a delivery that has no counterpart in
-//! the bag, and the network loses that message ([`Recorder::admits`]).
+//! The recorder sees each input before and after its step, and each [`Ready`]. It also keeps the
+//! spec's bag of messages, because the spec receives only what is in that bag. It rejects a
+//! delivery that has no counterpart in the bag, and the network loses that message
+//! ([`Recorder::admits`]).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,9 +14,10 @@ use super::line::{Event, Kind, Line, View, Wire};
 
 /// The lines so far, and the state that the next line needs.
 ///
-/// - `bag` holds the messages of the spec's `messages` and `pendingMessages`, with the number of copies.
-/// - A node's `vote` is the one of its last hand-over. That is also the vote of its last step, because nothing
-///   queues between a step and its [`Ready`] in a recorded run.
+/// - `bag` holds the messages of the spec's `messages` and `pendingMessages`, with the number of
+///   copies.
+/// - A node's `vote` is the one of its last hand-over. That is also the vote of its last step,
+///   because nothing queues between a step and its [`Ready`] in a recorded run.
 #[derive(Debug, Default)]
 pub(in crate::raft_sim) struct Recorder {
     lines: Vec<Slot>,
@@ -39,11 +41,13 @@ struct Seen {
     vote: (Term, Option<NodeId>),
     /// Hand-overs that are being written to the disk.
     pending: VecDeque<HandOver>,
-    /// The kind of message that the node responds to in this step. The response itself tells only of a newer term.
+    /// The kind of message that the node responds to in this step. The response itself tells only
+    /// of a newer term.
     responding_to: Option<Kind>,
 }
 
-/// What a hand-over means for the node itself once it is durable. In the spec, the node sends itself a message.
+/// What a hand-over means for the node itself once it is durable. In the spec, the node sends
+/// itself a message.
 #[derive(Debug)]
 struct HandOver {
     ticket: Ticket,
@@ -80,8 +84,8 @@ impl Recorder {
         self.write(Event::InitState, self.view(node));
     }
 
-    /// Tells whether the spec knows the message and handles it like the core. If not, the network must lose the
-    /// message.
+    /// Tells whether the spec knows the message and handles it like the core. If not, the network
+    /// must lose the message.
     pub(in crate::raft_sim) fn admits(&mut self, node: &Node, envelope: &Envelope) -> bool {
         let Some(wire) = self.wire(envelope) else {
             // A message that the spec does not know must not tell of a newer term or of a commit.
@@ -104,8 +108,8 @@ impl Recorder {
                 let has_voted = self.view(node).vote.is_some();
                 !(settled && !has_voted && last >= node.last())
             }
-            // If an append begins below the receiver's commit index, the spec responds with the commit index and
-            // takes no entry. See `behind_commit`.
+            // If an append begins below the receiver's commit index, the spec responds with the
+            // commit index and takes no entry. See `behind_commit`.
             Kind::Append { prev, count, .. } => {
                 let end = Index(prev.index.get() + count);
                 prev.index >= node.commit() || end >= node.commit() || wire.term < node.term()
@@ -165,8 +169,8 @@ impl Recorder {
         }
     }
 
-    /// Records the state that a node hands over and the messages that it sends. The spec's disk is finished at
-    /// once.
+    /// Records the state that a node hands over and the messages that it sends. The spec's disk is
+    /// finished at once.
     pub(in crate::raft_sim) fn handed_over(&mut self, node: &Node, ready: &Ready) {
         if let Some(hard) = ready.hard_state {
             self.at(node).vote = (hard.term, hard.vote);
@@ -192,9 +196,9 @@ impl Recorder {
         self.write(Event::Ready, view);
     }
 
-    /// Returns the message that a node sends to itself in the spec. With it, a candidate votes for itself, and a
-    /// leader acknowledges its own log. The message counts when the node hears it, which is when the disk has the
-    /// data.
+    /// Returns the message that a node sends to itself in the spec. With it, a candidate votes for
+    /// itself, and a leader acknowledges its own log. The message counts when the node hears it,
+    /// which is when the disk has the data.
     fn note_to_self(&self, node: &Node, ready: &Ready) -> Option<Wire> {
         let (id, term) = (node.id(), node.term());
         let kind = match node.role() {
@@ -232,9 +236,10 @@ impl Recorder {
         }
     }
 
-    /// Returns the part of an append that lies after the receiver's commit index. The core takes an append from
-    /// the first entry that is new to it. The spec, like etcd, ignores an append that begins below the commit
-    /// index. So the recorder says that the leader also sent this part, at the same moment.
+    /// Returns the part of an append that lies after the receiver's commit index. The core takes an
+    /// append from the first entry that is new to it. The spec, like etcd, ignores an append that
+    /// begins below the commit index. So the recorder says that the leader also sent this part, at
+    /// the same moment.
     fn behind_commit(&mut self, whole: Wire, commit: LogPosition) -> Wire {
         let Kind::Append { prev, count, commit: told } = whole.kind else { return whole };
         let end = Index(prev.index.get() + count);

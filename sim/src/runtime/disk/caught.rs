@@ -54,8 +54,8 @@ fn adopt(fd: i32) -> Option<Owner> {
 
 fn borrow(fd: i32) -> File {
     use std::os::fd::FromRawFd;
-    // SAFETY: The caller of the intercepted function guarantees that the descriptor is open. The value is never
-    // dropped (`ManuallyDrop`), so the descriptor is not closed here.
+    // SAFETY: The caller of the intercepted function guarantees that the descriptor is open. The
+    // value is never dropped (`ManuallyDrop`), so the descriptor is not closed here.
     unsafe { File::from_raw_fd(fd) }
 }
 

@@ -1,8 +1,8 @@
-//! Disks that break their contract, as real disks sometimes do. Reads fail, bits flip in data that is read,
-//! written or stored, writes are lost or go to the wrong place, and files are cut off.
+//! Disks that break their contract, as real disks sometimes do. Reads fail, bits flip in data that
+//! is read, written or stored, writes are lost or go to the wrong place, and files are cut off.
 //!
-//! Writes are damaged only in files of the log. LMDB reads its file through the memory map, and the crash matrix
-//! flips bits there.
+//! Writes are damaged only in files of the log. LMDB reads its file through the memory map, and the
+//! crash matrix flips bits there.
 
 use std::fs::File;
 use std::io;
@@ -152,8 +152,8 @@ impl HostDisk {
         state.counters.damages += 1;
     }
 
-    /// Returns the damage for this write, if there is any. Writes of zeros are left alone, because they only
-    /// prepare a future segment and nothing depends on them.
+    /// Returns the damage for this write, if there is any. Writes of zeros are left alone, because
+    /// they only prepare a future segment and nothing depends on them.
     pub(super) fn next_write_damage(&self, written: &[u8]) -> Option<(WriteDamage, u64)> {
         let mut state = lock(&self.state);
         if state.write_damage.is_none() || written.iter().all(|byte| *byte == 0) {
@@ -165,8 +165,8 @@ impl HostDisk {
     }
 }
 
-/// Says whether a file belongs to the log, or will do so. The log opens each new segment under the name of a
-/// preallocated one.
+/// Says whether a file belongs to the log, or will do so. The log opens each new segment under the
+/// name of a preallocated one.
 pub(super) fn is_log(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     is_segment(path) || name.starts_with("spare.") || name.starts_with("new.")

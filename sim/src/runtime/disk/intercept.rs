@@ -1,12 +1,13 @@
 //! Sends LMDB's file calls through the simulated disk.
 //!
-//! LMDB is C code that is linked into this program, and it calls `pwrite` and similar functions by name. The
-//! functions here have those names, so the linker connects LMDB to them. A call on a file of a simulated disk goes
-//! to [`crate::runtime::disk`]. The disk records the write until it is synced, and rejects it if the process is dead or the
-//! disk is full. A sync costs no real I/O. All other calls go to the kernel unchanged.
+//! LMDB is C code that is linked into this program, and it calls `pwrite` and similar functions by
+//! name. The functions here have those names, so the linker connects LMDB to them. A call on a file
+//! of a simulated disk goes to [`crate::runtime::disk`]. The disk records the write until it is
+//! synced, and rejects it if the process is dead or the disk is full. A sync costs no real I/O. All
+//! other calls go to the kernel unchanged.
 //!
-//! Rust's standard library calls the `…64` variants, which this module does not define. So the simulator's own
-//! file access is never intercepted.
+//! Rust's standard library calls the `…64` variants, which this module does not define. So the
+//! simulator's own file access is never intercepted.
 //!
 //! NB: Reads and the memory map see the real file, because every write goes there at once.
 

@@ -83,7 +83,8 @@ impl Disk for SimDisk {
             lock(&self.host.state).names.push(NameOp::Created { dir, path: path.to_owned() });
         }
         let owner = if how == OpenMode::Read {
-            // The tracker needs a handle of its own that can write, because it resets files after a power loss.
+            // The tracker needs a handle of its own that can write, because it resets files after a
+            // power loss.
             let writable = File::options().read(true).write(true).open(path)?;
             self.host.track(&writable, self.epoch)?
         } else {

@@ -151,8 +151,8 @@ fn what_a_failed_sync_was_to_write_is_lost_though_later_syncs_succeed() {
     });
 }
 
-/// After a failed sync a new process reads the last batch from the kernel's memory. It must write the batch again
-/// before it relies on it.
+/// After a failed sync a new process reads the last batch from the kernel's memory. It must write
+/// the batch again before it relies on it.
 #[test]
 fn a_log_that_is_opened_after_a_failed_sync_makes_durable_what_it_returns() {
     check(|host| {

@@ -1,5 +1,6 @@
-//! Records what a power loss may take back. For each file, these are the writes since its last sync. For names,
-//! these are the creations, changes and removals since the last sync of their directories.
+//! Records what a power loss may take back. For each file, these are the writes since its last
+//! sync. For names, these are the creations, changes and removals since the last sync of their
+//! directories.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -32,8 +33,8 @@ pub(super) struct Undo {
 pub(super) enum Fate {
     /// No sync has covered it yet, so the persistence model decides.
     Open,
-    /// Written through a descriptor that syncs each write. It always survives, but it is recorded, because an
-    /// older write below it may be taken back.
+    /// Written through a descriptor that syncs each write. It always survives, but it is recorded,
+    /// because an older write below it may be taken back.
     Through,
     /// A sync has covered it, but it replaced a part of a write whose sync failed.
     Synced,
@@ -41,7 +42,8 @@ pub(super) enum Fate {
     Forgotten,
 }
 
-/// The written data. The log fills new segments with megabytes of zeros, which are not stored as bytes.
+/// The written data. The log fills new segments with megabytes of zeros, which are not stored as
+/// bytes.
 pub(super) enum Data {
     Bytes(Vec<u8>),
     Zeros(usize),
@@ -90,7 +92,8 @@ impl Tracked {
         if durable && self.undo.is_empty() {
             return Ok(());
         }
-        // NB: The caller's descriptor may be open for writing only (LMDB's meta pages), so this uses another one.
+        // NB: The caller's descriptor may be open for writing only (LMDB's meta pages), so this
+        // uses another one.
         let file = self.file.as_ref().expect("a tracked file is open from the beginning");
         let len_before = file.metadata()?.len();
         let reached = usize::try_from(len_before.saturating_sub(offset)).unwrap_or(usize::MAX);
@@ -107,7 +110,8 @@ impl Tracked {
         Ok(())
     }
 
-    /// A sync has succeeded, so all open writes are certain. Data that an earlier failed sync has lost stays lost.
+    /// A sync has succeeded, so all open writes are certain. Data that an earlier failed sync has
+    /// lost stays lost.
     pub(super) fn settle(&mut self) {
         if self.undo.iter().all(|write| write.fate != Fate::Forgotten) {
             self.undo.clear();
@@ -117,7 +121,8 @@ impl Tracked {
         }
     }
 
-    /// A sync has failed. The kernel still shows the open writes, but never writes them to the disk.
+    /// A sync has failed. The kernel still shows the open writes, but never writes them to the
+    /// disk.
     pub(super) fn forget(&mut self) {
         for write in self.undo.iter_mut().filter(|write| write.fate == Fate::Open) {
             write.fate = Fate::Forgotten;

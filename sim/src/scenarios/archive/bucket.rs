@@ -1,5 +1,5 @@
-//! An object store that is slow, fails, and reports failures for writes that it has done or will still do. Also temporary files
-//! in a directory that can be full.
+//! An object store that is slow, fails, and reports failures for writes that it has done or will
+//! still do. Also temporary files in a directory that can be full.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,7 +38,8 @@ impl SimBucket {
         Self(Arc::new(Mutex::new(content)))
     }
 
-    /// Returns a copy that responds at once and never fails. So a status and a restore see the same objects.
+    /// Returns a copy that responds at once and never fails. So a status and a restore see the same
+    /// objects.
     pub fn frozen(&self) -> Self {
         Self(Arc::new(Mutex::new(Content { is_frozen: true, ..lock(&self.0).clone() })))
     }

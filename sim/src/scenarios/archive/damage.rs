@@ -59,7 +59,8 @@ impl Run {
             self.harm.lost = lost;
             return Ok(());
         }
-        // NB: A late write could put a segment back, which would look like the beginning of an archive.
+        // NB: A late write could put a segment back, which would look like the beginning of an
+        // archive.
         let faults = std::mem::take(&mut lock(&self.bucket.0).faults);
         sleep(Duration::from_secs(if faults > 0 { 100 } else { 2 })).await;
         self.write(10).await?;
@@ -85,7 +86,8 @@ impl Run {
         self.harm.stray.take().map(|name| lock(&self.bucket.0).objects.remove(&name)).is_some()
     }
 
-    /// Damages one object, often one of the newest. Returns its name with what was done, and the loss if it must show.
+    /// Damages one object, often one of the newest. Returns its name with what was done, and the
+    /// loss if it must show.
     pub(super) fn damage(&mut self, bucket: &SimBucket) -> (String, Option<Lost>) {
         let folders = ["log", "log", "log", "bases", "parts", "parts", "identity", "waivers"];
         let (mut folder, rng) = (*self.rng.pick(&folders), &mut self.rng);
@@ -137,7 +139,8 @@ impl Run {
     }
 }
 
-/// Tells whether an object holds history that is not waived, and whether later segments show that it has existed.
+/// Tells whether an object holds history that is not waived, and whether later segments show that
+/// it has existed.
 fn is_needed(bucket: &SimBucket, name: &str) -> bool {
     let expiry = bucket.stored("waivers").into_iter().rfind(|it| !it.0.contains('.'));
     let (log, waiver) = (bucket.stored("log"), expiry.unwrap_or_default().0);
@@ -156,8 +159,9 @@ fn is_needed(bucket: &SimBucket, name: &str) -> bool {
     }
 }
 
-/// Changes the values in an encrypted segment, and repairs its checksum. The result is plain, or encrypted for another key, or
-/// encrypted for the right public key with the old tags. This forger knows the plaintext, but it makes no tags.
+/// Changes the values in an encrypted segment, and repairs its checksum. The result is plain, or
+/// encrypted for another key, or encrypted for the right public key with the old tags. This forger
+/// knows the plaintext, but it makes no tags.
 fn forge(stored: &[u8], key_file: &str, kind: usize) -> Option<Vec<u8>> {
     let identity = |file: &str| file.lines().last()?.parse::<Identity>().ok();
     let plain = age::decrypt(&identity(key_file)?, stored).ok()?;

@@ -1,4 +1,5 @@
-//! Compares older restore points with what the cluster held. A reader may reject a restore point, but never change one.
+//! Compares older restore points with what the cluster held. A reader may reject a restore point,
+//! but never change one.
 
 use mainstay_archive::{Archive, Error, Inventory, RestorePoint};
 
@@ -41,7 +42,8 @@ impl Run {
             self.restore_after_damage(&bucket.frozen()).await?;
         }
         Ok(format!(
-            "{revision} revisions in {} segments and {} bases, {} gaps, {exact} of {RESTORE_POINTS} times were known",
+            "{revision} revisions in {} segments and {} bases, {} gaps, {exact} of \
+             {RESTORE_POINTS} times were known",
             inventory.segments,
             inventory.bases,
             windows.len() - 1
@@ -54,7 +56,8 @@ impl Run {
         Ok((archive, inventory))
     }
 
-    /// Each revision that the inventory promises must be restorable, and each restored one must be right.
+    /// Each revision that the inventory promises must be restorable, and each restored one must be
+    /// right.
     async fn restore_revisions(
         &mut self,
         archive: &Archive,
@@ -83,7 +86,8 @@ impl Run {
         Ok(())
     }
 
-    /// The state has no later write, and all writes that are more than a second older. Returns whether the archive knows the time.
+    /// The state has no later write, and all writes that are more than a second older. Returns
+    /// whether the archive knows the time.
     pub(super) async fn restore_time(
         &self,
         bucket: &SimBucket,
@@ -106,7 +110,8 @@ impl Run {
             .map(|()| true)
     }
 
-    /// The report names only the damaged object, and the restore points that it still promises are right.
+    /// The report names only the damaged object, and the restore points that it still promises are
+    /// right.
     async fn restore_after_damage(&mut self, bucket: &SimBucket) -> Act {
         let (what, _) = self.damage(bucket);
         // What a waiver has covered is missed without it.

@@ -1,14 +1,19 @@
-//! Archivers follow a cluster while they are killed again and again, the bucket fails, and members lose their power.
+//! Archivers follow a cluster while they are killed again and again, the bucket fails, and members
+//! lose their power.
 //!
-//! The seed decides the [`Theme`], which adds further faults. It also decides the number of archivers, and whether there are
-//! compactions, a retention and encryption. A run has a few *phases* with faults, and the archive must recover after each one.
+//! The seed decides the [`Theme`], which adds further faults. It also decides the number of
+//! archivers, and whether there are compactions, a retention and encryption. A run has a few
+//! *phases* with faults, and the archive must recover after each one.
 //!
-//! - `source` is the only client. It notes each state of the cluster, and it restores the cluster from older backups.
-//! - `status` has the invariant, which is checked throughout: if the status is good, a restore is right.
+//! - `source` is the only client. It notes each state of the cluster, and it restores the cluster
+//!   from older backups.
+//! - `status` has the invariant, which is checked throughout: if the status is good, a restore is
+//!   right.
 //! - `damage` removes, changes and forges objects.
 //! - `judge` checks the older restore points at the end.
 //!
-//! NB: The bytes and the length of an encrypted object are not the seed's choice. So nothing here may depend on them.
+//! NB: The bytes and the length of an encrypted object are not the seed's choice. So nothing here
+//! may depend on them.
 
 mod bucket;
 mod damage;
@@ -277,7 +282,8 @@ impl Run {
                 self.damage_archive(scene, self.variant * PHASES + phase).await?;
             }
             if self.jump_clocks(jumps) {
-                // An archiver that finds the cluster idle dates the next revisions only by the new clock.
+                // An archiver that finds the cluster idle dates the next revisions only by the new
+                // clock.
                 sleep(Duration::from_secs(2)).await;
                 let time_ms = self.now_ms() + 2000;
                 self.source.put("jumped").await?;
@@ -315,7 +321,8 @@ impl Run {
         Ok(())
     }
 
-    /// Sometimes sets the clock of one archiver or of all. They are often right afterwards. Returns whether it has.
+    /// Sometimes sets the clock of one archiver or of all. They are often right afterwards. Returns
+    /// whether it has.
     fn jump_clocks(&mut self, may_jump: bool) -> bool {
         if !may_jump || !self.rng.chance(250_000) {
             return false;
@@ -337,8 +344,9 @@ impl Run {
         true
     }
 
-    /// Ends all faults, and acts as the runbook says. The status must become good, a verification must succeed, and recent
-    /// times must be restorable. With `awaits_expiry`, the bases from before must also expire.
+    /// Ends all faults, and acts as the runbook says. The status must become good, a verification
+    /// must succeed, and recent times must be restorable. With `awaits_expiry`, the bases from
+    /// before must also expire.
     async fn recover(&mut self, scene: &Scene, awaits_expiry: bool) -> Act {
         lock(&self.bucket.0).faults = 0;
         self.is_full.store(false, Ordering::Relaxed);
@@ -383,7 +391,8 @@ impl Run {
         Ok(())
     }
 
-    /// Accepts lost history, if a fault can explain it. Otherwise, a false alarm stays, and fails the run.
+    /// Accepts lost history, if a fault can explain it. Otherwise, a false alarm stays, and fails
+    /// the run.
     async fn acknowledge(&mut self) {
         if (self.harm.is_damaged || self.harm.is_restored || self.source.compacts)
             && let Ok(archive) = self.open(&self.bucket).await
@@ -393,8 +402,8 @@ impl Run {
         }
     }
 
-    /// Starts the archivers where chance rarely does: the archive's last hash is of the compact revision itself, and the cluster
-    /// has an old lease that no archiver has seen.
+    /// Starts the archivers where chance rarely does: the archive's last hash is of the compact
+    /// revision itself, and the cluster has an old lease that no archiver has seen.
     async fn restart_awkwardly(&mut self, scene: &Scene) -> Act {
         if self.source.compacts {
             self.source.compact(self.source.revision()).await?;

@@ -204,7 +204,8 @@ impl Source {
         self.note(sent_ms).await
     }
 
-    /// Writes three keys of its own, and then what every history has: a monitor puts and deletes one key.
+    /// Writes three keys of its own, and then what every history has: a monitor puts and deletes
+    /// one key.
     async fn diverge(&mut self) -> Act {
         for number in 0..3 {
             self.put(&format!("order{}-{number}", self.notes.len())).await?;
@@ -273,8 +274,9 @@ impl Source {
 }
 
 impl Run {
-    /// Restores the cluster from an older backup. It then makes the same revisions again with other content, and the last ones
-    /// are identical. In case 2, it has the same keys, and other roles with the same version.
+    /// Restores the cluster from an older backup. It then makes the same revisions again with other
+    /// content, and the last ones are identical. In case 2, it has the same keys, and other roles
+    /// with the same version.
     pub(super) async fn restore_source(&mut self, scene: &mut Scene, case: u64) -> Act {
         let (backup, has_other_keys) = (self.source.save().await?, case != 2);
         let saved = self.source.revision();
@@ -282,7 +284,8 @@ impl Run {
             true => self.source.diverge().await?,
             false => self.source.add_role().await?,
         }
-        // After a minute, the archive has a hash of the lost revisions, and a base with the lost role.
+        // After a minute, the archive has a hash of the lost revisions, and a base with the lost
+        // role.
         sleep(Duration::from_secs(if case > 0 { 65 } else { 3 })).await;
         if !has_other_keys || self.rng.chance(500_000) {
             self.kill_all().await?;
@@ -312,7 +315,8 @@ impl Run {
         }
         sleep(Duration::from_secs(2)).await;
         self.start_archivers(scene);
-        // Without the archive's last revision, nothing can tell the two histories apart. Then a new run begins.
+        // Without the archive's last revision, nothing can tell the two histories apart. Then a new
+        // run begins.
         let must_end = archived > saved.max(compacted) && !self.harm.is_damaged;
         for second in 0.. {
             if !has_other_keys {

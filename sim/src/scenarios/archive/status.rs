@@ -1,8 +1,9 @@
-//! The invariant: whenever `archive status` exits with 0, a restore equals a state that the cluster really had, no older than
-//! the status claims. Only the notes and the true time decide that.
+//! The invariant: whenever `archive status` exits with 0, a restore equals a state that the cluster
+//! really had, no older than the status claims. Only the notes and the true time decide that.
 //!
-//! Times may be off by a second. A clock that is wrong by less than the allowed lag adds its error, because a reader cannot tell
-//! it from a slow bucket. Even then, no claim may be later than the last segment was stored.
+//! Times may be off by a second. A clock that is wrong by less than the allowed lag adds its error,
+//! because a reader cannot tell it from a slow bucket. Even then, no claim may be later than the
+//! last segment was stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -71,7 +72,8 @@ fn promised(holds: bool, what: impl fmt::Display) -> Act {
 }
 
 impl Run {
-    /// Checks the invariant for the archive as it is now, and with `damages` also for damaged copies.
+    /// Checks the invariant for the archive as it is now, and with `damages` also for damaged
+    /// copies.
     pub(super) async fn sample(&mut self, damages: bool) -> Result<Verdict, Violation> {
         let (bucket, lost) = (self.bucket.frozen(), self.harm.lost.clone());
         let time_ms = self.now_ms() - self.rng.below(40_000);
@@ -199,7 +201,8 @@ impl Run {
         must(is_kept, "a restore point has expired too early")
     }
 
-    /// Writes a state as a backup. The cluster must have had its keys and its hash, and each lease with keys must exist.
+    /// Writes a state as a backup. The cluster must have had its keys and its hash, and each lease
+    /// with keys must exist.
     pub(super) fn compare(&self, state: &State) -> Result<Restored<'_>, Violation> {
         let (revision, file) = (state.revision, scratch()().map_err(broken)?);
         let keys = state.keys(|_| true).map_err(broken)?;

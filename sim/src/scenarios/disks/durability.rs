@@ -27,8 +27,8 @@ pub(crate) fn single_member(options: &Options) -> Held {
     })
 }
 
-/// All members lose their power with half-written logs. All of them start again, and no acknowledged write is
-/// lost.
+/// All members lose their power with half-written logs. All of them start again, and no
+/// acknowledged write is lost.
 pub(crate) fn torn_tail(options: &Options) -> Held {
     play(calm(3, 5), options, async |scene| {
         scene.raise().await?;
@@ -41,7 +41,8 @@ pub(crate) fn torn_tail(options: &Options) -> Held {
             let (world, mut admin) = (scene.world.clone(), scene.admin.clone());
             let to = leader.clone();
             drop(madsim::task::spawn_local(async move {
-                // This asks only for the status, because a write here would not be recorded in the history.
+                // This asks only for the status, because a write here would not be recorded in the
+                // history.
                 let _ = (world, admin.status(&to).await);
             }));
             sleep(Duration::from_micros(300 * (round + 1))).await;
@@ -67,7 +68,8 @@ pub(crate) fn every_call(options: &Options) -> Held {
                 }
                 scene.put("m1", "k").await;
             }
-            // Cleans up after the dead process, applies the persistence model, and starts the member again.
+            // Cleans up after the dead process, applies the persistence model, and starts the
+            // member again.
             scene.world.supervise(i).await;
             scene.world.start(i).await;
             scene.all_serve(Duration::from_secs(30)).await?;

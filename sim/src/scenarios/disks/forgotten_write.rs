@@ -1,5 +1,6 @@
-//! A disk loses a write of the log but reports success, and the machine dies before it writes anything more. So
-//! nothing on the disk shows that an entry is missing. The leader notices it. The member rejoins.
+//! A disk loses a write of the log but reports success, and the machine dies before it writes
+//! anything more. So nothing on the disk shows that an entry is missing. The leader notices it. The
+//! member rejoins.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ async fn forget(scene: &mut Scene) -> Act {
     let disk = scene.world.slots[i].disk.clone();
     let before = disk.counters().damages;
     disk.damage_write(WriteDamage::Lost, 0);
-    // Dies in the sync that follows the lost write and its own sync. The member acknowledges after the latter.
+    // Dies in the sync that follows the lost write and its own sync. The member acknowledges after
+    // the latter.
     scene.world.die_in_call(i, 4, Some(Persistence::Nothing));
     must(scene.put(&leader, "forgotten").await, "a put fails in a cluster without faults")?;
     let mut died = None;

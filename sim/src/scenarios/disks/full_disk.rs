@@ -1,4 +1,5 @@
-//! A disk becomes full, at once or slowly. The cluster continues or reports the reason, and nothing is lost.
+//! A disk becomes full, at once or slowly. The cluster continues or reports the reason, and nothing
+//! is lost.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ pub(crate) fn run(options: &Options) -> Held {
         scene.world.slots[i].disk.set_full(true);
         let other =
             scene.names.iter().find(|name| **name != leader).cloned().expect("three members");
-        // The other two members are a quorum, so they continue without the member whose disk is full.
+        // The other two members are a quorum, so they continue without the member whose disk is
+        // full.
         scene.put_until_done(&other, "k", Duration::from_secs(30)).await?;
         for _ in 0..100 {
             scene.put(&other, "k").await;
@@ -70,8 +72,9 @@ impl Scene {
     }
 }
 
-/// The disk of a single member fills. The member rejects writes before one fails, and still accepts requests that
-/// free space. Once there is space, it accepts writes again, without a restart or an operator.
+/// The disk of a single member fills. The member rejects writes before one fails, and still accepts
+/// requests that free space. Once there is space, it accepts writes again, without a restart or an
+/// operator.
 pub(crate) fn filling(options: &Options) -> Held {
     play(calm(1, 9), options, async |scene| {
         scene.raise().await?;
@@ -127,8 +130,8 @@ pub(crate) fn filling(options: &Options) -> Held {
     })
 }
 
-/// The store itself fills the disk. A compaction then frees pages in its file, but no space on the disk. The member must accept
-/// writes again, because it can reuse these pages.
+/// The store itself fills the disk. A compaction then frees pages in its file, but no space on the
+/// disk. The member must accept writes again, because it can reuse these pages.
 pub(crate) fn free_pages(options: &Options) -> Held {
     let mut plan = calm(1, 11);
     (plan.disk_size, plan.tuning.segment) = (Some(64 << 20), 4 << 20);
@@ -161,8 +164,9 @@ pub(crate) fn free_pages(options: &Options) -> Held {
     })
 }
 
-/// One disk of three fills. The other two members are a quorum, so no write is rejected. When one of them stops,
-/// the member with the full disk is needed, and raises the alarm until it is not needed any more.
+/// One disk of three fills. The other two members are a quorum, so no write is rejected. When one
+/// of them stops, the member with the full disk is needed, and raises the alarm until it is not
+/// needed any more.
 pub(crate) fn filling_one_of_three(options: &Options) -> Held {
     play(calm(3, 10), options, async |scene| {
         scene.raise().await?;

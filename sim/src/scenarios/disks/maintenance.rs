@@ -1,7 +1,8 @@
-//! Nobody looks after a cluster: there is no `compact`, no `defrag` and no `alarm disarm`. Only automatic compaction is on.
+//! Nobody looks after a cluster: there is no `compact`, no `defrag` and no `alarm disarm`. Only
+//! automatic compaction is on.
 //!
-//! A client writes all the time. Every morning, a runaway client fills the quota. The cluster must take the alarm back by itself,
-//! shrink its files, and accept every write for the rest of the day.
+//! A client writes all the time. Every morning, a runaway client fills the quota. The cluster must
+//! take the alarm back by itself, shrink its files, and accept every write for the rest of the day.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! A value changes in one member's store, and the checksum of its row is right. The member itself cannot notice that.
-//! The other members do, and the alarm names the right member, even if that member leads. After a rebuild, the member
-//! has the same data as the others, and no alarm, although it crashes once in between.
+//! A value changes in one member's store, and the checksum of its row is right. The member itself
+//! cannot notice that. The other members do, and the alarm names the right member, even if that
+//! member leads. After a rebuild, the member has the same data as the others, and no alarm,
+//! although it crashes once in between.
 
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
@@ -106,8 +107,8 @@ async fn wait_for_alarms(
     Err(Violation::new("scenario", format!("the alarms stay as they are: {last:?}")))
 }
 
-/// Changes a value in the store of a stopped member. The disk of a stopped machine accepts no writes from LMDB, so this
-/// changes a copy, and then writes the bytes that differ.
+/// Changes a value in the store of a stopped member. The disk of a stopped machine accepts no
+/// writes from LMDB, so this changes a copy, and then writes the bytes that differ.
 fn corrupt(scene: &Scene, i: usize) -> Act {
     let fails =
         |error: &dyn std::fmt::Display| Violation::new("scenario", format!("the store: {error}"));

@@ -1,4 +1,5 @@
-//! A learner is promoted right after it was added. It is not in sync yet, and the response must say so.
+//! A learner is promoted right after it was added. It is not in sync yet, and the response must say
+//! so.
 
 use crate::run::Options;
 use crate::scenarios::{Held, calm, must, play};

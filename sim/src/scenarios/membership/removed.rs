@@ -1,4 +1,5 @@
-//! A member is removed while it is away. It misses the entry about its removal, and the other members tell it.
+//! A member is removed while it is away. It misses the entry about its removal, and the other
+//! members tell it.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ pub(crate) fn run(options: &Options) -> Held {
         scene.world.supervise(i).await;
         scene.world.start(i).await;
         let end = scene.end_of(i, Duration::from_secs(10)).await;
-        let rejected = matches!(&end, Phase::Ended(End::Rejected(text)) if text.contains("permanently removed"));
+        let rejected = matches!(&end, Phase::Ended(End::Rejected(text))
+            if text.contains("permanently removed"));
         must(
             rejected,
             format!("a removed member was started again and did not end as removed: {end:?}"),

@@ -1,5 +1,6 @@
-//! The leader of two members removes itself. As soon as it reports success, it is destroyed, while its last
-//! messages to the other member are still on their way. The other member must not wait for its vote.
+//! The leader of two members removes itself. As soon as it reports success, it is destroyed, while
+//! its last messages to the other member are still on their way. The other member must not wait for
+//! its vote.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! An operator adds a member, never starts it, removes it, and adds another one at the same URL. One of the members
-//! missed the last two steps. The new member asks it first, and must not take the id of the removed member.
+//! An operator adds a member, never starts it, removes it, and adds another one at the same URL.
+//! One of the members missed the last two steps. The new member asks it first, and must not take
+//! the id of the removed member.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! The operator of a cluster with authentication.
 //!
-//! It makes one change after the other, and knows the result of each one that was acknowledged. If a change has no
-//! response, it may still take effect later. So the operator then reads users and roles from the cluster. The auth
-//! revision counts the changes, and shows whether there was one that the operator does not know of.
+//! It makes one change after the other, and knows the result of each one that was acknowledged. If
+//! a change has no response, it may still take effect later. So the operator then reads users and
+//! roles from the cluster. The auth revision counts the changes, and shows whether there was one
+//! that the operator does not know of.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the operator repeats a question.
 const READ_RETRIES: u32 = 5;
 
-/// A member's errors if it does not know who asks. With mTLS, it then looks for the user with the name in the certificate.
+/// A member's errors if it does not know who asks. With mTLS, it then looks for the user with the
+/// name in the certificate.
 const UNKNOWN_CALLER: [&str; 3] =
     ["invalid auth token", "user name is empty", "user name not found"];
 
@@ -39,8 +41,9 @@ const OFF_LIMIT: Duration = Duration::from_secs(120);
 /// After this time, no request without a response takes effect in a healed cluster.
 const SETTLED: Duration = Duration::from_secs(5);
 
-/// A permission: the first area, the area after the last one, and etcd's number for the access. If both areas are the
-/// same, the permission is only for the key with which the area begins. Nobody writes that key, so it permits no area.
+/// A permission: the first area, the area after the last one, and etcd's number for the access. If
+/// both areas are the same, the permission is only for the key with which the area begins. Nobody
+/// writes that key, so it permits no area.
 type Permission = (usize, usize, i32);
 
 /// Returns the end of a permission's range. It is empty for a single key.
@@ -48,7 +51,8 @@ fn range_end(from: usize, to: usize) -> &'static str {
     if from == to { "" } else { AREAS[to] }
 }
 
-/// Users with their roles, and roles with their permissions. Each range of a role has one permission.
+/// Users with their roles, and roles with their permissions. Each range of a role has one
+/// permission.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Table {
     users: BTreeMap<String, BTreeSet<String>>,
@@ -159,7 +163,8 @@ impl AuthAdmin {
         response
     }
 
-    /// Asks a member. If the member does not accept the operator's token, this gets a new one and asks again.
+    /// Asks a member. If the member does not accept the operator's token, this gets a new one and
+    /// asks again.
     async fn ask<T>(
         &mut self,
         call: impl AsyncFn(AuthClient<Line>) -> Result<Response<T>, Status>,
@@ -199,7 +204,8 @@ impl AuthAdmin {
         Err(text)
     }
 
-    /// Makes a change. Returns whether it was acknowledged. `counts` is the number by which it increases the auth revision.
+    /// Makes a change. Returns whether it was acknowledged. `counts` is the number by which it
+    /// increases the auth revision.
     async fn make<T>(
         &mut self,
         counts: u64,
@@ -354,7 +360,8 @@ impl AuthAdmin {
         }
     }
 
-    /// Authenticates with a password that was replaced a moment ago. Some members may not have applied the change yet.
+    /// Authenticates with a password that was replaced a moment ago. Some members may not have
+    /// applied the change yet.
     async fn try_old_password(&mut self, user: &str, password: String) {
         let names = lock(&self.shared.members).clone();
         if names.is_empty() || password.is_empty() {
@@ -485,7 +492,8 @@ impl AuthAdmin {
 
     /// Lets the permissions stay as they are for a while, and notes them.
     async fn stay(&mut self) {
-        // The first marker follows the last change at once, because some members may not have applied the change yet.
+        // The first marker follows the last change at once, because some members may not have
+        // applied the change yet.
         let known = self.state.revision;
         let mut begin = self.mark().await;
         if !self.learn().await {
@@ -538,7 +546,8 @@ impl AuthAdmin {
     }
 }
 
-/// Returns a string with all users, roles and the auth revision, as one member shows them without authentication.
+/// Returns a string with all users, roles and the auth revision, as one member shows them without
+/// authentication.
 pub async fn describe(endpoint: &mut Endpoint, member: &str) -> Result<String, String> {
     let said = |status: Status| status.message().to_owned();
     let mut client = endpoint.auth(member);

@@ -1,4 +1,5 @@
-//! A user who tries everything, permitted or not, and who also uses tokens and passwords that should have ended.
+//! A user who tries everything, permitted or not, and who also uses tokens and passwords that
+//! should have ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,8 @@ use crate::world::endpoint::{Endpoint, Requests};
 /// How long a user waits for a response.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A member's clock may be slower than this one. The difference is at most the time that passed, divided by this number.
+/// A member's clock may be slower than this one. The difference is at most the time that passed,
+/// divided by this number.
 const DRIFT: u32 = 10;
 
 /// A user.
@@ -117,9 +119,9 @@ impl AuthUser {
 
     /// Authenticates, and uses the token when it must have expired.
     ///
-    /// Each member measures the time since it learned of the token or saw it last. The member that has served the
-    /// authentication knew the token then. After a restart, it may learn of the token once more from its log, so a
-    /// restart excuses it.
+    /// Each member measures the time since it learned of the token or saw it last. The member that
+    /// has served the authentication knew the token then. After a restart, it may learn of the
+    /// token once more from its log, so a restart excuses it.
     async fn return_late(&mut self, member: &str) {
         let Some(place) = self.world.slot(member) else { return };
         let starts = self.world.starts(place);

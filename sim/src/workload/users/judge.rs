@@ -56,8 +56,8 @@ fn judge_act(act: &Act, window: &Window) -> Option<Violation> {
     }
 }
 
-/// Reads the keys of the users from a healed cluster without authentication, and judges the run. Then it compares the
-/// members.
+/// Reads the keys of the users from a healed cluster without authentication, and judges the run.
+/// Then it compares the members.
 pub async fn verdict(
     endpoint: &mut Endpoint,
     members: &[String],

@@ -1,14 +1,16 @@
 //! Users with passwords and roles, and an operator who changes them while faults happen.
 //!
-//! The keys are in four *areas*. The operator ([`auth_admin`]) grants and revokes ranges of areas, gives and takes roles, changes
-//! passwords, deletes users, and switches authentication off and on. The users ([`auth_user`]) read, write and watch all
-//! areas, whether they may or not. They also use old tokens and old passwords, and stay away until their token has expired.
-//! [`judge`] compares what worked with what was permitted.
+//! The keys are in four *areas*. The operator ([`auth_admin`]) grants and revokes ranges of areas,
+//! gives and takes roles, changes passwords, deletes users, and switches authentication off and on.
+//! The users ([`auth_user`]) read, write and watch all areas, whether they may or not. They also
+//! use old tokens and old passwords, and stay away until their token has expired. [`judge`]
+//! compares what worked with what was permitted.
 //!
-//! Each response has a revision of the store, but no auth revision. So the operator puts a marker when the permissions
-//! are settled, and another one before it changes them again. Between these two revisions, every member has the same
-//! permissions, because a member applies the log in order. This time is a [`Window`]. If the auth revision has changed
-//! in the meantime, a change without a response has taken effect late, and there is no window.
+//! Each response has a revision of the store, but no auth revision. So the operator puts a marker
+//! when the permissions are settled, and another one before it changes them again. Between these
+//! two revisions, every member has the same permissions, because a member applies the log in order.
+//! This time is a [`Window`]. If the auth revision has changed in the meantime, a change without a
+//! response has taken effect late, and there is no window.
 //!
 //! | checker | rule |
 //! |---|---|

@@ -1,7 +1,7 @@
 //! Makes bases, and notices if the archive loses objects.
 //!
-//! A backup goes to a temporary file first. So a slow bucket does not keep the member's snapshot open, and the archiver checks
-//! the whole backup before it stores any of it.
+//! A backup goes to a temporary file first. So a slow bucket does not keep the member's snapshot
+//! open, and the archiver checks the whole backup before it stores any of it.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -64,7 +64,8 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Looks at the archive, and makes a base if one becomes due before the next look. Changed users count from `users_at` on.
+    /// Looks at the archive, and makes a base if one becomes due before the next look. Changed
+    /// users count from `users_at` on.
     async fn next_base(&self, users_at: &mut Instant) -> Result<(), End> {
         let Archiver { runtime, options, .. } = self.archiver;
         let archive = self.open_as_writer().await?;
@@ -95,7 +96,8 @@ impl WriterEpoch<'_> {
             }
             self.collected().upkeep.base_failure.clear();
             runtime.sleep(CHECK_INTERVAL.min(options.base_interval / 4)).await;
-            // The metrics must follow soon if somebody empties the bucket or acknowledges a loss, or if an earlier writer's base arrives late.
+            // The metrics must follow soon if somebody empties the bucket or acknowledges a loss,
+            // or if an earlier writer's base arrives late.
             let has_losses = self.collected().has_losses;
             if bases.is_empty()
                 || from_newest().await? != bases
@@ -107,8 +109,9 @@ impl WriterEpoch<'_> {
         Ok(())
     }
 
-    /// NB: After a very long pause, the numbers of this archiver's next segments can be free again, because an expiry has deleted
-    /// them. No reader follows such segments, as long as no base is tied to them.
+    /// NB: After a very long pause, the numbers of this archiver's next segments can be free again,
+    /// because an expiry has deleted them. No reader follows such segments, as long as no base is
+    /// tied to them.
     async fn open_as_writer(&self) -> Result<Archive, End> {
         let archive = self.archiver.open_or_begin().await?;
         let own = self.collected().head.position.sequence;
@@ -120,7 +123,8 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Records the losses that the listings show. Returns the newest base, if it is sound and reaches the end of the log.
+    /// Records the losses that the listings show. Returns the newest base, if it is sound and
+    /// reaches the end of the log.
     async fn survey(&self, archive: &Archive) -> Result<Option<Base>, Error> {
         let mut end = self.collected().head.position.clone();
         end.upkeep = Some(self.collected().upkeep.clone());
@@ -142,8 +146,8 @@ impl WriterEpoch<'_> {
         Ok(collected.base.clone())
     }
 
-    /// A restored cluster can have the same keys, and other users with the same version. So an epoch compares the users themselves
-    /// before it relies on a base.
+    /// A restored cluster can have the same keys, and other users with the same version. So an
+    /// epoch compares the users themselves before it relies on a base.
     async fn has_other_users(&self, newest: Option<&Base>) -> Result<bool, Error> {
         let is_unchecked = self.collected().base.is_none();
         let Some(base) = newest.filter(|base| is_unchecked && !base.accounts.is_empty()) else {
@@ -229,7 +233,8 @@ impl WriterEpoch<'_> {
             base.parts.push(hash);
             base.part_bytes.push(part.len() as u64);
         }
-        // A base never runs ahead of the log. So the log vouches for the history of all bases, and no base hides a loss.
+        // A base never runs ahead of the log. So the log vouches for the history of all bases, and
+        // no base hides a loss.
         let is_logged = || {
             let collected = self.collected();
             let end = &collected.head.position;

@@ -1,4 +1,5 @@
-//! Collects the evidence that the archive is right: the cluster's hashes, the version of its users, and real restores.
+//! Collects the evidence that the archive is right: the cluster's hashes, the version of its users,
+//! and real restores.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -11,7 +12,8 @@ use super::{Archiver, RETRY_PAUSE, WriterEpoch};
 use crate::format::{Base, Checkpoint, WAIVERS};
 use crate::{Error, Verified, cluster};
 
-/// The time between two checkpoints while the cluster changes. The next archiver fetches the events since the last one again.
+/// The time between two checkpoints while the cluster changes. The next archiver fetches the events
+/// since the last one again.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// HashKV reads the whole store, so a pause of this many times its duration follows.
@@ -83,7 +85,8 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Lists the whole archive as often as it is verified. `bases` only looks at the objects of the latest state.
+    /// Lists the whole archive as often as it is verified. `bases` only looks at the objects of the
+    /// latest state.
     pub(super) async fn list_often(&self) -> Infallible {
         let Archiver { runtime, options, bucket, has_old_losses, .. } = self.archiver;
         let (mut next, mut waivers) = (runtime.now(), Vec::new());
@@ -113,7 +116,8 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Verifies the archive on schedule. After a failure, it tries again as soon as a base follows the last loss.
+    /// Verifies the archive on schedule. After a failure, it tries again as soon as a base follows
+    /// the last loss.
     pub(super) async fn verify_often(&self) -> Infallible {
         let Archiver { runtime, options, .. } = self.archiver;
         let mut pause = VERIFY_PAUSE;

@@ -1,10 +1,12 @@
 //! Collects the cluster's revisions, with their times.
 //!
-//! The watch begins after the log's checkpoint. It first repeats the end of the log, and the digests of both must be equal. It
-//! never resumes by itself, because a restored cluster could respond instead. See `proof.rs`.
+//! The watch begins after the log's checkpoint. It first repeats the end of the log, and the
+//! digests of both must be equal. It never resumes by itself, because a restored cluster could
+//! respond instead. See `proof.rs`.
 //!
-//! **Events have no time.** So the archiver asks for the cluster's revision four times a second. A revision was made after the
-//! last probe that did not find it, and before the first one that did. This also holds while the watch is behind.
+//! **Events have no time.** So the archiver asks for the cluster's revision four times a second. A
+//! revision was made after the last probe that did not find it, and before the first one that did.
+//! This also holds while the watch is behind.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -24,7 +26,8 @@ use crate::reader::Head;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// While the bucket fails, the archiver collects this much. Then it leaves further events to the cluster's history.
+/// While the bucket fails, the archiver collects this much. Then it leaves further events to the
+/// cluster's history.
 const COLLECTED_BYTES_MAX: usize = 128 << 20;
 
 /// The maximum number of probes that wait for their revisions. It is enough for a day.
@@ -43,7 +46,8 @@ pub(super) struct Probe {
 
 /// What an epoch has learnt and not stored yet.
 ///
-/// Invariant: the revisions are consecutive and end with `revision`. All waiting probes have later revisions.
+/// Invariant: the revisions are consecutive and end with `revision`. All waiting probes have later
+/// revisions.
 #[derive(Default)]
 pub(super) struct Collected {
     /// The end of the stored log.
@@ -62,7 +66,8 @@ pub(super) struct Collected {
     has_repeated: bool,
     /// Whether the cluster has the hash that the archive expects.
     pub has_equal_hash: bool,
-    /// Whether the first round of questions about leases has ended. An earlier segment could lack leases of any age.
+    /// Whether the first round of questions about leases has ended. An earlier segment could lack
+    /// leases of any age.
     pub has_asked_leases: bool,
     /// Whether nothing more is collected.
     pub is_closed: bool,
@@ -72,7 +77,8 @@ pub(super) struct Collected {
     pub bytes: usize,
     pub revision: i64,
     pub digest: Bytes,
-    /// Until the epoch is verified, this is what the cluster must show. It is `None` if the log has no such hash.
+    /// Until the epoch is verified, this is what the cluster must show. It is `None` if the log has
+    /// no such hash.
     pub checkpoint: Option<Checkpoint>,
     pub upkeep: Upkeep,
     pub users_ms: u64,
@@ -124,7 +130,8 @@ impl Collected {
         if *revision == self.revision {
             if *digest != self.digest {
                 return Err(other_history(&format!(
-                    "the changes up to revision {revision} differ between the archive and the cluster"
+                    "the changes up to revision {revision} differ between the archive and the \
+                     cluster"
                 )));
             }
             self.has_repeated = true;
@@ -212,7 +219,8 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Collects the events of one response, which has only whole revisions. Returns whether they follow the last ones.
+    /// Collects the events of one response, which has only whole revisions. Returns whether they
+    /// follow the last ones.
     fn take(&self, events: &[Event], repeated: &mut (i64, Bytes)) -> Result<bool, Error> {
         let number = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let (now_ms, mut collected) = (self.archiver.wall_ms(), self.collected());

@@ -13,10 +13,12 @@ use crate::Error;
 use crate::cluster::CALL_LIMIT;
 use crate::format::LeaseNote;
 
-/// The time between two lists of all leases. Only a list shows leases without keys, and the end of a lease.
+/// The time between two lists of all leases. Only a list shows leases without keys, and the end of
+/// a lease.
 const LIST_INTERVAL: Duration = Duration::from_secs(8);
 
-/// The pause between two rounds of requests, and the maximum number of requests in a round. They limit the load on the cluster.
+/// The pause between two rounds of requests, and the maximum number of requests in a round. They
+/// limit the load on the cluster.
 const ROUND: (Duration, usize) = (Duration::from_millis(50), 100);
 
 /// The least time between two questions about a noted lease.
@@ -26,7 +28,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 struct Leases {
     /// The leases that are in the log, with their TTLs.
     noted: BTreeMap<i64, i64>,
-    /// The noted leases that events have named again. Their ids may have been granted anew, with other TTLs.
+    /// The noted leases that events have named again. Their ids may have been granted anew, with
+    /// other TTLs.
     used: BTreeSet<i64>,
     recheck_at: Instant,
     /// The leases to ask for. The last one is the most urgent.

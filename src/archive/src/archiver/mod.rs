@@ -1,10 +1,13 @@
-//! Writes an archive. The archiver changes no key in the cluster, and it keeps no state on its own machine.
+//! Writes an archive. The archiver changes no key in the cluster, and it keeps no state on its own
+//! machine.
 //!
-//! **The bucket holds the election.** The archiver that creates the next segment is the writer. One that finds the number taken
-//! stands by, until the log stops growing. So a wrong guess about a dead writer costs one request, and never mixes two histories.
+//! **The bucket holds the election.** The archiver that creates the next segment is the writer. One
+//! that finds the number taken stands by, until the log stops growing. So a wrong guess about a
+//! dead writer costs one request, and never mixes two histories.
 //!
-//! The time as the writer is an *epoch*. It starts from the last segment, and it ends when the watch breaks. During an epoch, these
-//! loops run side by side, so a slow one does not delay the segments:
+//! The time as the writer is an *epoch*. It starts from the last segment, and it ends when the
+//! watch breaks. During an epoch, these loops run side by side, so a slow one does not delay the
+//! segments:
 //! - `follow` reads the events, and gives them their times.
 //! - `proof` compares the cluster's history with the log's.
 //! - `leases` asks for leases.
@@ -41,7 +44,8 @@ use crate::{Archive, Bucket, Error, Keys, Scratch, TOLERANCE_MS, cluster, millis
 /// The pause before anything that has failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// The longest time between two segments. An empty segment proves that the archiver lives and that nothing has changed.
+/// The longest time between two segments. An empty segment proves that the archiver lives and that
+/// nothing has changed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a stopping archiver tries to store its last segment.
@@ -54,7 +58,8 @@ pub struct Options {
     pub interval: Duration,
     /// The longest time between two bases.
     pub base_interval: Duration,
-    /// A new base is due when the events since the last one have this size, and are larger than that base.
+    /// A new base is due when the events since the last one have this size, and are larger than
+    /// that base.
     pub base_bytes: u64,
     /// Whether the archiver makes a base at its start in any case.
     pub new_base: bool,
@@ -75,7 +80,8 @@ pub struct Metrics {
     pub cluster_revision: Gauge,
     /// The last revision in the log.
     pub revision: Gauge,
-    /// The time up to which this archiver has made the archive restorable, in seconds since the Unix epoch.
+    /// The time up to which this archiver has made the archive restorable, in seconds since the
+    /// Unix epoch.
     pub restorable: Gauge,
     /// The time of the newest base, in seconds since the Unix epoch.
     pub last_base: Gauge,
@@ -105,7 +111,8 @@ pub struct Archiver {
     has_old_losses: AtomicBool,
     /// The wall time minus the monotonic time at the beginning of the epoch, in milliseconds.
     clock_offset: AtomicU64,
-    /// The last position that this archiver has written or read. It shows if the bucket loses the end of the log.
+    /// The last position that this archiver has written or read. It shows if the bucket loses the
+    /// end of the log.
     seen: Mutex<Option<(Identity, Position)>>,
     metrics: Arc<Metrics>,
     problems: LogLimit,
@@ -171,11 +178,12 @@ impl Archiver {
         self.metrics.clone()
     }
 
-    /// Archives until `stop` completes. Failures of the cluster and the bucket are logged and tried again.
+    /// Archives until `stop` completes. Failures of the cluster and the bucket are logged and tried
+    /// again.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the archive is missing, has another history than the cluster or needs other keys, or if the
-    /// bucket has no conditional writes.
+    /// [`Error::Rejected`] if the archive is missing, has another history than the cluster or needs
+    /// other keys, or if the bucket has no conditional writes.
     pub async fn run(
         &self,
         mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
@@ -229,7 +237,8 @@ impl Archiver {
         archive.check_keys(&head)?;
         self.note_lost_end(identity, &mut head);
         self.clock_offset.store(self.present_offset(), Ordering::Relaxed);
-        // NB: Ask the cluster after the archive. Otherwise, another writer could make the archive seem ahead of the cluster.
+        // NB: Ask the cluster after the archive. Otherwise, another writer could make the archive
+        // seem ahead of the cluster.
         let mut probe = self.probe(identity, head.position.revision).await?;
         let (mut upkeep, has_history) =
             (self.upkeep(&archive, &head.position, probe.asked_ms), !archive.bases.is_empty());
@@ -247,7 +256,8 @@ impl Archiver {
             if has_history {
                 warn!(after, until, reason, "the archive gets a gap and a new base");
                 let text = format!(
-                    "the archive has a gap after revision {after}, because {reason}. If the cluster was restored, it needs an archive of its own"
+                    "the archive has a gap after revision {after}, because {reason}. If the \
+                     cluster was restored, it needs an archive of its own"
                 );
                 upkeep.add_loss((head.position.sequence + 1, 0), text);
             }
@@ -277,7 +287,8 @@ impl Archiver {
         Ok(archive)
     }
 
-    /// Opens the archive, and writes its header if that is missing. Until the first segment, it also tests conditional writes.
+    /// Opens the archive, and writes its header if that is missing. Until the first segment, it
+    /// also tests conditional writes.
     async fn open_or_begin(&self) -> Result<Archive, Error> {
         let archive = self.open().await?;
         let seen = self.seen().as_ref().map(|seen| seen.0);
@@ -286,7 +297,8 @@ impl Archiver {
             && archive.bases.is_empty()
             && (archive.identity.is_none() || archive.list(LOG, "").await?.is_empty())
         {
-            let text = "there is no archive at this URL. If there was one, its history is lost. `archive init` begins a new one";
+            let text = "there is no archive at this URL. If there was one, its history is lost. \
+                        `archive init` begins a new one";
             return Err(Error::Rejected(text.to_owned()));
         }
         let identity = match archive.identity.or(seen) {
@@ -302,7 +314,8 @@ impl Archiver {
             && create().await.map_err(Error::Bucket)?
             && create().await.map_err(Error::Bucket)?
         {
-            let text = "the bucket ignores conditional writes (If-None-Match), so two archivers could overwrite each other";
+            let text = "the bucket ignores conditional writes (If-None-Match), so two archivers \
+                        could overwrite each other";
             return Err(Error::Rejected(text.to_owned()));
         }
         let archive = if archive.identity.is_some() { archive } else { self.open().await? };
@@ -316,7 +329,8 @@ impl Archiver {
         Archive::open(self.bucket.clone(), self.keys.clone()).await
     }
 
-    /// Records a loss if the log does not end with a usable segment, or ends before one that this archiver has seen.
+    /// Records a loss if the log does not end with a usable segment, or ends before one that this
+    /// archiver has seen.
     fn note_lost_end(&self, identity: Identity, head: &mut Head) {
         let last = head.position.sequence;
         let text = match self.seen().clone() {
@@ -422,7 +436,8 @@ impl Archiver {
         millis(self.runtime.wall()).wrapping_sub(millis(self.runtime.now().0))
     }
 
-    /// Returns the wall time as if the clock had not been set since the epoch began. So the times of an epoch never jump.
+    /// Returns the wall time as if the clock had not been set since the epoch began. So the times
+    /// of an epoch never jump.
     fn wall_ms(&self) -> u64 {
         millis(self.runtime.now().0).wrapping_add(self.clock_offset.load(Ordering::Relaxed))
     }

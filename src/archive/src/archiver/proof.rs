@@ -1,11 +1,12 @@
 //! Proves that the cluster continues the log.
 //!
-//! A restored cluster can have the same id and the same revisions with other content. So an epoch stores nothing before it has
-//! compared the whole history: up to a checkpoint by HashKV, and from there on by the digest of the events.
+//! A restored cluster can have the same id and the same revisions with other content. So an epoch
+//! stores nothing before it has compared the whole history: up to a checkpoint by HashKV, and from
+//! there on by the digest of the events.
 //!
-//! Each compaction changes all hashes. If the log's checkpoint is from before one, the archiver rebuilds the archive's last
-//! revision and hashes that. If the cluster has compacted that revision too, there is no proof. The log then gets a gap, which a
-//! person must acknowledge.
+//! Each compaction changes all hashes. If the log's checkpoint is from before one, the archiver
+//! rebuilds the archive's last revision and hashes that. If the cluster has compacted that revision
+//! too, there is no proof. The log then gets a gap, which a person must acknowledge.
 
 use std::convert::Infallible;
 
@@ -43,7 +44,8 @@ fn compare(found: &Checkpoint, hash: u32) -> Result<(), Error> {
 }
 
 impl Archiver {
-    /// Compares the log's last checkpoint, if the cluster still has it. That proves no continuity, but it exposes most restores.
+    /// Compares the log's last checkpoint, if the cluster still has it. That proves no continuity,
+    /// but it exposes most restores.
     pub(super) async fn check_last_hash(&self, end: &Position) -> Result<(), Error> {
         let Some(own) = &end.checkpoint else { return Ok(()) };
         let found = cluster::checkpoint(&self.client, own.revision).await?;
@@ -79,7 +81,8 @@ impl Archiver {
 }
 
 impl WriterEpoch<'_> {
-    /// Compares the hashes, while the events are collected. So no compaction overtakes a long proof.
+    /// Compares the hashes, while the events are collected. So no compaction overtakes a long
+    /// proof.
     pub(super) async fn prove(&self, proof: Proof) -> Result<Infallible, End> {
         // NB: The watch comes first. It breaks if the cluster is replaced after the hash.
         while !self.collected().has_watch {
@@ -118,7 +121,8 @@ impl WriterEpoch<'_> {
         let Archiver { client, runtime, scratch, verify_worker, .. } = self.archiver;
         let (found, later) = match cluster::checkpoint(client, end.revision).await? {
             Some(found) => (Checkpoint { digest: end.digest.clone(), ..found }, Vec::new()),
-            // The last revision is the compact revision, and the cluster has moved on. The next one still has a hash.
+            // The last revision is the compact revision, and the cluster has moved on. The next one
+            // still has a hash.
             None => loop {
                 let next = self.collected().revisions.front().cloned();
                 if let Some((next, digest)) = next {

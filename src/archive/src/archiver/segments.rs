@@ -1,4 +1,5 @@
-//! Writes the log, one segment after the other. The next one begins only when the one before it is stored, so the log has no holes.
+//! Writes the log, one segment after the other. The next one begins only when the one before it is
+//! stored, so the log has no holes.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,14 +14,16 @@ use crate::health::{is_base_overdue, upkeep_problems};
 use crate::reader::Head;
 use crate::{Problem, millis, offload};
 
-/// No further revision begins after this many bytes of a segment. A full segment does not wait for its time.
+/// No further revision begins after this many bytes of a segment. A full segment does not wait for
+/// its time.
 const SEGMENT_BYTES: usize = 16 << 20;
 
 /// How often the archiver checks whether a segment is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 impl WriterEpoch<'_> {
-    /// Ends when another archiver has written the next segment, or when a closed epoch has nothing left.
+    /// Ends when another archiver has written the next segment, or when a closed epoch has nothing
+    /// left.
     pub(super) async fn write_segments(&self) {
         let Archiver { runtime, options, metrics, keys, .. } = self.archiver;
         let mut last_cut = runtime.now();

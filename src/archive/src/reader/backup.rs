@@ -1,7 +1,8 @@
 //! Writes a state as a backup in etcd's format.
 //!
-//! The backup repeats the cluster's last compaction. So it is no larger than the cluster's store was, and HashKV gives the same
-//! result for both. The memory depends on the number of keys, and not on their values.
+//! The backup repeats the cluster's last compaction. So it is no larger than the cluster's store
+//! was, and HashKV gives the same result for both. The memory depends on the number of keys, and
+//! not on their values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,7 +85,8 @@ impl State {
             small.entry(rows::LEASE.into()).or_default(),
             leased.into_values().collect(),
         );
-        // An alarm of the base may have ended since. If its cause is still there, the new members raise it again.
+        // An alarm of the base may have ended since. If its cause is still there, the new members
+        // raise it again.
         small.entry(rows::ALARM.into()).or_default().clear();
         if is_later {
             let fact = Bytes::copy_from_slice(&rows::revision_fact(compacted));
@@ -95,8 +97,8 @@ impl State {
         Ok(Content { compacted, kept, small, guessed_ttls })
     }
 
-    /// Applies the notes to the leases of the base. A lease with keys always exists, because its keys would otherwise never expire.
-    /// Returns the number of leases whose TTL is not known.
+    /// Applies the notes to the leases of the base. A lease with keys always exists, because its
+    /// keys would otherwise never expire. Returns the number of leases whose TTL is not known.
     fn update_leases(&self, leases: &mut Rows, with_keys: BTreeSet<i64>) -> usize {
         let key = |id: i64| Bytes::copy_from_slice(&id.to_be_bytes());
         let row = |id, ttl| Bytes::from(Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec());

@@ -20,7 +20,8 @@ pub struct Change {
     pub value_bytes: usize,
     /// The lease, or 0.
     pub lease: i64,
-    /// When the archiver saw the change, in milliseconds since the Unix epoch. A server knows no times.
+    /// When the archiver saw the change, in milliseconds since the Unix epoch. A server knows no
+    /// times.
     pub seen_ms: Option<u64>,
     /// Whether the change happened at most a second before that.
     pub is_exact: bool,
@@ -42,8 +43,9 @@ impl Change {
 }
 
 impl Archive {
-    /// Calls `each` with the changes of the wanted keys in their order, from the last base before `from`, or else from the oldest
-    /// base. After a gap or an unusable object, it continues with the next base. Returns a sentence for each part that it has left out.
+    /// Calls `each` with the changes of the wanted keys in their order, from the last base before
+    /// `from`, or else from the oldest base. After a gap or an unusable object, it continues with
+    /// the next base. Returns a sentence for each part that it has left out.
     ///
     /// # Errors
     /// If the bucket or a temporary file fails.

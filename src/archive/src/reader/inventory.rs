@@ -32,7 +32,8 @@ pub struct Inventory {
     pub(crate) stored_ms: Option<u64>,
     /// The newest usable base.
     pub(crate) newest: Option<Base>,
-    /// Sentences about lost history that no waiver covers, by the first label of a base that they do not affect.
+    /// Sentences about lost history that no waiver covers, by the first label of a base that they
+    /// do not affect.
     pub(crate) losses: BTreeMap<Label, Vec<String>>,
     /// The objects of these losses.
     pub(crate) lost: Vec<Names>,
@@ -56,12 +57,14 @@ fn stray(name: &str) -> String {
 }
 
 impl Archive {
-    /// Makes an inventory. Without `verify`, it finds all missing objects, but only the damage that this reader has met.
+    /// Makes an inventory. Without `verify`, it finds all missing objects, but only the damage that
+    /// this reader has met.
     ///
     /// # Errors
     /// If the bucket fails.
     pub async fn inventory(&self, verify: bool) -> Result<Inventory, Error> {
-        // NB: Find the end first. A listing can lack a segment that is written meanwhile, and have the one after it.
+        // NB: Find the end first. A listing can lack a segment that is written meanwhile, and have
+        // the one after it.
         self.survey(self.head().await?.position, 0, verify).await
     }
 
@@ -79,7 +82,8 @@ impl Archive {
         let expired = waivers.iter().rev().find_map(|it| label_of(&it.name)).unwrap_or_default();
         let oldest = self.bases.first().map_or(0, |base| base.after.sequence).min(expired.0);
         let sequences = self.list_log(first.max(oldest), &mut inventory).await?;
-        // NB: List in this order. An expiry writes its waiver, and then deletes an old base before everything that the base needs.
+        // NB: List in this order. An expiry writes its waiver, and then deletes an old base before
+        // everything that the base needs.
         let (parts, bases) = (self.list(PARTS, "").await?, self.list(BASES, "").await?);
         let sizes: BTreeMap<&String, u64> =
             parts.iter().chain(&bases).map(|it| (&it.name, it.bytes)).collect();
@@ -119,7 +123,8 @@ impl Archive {
         Ok(inventory)
     }
 
-    /// Returns the numbers of the segments from `first` on. There can be millions, so it lists one group at a time.
+    /// Returns the numbers of the segments from `first` on. There can be millions, so it lists one
+    /// group at a time.
     async fn list_log(
         &self,
         first: u64,

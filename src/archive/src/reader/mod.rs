@@ -1,7 +1,8 @@
 //! Reads an archive.
 //!
-//! This file reads single objects and checks them. `state` rebuilds a restore point, `backup` writes it in etcd's format, `history`
-//! lists changes, and `inventory` finds the available restore points.
+//! This file reads single objects and checks them. `state` rebuilds a restore point, `backup`
+//! writes it in etcd's format, `history` lists changes, and `inventory` finds the available restore
+//! points.
 
 mod backup;
 mod history;
@@ -26,14 +27,16 @@ use crate::format::{
 };
 use crate::{Bucket, Error, Keys, Object, Scratch};
 
-/// The attempts to fetch an object. A restore needs thousands, and one broken connection must not end it.
+/// The attempts to fetch an object. A restore needs thousands, and one broken connection must not
+/// end it.
 const ATTEMPTS: usize = 3;
 
 /// The number of objects that are fetched at the same time.
 const FETCHES: usize = 16;
 
-const NOT_ENCRYPTED: &str = "the archive is not encrypted, but a key was given. If it should be encrypted, somebody has replaced it. \
-     Otherwise, read it without the key; an encrypted archive needs a new URL";
+const NOT_ENCRYPTED: &str = "the archive is not encrypted, but a key was given. If it should be \
+                             encrypted, somebody has replaced it. Otherwise, read it without the \
+                             key; an encrypted archive needs a new URL";
 
 /// An archive, with the bases that it had when it was opened.
 pub struct Archive {
@@ -52,7 +55,8 @@ pub struct Archive {
 #[derive(Clone, Default)]
 pub(crate) struct Head {
     pub position: Position,
-    /// The hash of the last segment. It is empty if that segment is not usable, so that the next one must begin a new run.
+    /// The hash of the last segment. It is empty if that segment is not usable, so that the next
+    /// one must begin a new run.
     pub hash: Bytes,
 }
 
@@ -60,7 +64,8 @@ impl Archive {
     /// Reads the identity and the descriptions of the bases.
     ///
     /// # Errors
-    /// If the bucket fails, if the keys do not fit the archive, or if a newer release has written it.
+    /// If the bucket fails, if the keys do not fit the archive, or if a newer release has written
+    /// it.
     pub async fn open(bucket: Arc<dyn Bucket>, keys: Keys) -> Result<Self, Error> {
         let mut archive = Self {
             bucket,
@@ -173,7 +178,8 @@ impl Archive {
             .collect()
     }
 
-    /// Returns the problems that concern the history up to a segment, each with the first label of a base that it does not affect.
+    /// Returns the problems that concern the history up to a segment, each with the first label of
+    /// a base that it does not affect.
     pub(crate) fn losses(&self, last: u64) -> Vec<(format::Label, String)> {
         let loss = |(name, problem): (&String, &&'static str)| {
             let label = format::label_after(name).filter(|label| label.0 <= last)?;
@@ -239,8 +245,9 @@ impl Archive {
         Ok((segment, hash))
     }
 
-    /// Finds the end of the log: the last usable segment, and the unusable ones that follow it without a hole. Later objects are
-    /// strays. The position is that of the usable segment, with the number of the very last one.
+    /// Finds the end of the log: the last usable segment, and the unusable ones that follow it
+    /// without a hole. Later objects are strays. The position is that of the usable segment, with
+    /// the number of the very last one.
     pub(crate) async fn head(&self) -> Result<Head, Error> {
         let known = self.bases.last().map(|base| base.after.clone()).unwrap_or_default();
         let sequences = self.sequences(known.sequence.saturating_sub(1)).await?;
@@ -257,7 +264,8 @@ impl Archive {
         Ok(head)
     }
 
-    /// Returns the segments after a base, up to the number `last`. Each one continues the one before. A gap is an error.
+    /// Returns the segments after a base, up to the number `last`. Each one continues the one
+    /// before. A gap is an error.
     fn segments<'a>(&'a self, base: &Base, last: u64) -> BoxStream<'a, Result<Segment, Error>> {
         let (mut before, mut previous) = (base.after.clone(), base.after_hash.clone());
         let fetched =

@@ -81,8 +81,9 @@ impl Archive {
     /// Fetches the state at a restore point. If a base is not usable, an older one takes its place.
     ///
     /// # Errors
-    /// If the archive does not have exactly this restore point. [`Archive::inventory`] then tells which ones it has.
-    /// [`Error::Mismatch`] if the keys differ from the last hash that the cluster has reported before that point.
+    /// If the archive does not have exactly this restore point. [`Archive::inventory`] then tells
+    /// which ones it has. [`Error::Mismatch`] if the keys differ from the last hash that the
+    /// cluster has reported before that point.
     pub async fn state(&self, point: RestorePoint, scratch: &Scratch) -> Result<State, Error> {
         let state = self.unchecked_state(point, scratch).await?;
         (self.progress)("comparing the keys with the cluster's hash");
@@ -101,7 +102,8 @@ impl Archive {
         self.rebuild(&self.head().await?.position, point, scratch).await
     }
 
-    /// Returns the bases that are not later than a restore point, and the segments whose times count for it.
+    /// Returns the bases that are not later than a restore point, and the segments whose times
+    /// count for it.
     pub(super) fn bases_before(
         &self,
         end: &Position,
@@ -219,8 +221,9 @@ impl Archive {
 }
 
 impl State {
-    /// Adds the revisions of a segment up to the restore point. Returns until when the state was the newest one. If the segment
-    /// has later revisions, it also returns the error for the case that this time is too early.
+    /// Adds the revisions of a segment up to the restore point. Returns until when the state was
+    /// the newest one. If the segment has later revisions, it also returns the error for the case
+    /// that this time is too early.
     fn add(
         &mut self,
         mut segment: Segment,
@@ -251,8 +254,8 @@ impl State {
             return Ok((segment.end.complete_ms, None));
         };
         let unknown = format!(
-            "no archiver saw the cluster between {} and {}, so the revisions of that period have no exact time. \
-             Choose a revision instead: {} is the last one before it",
+            "no archiver saw the cluster between {} and {}, so the revisions of that period have \
+             no exact time. Choose a revision instead: {} is the last one before it",
             date(next.not_before_ms),
             date(next.seen_ms),
             self.revision
@@ -285,7 +288,8 @@ impl State {
         Ok(())
     }
 
-    /// Returns the result of HashKV in a cluster with this compact revision, or `None` if the base has a later one.
+    /// Returns the result of HashKV in a cluster with this compact revision, or `None` if the base
+    /// has a later one.
     pub(crate) fn hash(&self, revision: i64, compacted: i64) -> Result<Option<u32>, Error> {
         if compacted.max(1) < self.base_compacted {
             return Ok(None);
@@ -301,7 +305,8 @@ impl State {
         Ok(Some(hash_rows(rows, finished, compact, types::Revision(revision))?.0))
     }
 
-    /// The archiver asks for a lease after its first key. So this reads on until the TTLs of all named leases are known.
+    /// The archiver asks for a lease after its first key. So this reads on until the TTLs of all
+    /// named leases are known.
     async fn find_ttls(
         &mut self,
         later: BoxStream<'_, Result<Segment, Error>>,

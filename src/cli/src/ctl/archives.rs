@@ -1,4 +1,5 @@
-//! The common parts of commands that read an archive: restore points, temporary files, progress, and errors that suggest a remedy.
+//! The common parts of commands that read an archive: restore points, temporary files, progress,
+//! and errors that suggest a remedy.
 
 use std::io::IsTerminal;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,12 +37,14 @@ pub(super) fn parse_restore_point(text: &str, now: Duration) -> Outcome<RestoreP
     let point = revision.or_else(|| time().or_else(age).map(RestorePoint::Time));
     point.ok_or_else(|| {
         Failure::bad_args(format!(
-            "{text:?} is not {RESTORE_POINT_HELP}. A time ends with Z or with an offset such as +01:00"
+            "{text:?} is not {RESTORE_POINT_HELP}. A time ends with Z or with an offset such as \
+             +01:00"
         ))
     })
 }
 
-/// Reads the restore point of a flag, if it is given. An empty value is an error, because it usually comes from an unset variable.
+/// Reads the restore point of a flag, if it is given. An empty value is an error, because it
+/// usually comes from an unset variable.
 pub(super) fn restore_point_of(
     shell: &Shell,
     matches: &clap::ArgMatches,
@@ -64,8 +67,9 @@ pub(super) fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
         let is_bucket = ["s3://", "gs://", "az://"].iter().any(|scheme| url.starts_with(scheme));
         return match is_bucket && !shell.globals.allows_unencrypted {
             true => Err(Failure::bad_args(
-                "an archive in a bucket needs --archive-key-file, and `archive keygen` makes one. With --allow-unencrypted instead, \
-                 whoever can read the bucket has all secrets, and whoever can write it controls a restore",
+                "an archive in a bucket needs --archive-key-file, and `archive keygen` makes one. \
+                 With --allow-unencrypted instead, whoever can read the bucket has all secrets, \
+                 and whoever can write it controls a restore",
             )),
             false => Ok(Keys::default()),
         };
@@ -80,7 +84,8 @@ pub(super) fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
         .map_err(|error| failed(format!("the key file {}: {error}", path.display())))
 }
 
-/// Examines an archive, and compares it with the cluster if that responds. This is the verdict of `archive status`.
+/// Examines an archive, and compares it with the cluster if that responds. This is the verdict of
+/// `archive status`.
 pub(super) async fn examine(
     shell: &Shell,
     url: &str,
@@ -131,7 +136,8 @@ pub(super) async fn present(shell: &Shell, client: &Client, key: Bytes) -> Outco
     Ok(client.range(request, shell.limit()).await?.header.unwrap_or_default())
 }
 
-/// Waits a little for a restore point that is still on its way into the archive. Returns whether it has arrived.
+/// Waits a little for a restore point that is still on its way into the archive. Returns whether it
+/// has arrived.
 pub(super) async fn wait_for(
     shell: &Shell,
     archive: &Archive,
@@ -155,7 +161,8 @@ pub(super) async fn wait_for(
     }
 }
 
-/// Fetches a restore point. If that fails, the error names the unusable objects and the restore points that are left.
+/// Fetches a restore point. If that fails, the error names the unusable objects and the restore
+/// points that are left.
 pub(super) async fn state(shell: &Shell, archive: &Archive, point: RestorePoint) -> Outcome<State> {
     wait_for(shell, archive, point).await?;
     explain(archive, point, archive.state(point, &scratch()).await).await
@@ -175,7 +182,8 @@ pub(super) async fn explain<T>(
         Err(Error::RestorePoint(reason)) => reason,
         Err(Error::Mismatch(reason)) => {
             return Err(failed(format!(
-                "{reason}. Choose an earlier restore point. As a last resort, `archive restore --skip-hash-check` restores it anyway"
+                "{reason}. Choose an earlier restore point. As a last resort, `archive restore \
+                 --skip-hash-check` restores it anyway"
             )));
         }
         Err(error) => return Err(failed(error)),

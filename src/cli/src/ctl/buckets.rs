@@ -1,4 +1,5 @@
-//! The real object stores of archives. Credentials and endpoints come from each provider's usual environment variables.
+//! The real object stores of archives. Credentials and endpoints come from each provider's usual
+//! environment variables.
 
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -19,13 +20,15 @@ use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, PutMode,
 
 use super::failure::{Failure, Outcome, failed};
 
-/// A request fails if nothing arrives for this long. A limit for the whole request would never let a large object pass a slow link.
+/// A request fails if nothing arrives for this long. A limit for the whole request would never let
+/// a large object pass a slow link.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// An upload shows no progress, so it gets one more second for this many bytes.
 const UPLOAD_BYTES_PER_SECOND: u64 = 50_000;
 
-/// Opens the place that a URL names. With `creates`, it makes a missing local directory, which only its owner can read.
+/// Opens the place that a URL names. With `creates`, it makes a missing local directory, which only
+/// its owner can read.
 pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<dyn Bucket>> {
     // An error means that there already is a provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -67,7 +70,8 @@ pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<d
     Ok(Arc::new(Store { objects, runtime: runtime.clone() }))
 }
 
-/// Reads each provider's settings from the environment, and lifts the library's time limit for a whole request.
+/// Reads each provider's settings from the environment, and lifts the library's time limit for a
+/// whole request.
 fn builders() -> (AmazonS3Builder, GoogleCloudStorageBuilder, MicrosoftAzureBuilder) {
     let (limit, day) = (ClientConfigKey::Timeout, "24h");
     (
@@ -157,7 +161,8 @@ impl Bucket for Store {
     }
 }
 
-/// Adds the first cause to an error. Without it, a refused connection and a wrong certificate have the same message.
+/// Adds the first cause to an error. Without it, a refused connection and a wrong certificate have
+/// the same message.
 fn explained(error: Error) -> io::Error {
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |it| it.source());
     let (text, cause) =
@@ -190,13 +195,16 @@ mod tests {
         fn now(&self) -> rt::Instant { unreachable!() }
         fn wall(&self) -> Duration { unreachable!() }
         fn random_u64(&self) -> u64 { unreachable!() }
-        fn spawn_boxed(&self, _: rt::Executor, _: &str, _: rt::BoxFuture<'static, ()>) -> rt::TaskHandle { unreachable!() }
+        fn spawn_boxed(&self, _: rt::Executor, _: &str, _: rt::BoxFuture<'static, ()>)
+            -> rt::TaskHandle { unreachable!() }
         fn for_peers(&self) -> Runtime { unreachable!() }
         fn for_clients(&self) -> Vec<Runtime> { unreachable!() }
         fn worker(&self, _: &str) -> rt::Worker { unreachable!() }
         fn computer(&self, _: &str, _: bool) -> rt::Worker { unreachable!() }
-        fn listen(&self, _: &rt::Address) -> rt::BoxFuture<'_, io::Result<Box<dyn rt::Listener>>> { unreachable!() }
-        fn connect(&self, _: &rt::Address) -> rt::BoxFuture<'_, io::Result<Box<dyn rt::Stream>>> { unreachable!() }
+        fn listen(&self, _: &rt::Address) -> rt::BoxFuture<'_, io::Result<Box<dyn rt::Listener>>>
+            { unreachable!() }
+        fn connect(&self, _: &rt::Address) -> rt::BoxFuture<'_, io::Result<Box<dyn rt::Stream>>>
+            { unreachable!() }
         fn disk(&self) -> Arc<dyn rt::Disk> { unreachable!() }
         fn crash_point(&self, _: &str) {}
     }

@@ -26,7 +26,7 @@ pub fn root() -> Command {
 
 /// The last line of every help text.
 pub const OPTIONS_HINT: &str = "Use \"mainstayctl options\" for a list of global command-line \
-                                       options (applies to all commands).";
+                                options (applies to all commands).";
 
 /// Reads a command line.
 pub fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
@@ -48,7 +48,8 @@ pub fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
             if !parent.has_subcommands() {
                 return Ok(matches);
             }
-            // A group without a command or with an unknown one prints its help text. This is not an error.
+            // A group without a command or with an unknown one prints its help text. This is not an
+            // error.
             match below.subcommand() {
                 Some((child, _)) if parent.find_subcommand(child).is_some() => Ok(matches),
                 unknown => {
@@ -108,7 +109,8 @@ mod tests {
         let (_, lease) = matches.subcommand().expect("a group");
         let (name, below) = lease.subcommand().expect("a command");
         assert_eq!((name, below.flag("keys")), ("timetolive", true));
-        // Words after `--` are not commands, and neither is a value that is equal to the name of a command.
+        // Words after `--` are not commands, and neither is a value that is equal to the name of a
+        // command.
         let matches = read("ctl -w put get -- put").ok().expect("it parses");
         let (name, below) = matches.subcommand().expect("a command");
         assert_eq!((name, below.string("write-out")), ("get", "put"));
@@ -139,7 +141,12 @@ mod tests {
         assert_eq!(error("ctl get --rev"), (1, "Error: flag needs an argument: --rev".to_owned()));
         assert_eq!(
             error("ctl get --rev=x a"),
-            (1, "Error: invalid argument \"x\" for \"--rev\" flag: strconv.ParseInt: parsing \"x\": invalid syntax".to_owned())
+            (
+                1,
+                "Error: invalid argument \"x\" for \"--rev\" flag: strconv.ParseInt: parsing \
+                 \"x\": invalid syntax"
+                    .to_owned()
+            )
         );
         assert_eq!(error("ctl lease nonsense").0, 0);
         assert_eq!(error("ctl").0, 0);

@@ -1,4 +1,5 @@
-//! The command `completion` of both command lines. The scripts are made from the same definitions that parse the commands.
+//! The command `completion` of both command lines. The scripts are made from the same definitions
+//! that parse the commands.
 
 use std::str::FromStr;
 

@@ -1,7 +1,9 @@
-//! Compares the keys of the voters, for `top` and `doctor`. Each voter hashes its whole store for that.
+//! Compares the keys of the voters, for `top` and `doctor`. Each voter hashes its whole store for
+//! that.
 //!
-//! After a consistent read, a member has every revision that any member had before. If it lacks one, its data differs. The
-//! others are compared by their hashes at that revision, which are only comparable at the same compact revision.
+//! After a consistent read, a member has every revision that any member had before. If it lacks
+//! one, its data differs. The others are compared by their hashes at that revision, which are only
+//! comparable at the same compact revision.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -74,8 +76,9 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
         return Comparison { verdict: Verdict::Equal, left_out: Vec::new() };
     }
     let mut compactions_before = Vec::new();
-    // NB: At the compact revision itself, etcd rejects the request or responds from a memory that a restart erases. So the second
-    // round asks for the current revision, which is the same everywhere in an idle cluster.
+    // NB: At the compact revision itself, etcd rejects the request or responds from a memory that a
+    // restart erases. So the second round asks for the current revision, which is the same
+    // everywhere in an idle cluster.
     for asks_for_current in [false, true, false] {
         let first = join_all(voters.iter().map(|it| revision(it, limit))).await;
         let newest = first.iter().flatten().copied().max().unwrap_or(0);
@@ -96,7 +99,8 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
         let all = |of: fn(&Hash) -> i64| hashes.values().flatten().map(of).collect::<Vec<_>>();
         let (revisions, compactions) = (all(|it| it.revision), all(|it| it.compact_revision));
         let is_uniform = compactions.windows(2).all(|pair| pair[0] == pair[1]);
-        // A compaction is in the log. If the compact revisions stay different, no compaction has come in between.
+        // A compaction is in the log. If the compact revisions stay different, no compaction has
+        // come in between.
         let is_comparable = revisions.iter().all(|it| *it == newest)
             && (is_uniform || compactions == compactions_before);
         let was_compacted = left_out.iter().any(|reason| reason.contains("has been compacted"));
@@ -130,7 +134,8 @@ async fn hash(
     let (request, limit) = (HashKvRequest { revision: asked }, limit.max(HASH_LIMIT));
     let response = voter.client.as_ref()?.hash_kv(request, Some(limit)).await;
     let it = response.map_err(|error| format!("gives no hash: {}", Silence::from(error).reason))?;
-    // The header has the hashed revision or a later one. So if all headers have `newest`, all have hashed that.
+    // The header has the hashed revision or a later one. So if all headers have `newest`, all have
+    // hashed that.
     let revision = if asked == 0 { it.header.unwrap_or_default().revision } else { asked };
     Ok(Some(Hash { revision, compact_revision: it.compact_revision, hash: it.hash }))
 }

@@ -1,8 +1,8 @@
 //! The flags that every command has, and the environment variables for them.
 //!
-//! The name of a variable is `ETCDCTL_` followed by the flag's name in capital letters. Empty or invalid
-//! variables are ignored. If a flag and its variable are both set, this is an error, even if they are equal.
-//! Commands without a connection to a server ignore the environment.
+//! The name of a variable is `ETCDCTL_` followed by the flag's name in capital letters. Empty or
+//! invalid variables are ignored. If a flag and its variable are both set, this is an error, even
+//! if they are equal. Commands without a connection to a server ignore the environment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -49,13 +49,15 @@ pub(crate) struct Globals {
     pub allows_unencrypted: bool,
 }
 
-/// The flags that etcdctl lacks. Their variables have a prefix of their own, because etcdctl warns of unknown ones.
+/// The flags that etcdctl lacks. Their variables have a prefix of their own, because etcdctl warns
+/// of unknown ones.
 const OWN_VARIABLES: [(&str, &str); 2] = [
     ("archive-key-file", "MAINSTAY_ARCHIVE_KEY_FILE"),
     ("allow-unencrypted", "MAINSTAY_ARCHIVE_ALLOW_UNENCRYPTED"),
 ];
 
-/// The definitions of the global flags. They are hidden in the help of each command, and `options` lists them.
+/// The definitions of the global flags. They are hidden in the help of each command, and `options`
+/// lists them.
 pub(crate) fn flags() -> Vec<Arg> {
     let flags = vec![
         list("endpoints", "gRPC endpoints").default_value("127.0.0.1:2379"),
@@ -85,7 +87,8 @@ pub(crate) fn flags() -> Vec<Arg> {
         text("user", "username[:password] for authentication (prompt if password is not supplied)"),
         text(
             "password",
-            "password for authentication (if this option is used, --user option shouldn't include password)",
+            "password for authentication (if this option is used, --user option shouldn't include \
+             password)",
         ),
         text("auth-jwt-token", "a signed token for authentication, in place of user and password"),
         text(
@@ -100,7 +103,8 @@ pub(crate) fn flags() -> Vec<Arg> {
     flags.into_iter().map(|flag| flag.global(true).hide(true)).collect()
 }
 
-/// The values from the command line. If a flag is missing there, the value comes from the environment.
+/// The values from the command line. If a flag is missing there, the value comes from the
+/// environment.
 pub(crate) struct Merged<'a> {
     matches: &'a ArgMatches,
     environment: &'a BTreeMap<String, String>,
@@ -184,8 +188,8 @@ impl<'a> Merged<'a> {
         usize::try_from(value).ok().filter(|value| *value > 0)
     }
 
-    /// Returns the name of a file. An empty name is an error, because it usually comes from an unset variable
-    /// in a script.
+    /// Returns the name of a file. An empty name is an error, because it usually comes from an
+    /// unset variable in a script.
     fn file(&self, name: &str) -> Outcome<Option<PathBuf>> {
         let value = self.text(name);
         if value.is_empty() {
@@ -237,8 +241,8 @@ impl Globals {
         })
     }
 
-    /// Replaces the endpoints by those in the SRV records of a DNS domain, if there is one. If it lists none that may be
-    /// used, the endpoints stay.
+    /// Replaces the endpoints by those in the SRV records of a DNS domain, if there is one. If it
+    /// lists none that may be used, the endpoints stay.
     pub(crate) async fn discover(&mut self, dns: &dyn Resolver) -> Outcome {
         if self.discovery_srv.is_empty() {
             return Ok(());
@@ -285,7 +289,8 @@ impl Globals {
     }
 }
 
-/// Formats a variable with its value, but hides passwords and tokens. `ETCDCTL_USER` may be `name:password`.
+/// Formats a variable with its value, but hides passwords and tokens. `ETCDCTL_USER` may be
+/// `name:password`.
 fn setting(variable: &str, value: &str) -> String {
     let secret = ["PASS", "TOKEN", "SECRET"].iter().any(|word| variable.contains(word));
     match value.split_once(':') {

@@ -1,7 +1,8 @@
-//! Parses the lines that a user types in `txn` and `watch -i`. They have words with quotes and Go's escapes.
+//! Parses the lines that a user types in `txn` and `watch -i`. They have words with quotes and Go's
+//! escapes.
 
-/// Splits a line into words. A word is `"…"` with Go's escapes, `'…'` without escapes, or a sequence without
-/// spaces. A quote without an end is skipped.
+/// Splits a line into words. A word is `"…"` with Go's escapes, `'…'` without escapes, or a
+/// sequence without spaces. A quote without an end is skipped.
 pub(super) fn words(line: &[u8]) -> Vec<Vec<u8>> {
     let mut words = Vec::new();
     let mut rest = line;
@@ -32,8 +33,8 @@ pub(super) fn words(line: &[u8]) -> Vec<Vec<u8>> {
     words
 }
 
-/// Parses a string at the beginning: with double quotes and Go's escapes, or with backquotes and without
-/// escapes.
+/// Parses a string at the beginning: with double quotes and Go's escapes, or with backquotes and
+/// without escapes.
 pub(super) fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     if let Some(raw) = text.strip_prefix(b"`") {
         let end = raw.iter().position(|byte| *byte == b'`')?;

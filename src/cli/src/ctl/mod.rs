@@ -1,13 +1,14 @@
-//! `mainstayctl`: the command line client. Its commands, output and exit codes are those of etcdctl.
+//! `mainstayctl`: the command line client. Its commands, output and exit codes are those of
+//! etcdctl.
 //!
 //! ```text
 //!   arguments ──cli──→ a clap definition per command ──commands──→ client ──→ response ──printer──→ stdout
 //!   ETCDCTL_… ──globals──↗                                            └──failure──→ stderr, exit code
 //! ```
 //!
-//! The results on stdout, the line `Error: …` on stderr and the exit code are byte for byte those of etcdctl
-//! 3.7. Scripts depend on them. Only the help texts come from clap, which makes them from the same definitions
-//! that parse and complete commands.
+//! The results on stdout, the line `Error: …` on stderr and the exit code are byte for byte those
+//! of etcdctl 3.7. Scripts depend on them. Only the help texts come from clap, which makes them
+//! from the same definitions that parse and complete commands.
 
 mod archives;
 mod buckets;
@@ -47,7 +48,8 @@ use self::printer::{Format, Printable, Style};
 /// The name of the program in its messages.
 pub const NAME: &str = "mainstayctl";
 
-/// Makes a future that waits for a signal to stop. From that moment on, such a signal does not end the process.
+/// Makes a future that waits for a signal to stop. From that moment on, such a signal does not end
+/// the process.
 pub type Signals = Box<dyn Fn() -> std::io::Result<BoxFuture<'static, &'static str>> + Send + Sync>;
 
 /// Runs a command line and returns the exit code. The first argument is the name of the program.
@@ -57,7 +59,8 @@ pub fn run(
     environment: BTreeMap<String, String>,
     signals: Signals,
 ) -> BoxFuture<'static, u8> {
-    // NB: Without the box, the compiler would translate all commands in the program instead of this library.
+    // NB: Without the box, the compiler would translate all commands in the program instead of this
+    // library.
     Box::pin(execute(runtime, args, environment, signals))
 }
 
@@ -134,7 +137,8 @@ impl Shell {
         let credentials = if !it.auth_jwt_token.is_empty() {
             Credentials::Token(it.auth_jwt_token.clone())
         } else if user.is_empty() || password.is_empty() {
-            // As in etcd's client, a user without a password, or a password without a user, means no credentials.
+            // As in etcd's client, a user without a password, or a password without a user, means
+            // no credentials.
             Credentials::None
         } else {
             Credentials::Password { user, password }

@@ -1,8 +1,9 @@
-//! Asks all members of a cluster for their state, for `top` and `doctor`. One endpoint is enough to find the others.
+//! Asks all members of a cluster for their state, for `top` and `doctor`. One endpoint is enough to
+//! find the others.
 //!
-//! No request needs a quorum, and all members are asked at once. A response counts for the member whose id it carries. So a
-//! load balancer or an advertised `localhost` cannot make one member pass for another.
-//! Only a member under repair, which may have no id, is known by its URL.
+//! No request needs a quorum, and all members are asked at once. A response counts for the member
+//! whose id it carries. So a load balancer or an advertised `localhost` cannot make one member pass
+//! for another. Only a member under repair, which may have no id, is known by its URL.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +32,8 @@ pub(super) struct Probe {
     pub members: Vec<Seen>,
     /// Whether a member has listed the members.
     pub is_listed: bool,
-    /// The endpoints that belong to another cluster than the first one that responds. That cluster may have the same id.
+    /// The endpoints that belong to another cluster than the first one that responds. That cluster
+    /// may have the same id.
     pub foreign_endpoints: Vec<String>,
 }
 
@@ -39,7 +41,8 @@ pub(super) struct Probe {
 #[derive(Clone)]
 pub(super) struct Seen {
     pub member: Member,
-    /// The URL that has responded, or else one that was tried. It is empty for a member that has never started.
+    /// The URL that has responded, or else one that was tried. It is empty for a member that has
+    /// never started.
     pub endpoint: String,
     pub status: Result<StatusResponse, Silence>,
     pub metrics: Option<Reading>,
@@ -96,7 +99,8 @@ impl Seen {
         self.member.is_learner && self.flag("read-replica").is_some()
     }
 
-    /// Tells whether the metrics show a member without a leader. Nobody can authenticate there, so it may not report its status.
+    /// Tells whether the metrics show a member without a leader. Nobody can authenticate there, so
+    /// it may not report its status.
     pub fn runs_without_leader(&self) -> bool {
         self.metric("etcd_server_has_leader") == Some(0.0)
     }
@@ -116,7 +120,8 @@ impl Seen {
         self.status.is_err() && (self.repair().is_some() || self.import_stage().is_some())
     }
 
-    /// Returns the member's stats since the oldest of these probes that has reached the same process.
+    /// Returns the member's stats since the oldest of these probes that has reached the same
+    /// process.
     pub fn stats<'s>(&self, earlier: impl IntoIterator<Item = &'s Probe>) -> Stats {
         let Some(now) = &self.metrics else { return Stats::default() };
         let started = |seen: &Seen| seen.metric("process_start_time_seconds");
@@ -192,7 +197,8 @@ impl Probe {
     }
 }
 
-/// Makes probes of one cluster. It keeps its connections, and remembers the members while nobody responds.
+/// Makes probes of one cluster. It keeps its connections, and remembers the members while nobody
+/// responds.
 pub(super) struct Prober<'s> {
     shell: &'s Shell,
     /// The time limit of each request.
@@ -218,15 +224,16 @@ impl Responses {
         self.status.as_ref().ok()?.header.as_ref().map(|it| (it.cluster_id, it.member_id))
     }
 
-    /// Returns the start of the member's process. Behind a load balancer, the metrics may be those of another member.
+    /// Returns the start of the member's process. Behind a load balancer, the metrics may be those
+    /// of another member.
     fn started(&self) -> Option<f64> {
         let (scrape, id) = (&self.metrics.as_ref()?.scrape, format!("{:x}", self.ids()?.1));
         scrape.sum("etcd_server_id", Some(("server_id", &[&id])))?;
         scrape.value("process_start_time_seconds")
     }
 
-    /// Tells whether two responses with the same cluster id come from separate clusters. Restores with the same flags give
-    /// such clusters, and so does `--force-new-cluster`.
+    /// Tells whether two responses with the same cluster id come from separate clusters. Restores
+    /// with the same flags give such clusters, and so does `--force-new-cluster`.
     fn is_split_from(&self, other: &Self) -> bool {
         if self.ids() == other.ids() {
             // One id stands for two processes, or for two members with their own URLs.
@@ -360,8 +367,8 @@ impl<'s> Prober<'s> {
         }
     }
 
-    /// Keeps the URL at which a member has responded, and all URLs of the other members. Returns the position of the first new
-    /// client.
+    /// Keeps the URL at which a member has responded, and all URLs of the other members. Returns
+    /// the position of the first new client.
     fn update_clients(&mut self, all: &[Responses]) -> usize {
         let urls = |member: &Member| match self.response_of(member, all) {
             Some(response) => vec![response.endpoint.clone()],

@@ -35,7 +35,8 @@ pub(super) fn new_password(user: &str) -> Outcome<String> {
     Ok(first)
 }
 
-/// Asks whether the command may go on. It fails unless the user says yes, and if there is no terminal to ask at.
+/// Asks whether the command may go on. It fails unless the user says yes, and if there is no
+/// terminal to ask at.
 pub(super) fn confirm(question: &str) -> Outcome {
     if !std::io::stdin().is_terminal() {
         return Err(failed(

@@ -1,4 +1,5 @@
-//! Makes the data directory of a new cluster's member from a backup, for `snapshot restore` and `archive restore`.
+//! Makes the data directory of a new cluster's member from a backup, for `snapshot restore` and
+//! `archive restore`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -56,7 +57,12 @@ pub(crate) fn with_flags(command: Command) -> Command {
 
 /// Returns the flag that limits the format level of a new store.
 pub(crate) fn level_flag() -> clap::Arg {
-    integer("format-level-max", "the highest format level of the store, for a server of an older release; 0 means the newest").default_value("0")
+    integer(
+        "format-level-max",
+        "the highest format level of the store, for a server of an older release; 0 means the \
+         newest",
+    )
+    .default_value("0")
 }
 
 /// Returns the format level of a new store according to [`level_flag`].
@@ -133,7 +139,8 @@ impl Restore {
         self.config.initial_cluster.len() == 1
     }
 
-    /// Makes the data directory, and reports the steps on standard error. The directory stays locked as long as `unfinished` exists.
+    /// Makes the data directory, and reports the steps on standard error. The directory stays
+    /// locked as long as `unfinished` exists.
     pub fn run(
         self,
         runtime: &Runtime,
@@ -239,7 +246,8 @@ fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config>
     }))?;
     config.format_level_max = file.map_or(0, |file| file.format_level_max);
     if config.initial_cluster_follows {
-        // The server replaces the default of this flag by its own name and URLs, and etcdutl does not.
+        // The server replaces the default of this flag by its own name and URLs, and etcdutl does
+        // not.
         let url = Url::parse("http://localhost:2380").expect("it is one");
         config.initial_cluster = vec![("default".to_owned(), vec![url])];
     }
@@ -268,7 +276,8 @@ fn check_hash(image: &Image, skip: bool) -> Outcome {
     image.check_hash().map_err(failed)
 }
 
-/// Checks that nothing is overwritten. Both directories may exist, because they can be the roots of volumes.
+/// Checks that nothing is overwritten. Both directories may exist, because they can be the roots of
+/// volumes.
 fn check_room(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -313,7 +322,8 @@ fn move_aside(runtime: &Runtime, paths: &DataDirPaths, removals: &mut Removals) 
     Ok(())
 }
 
-/// Creates and locks the directories. If the restore does not finish, only those stay that existed before, and they are empty.
+/// Creates and locks the directories. If the restore does not finish, only those stay that existed
+/// before, and they are empty.
 fn occupy(
     runtime: &Runtime,
     paths: &DataDirPaths,
@@ -348,7 +358,8 @@ fn make(
     unfinished: &Unfinished,
 ) -> Result<(i64, usize), MakeError> {
     let mut told = (0, 0);
-    // Only the long step, which stays within the store's directory, may run while a signal removes the files.
+    // Only the long step, which stays within the store's directory, may run while a signal removes
+    // the files.
     let mut held = Some(unfinished.hold());
     let fill = |dir: &Path| -> Result<_, MakeError> {
         held = None;

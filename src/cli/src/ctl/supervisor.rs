@@ -1,7 +1,9 @@
-//! The shell commands that control a member. They depend on what runs it: systemd, a static pod or the chart.
+//! The shell commands that control a member. They depend on what runs it: systemd, a static pod or
+//! the chart.
 //!
-//! kubeadm names each member after its node, and the store itself holds those nodes and their pods. So the keys tell which
-//! supervisor a cluster has. If no member can be read, the advice has the commands for both.
+//! kubeadm names each member after its node, and the store itself holds those nodes and their pods.
+//! So the keys tell which supervisor a cluster has. If no member can be read, the advice has the
+//! commands for both.
 
 use std::time::Duration;
 
@@ -80,7 +82,8 @@ impl Supervisor {
             .value_parser(["systemd", "static-pod", "helm"])
     }
 
-    /// Returns the supervisor that the flag or the variable names, or else the one that the keys of a member show.
+    /// Returns the supervisor that the flag or the variable names, or else the one that the keys of
+    /// a member show.
     pub async fn find(
         matches: &ArgMatches,
         variable: Option<&String>,
@@ -114,7 +117,8 @@ impl Supervisor {
         Some(Self::Systemd)
     }
 
-    /// Returns the supervisors that need advice. Each comes with the words that tell it from the other one, if there are two.
+    /// Returns the supervisors that need advice. Each comes with the words that tell it from the
+    /// other one, if there are two.
     pub fn candidates(found: Option<Self>) -> Vec<(Self, &'static str)> {
         let label = |it| match it {
             Self::Systemd => (it, " (with systemd)"),
@@ -131,7 +135,8 @@ impl Supervisor {
         let file_limit = |unit: &str, files| {
             let dir = format!("/etc/systemd/system/{unit}.service.d");
             format!(
-                "mkdir -p {dir} && printf '[Service]\\nLimitNOFILE={files}\\n' | tee {dir}/nofile.conf && systemctl daemon-reload"
+                "mkdir -p {dir} && printf '[Service]\\nLimitNOFILE={files}\\n' | tee \
+                 {dir}/nofile.conf && systemctl daemon-reload"
             )
         };
         let pod = "-n ${NAMESPACE:?} pod/${POD:?}";
@@ -150,8 +155,8 @@ impl Supervisor {
                 let volume = "kubectl get -n $NAMESPACE pvc/data-$POD -o jsonpath={..volumeName}";
                 let retain = "'spec: {persistentVolumeReclaimPolicy: Retain}'";
                 format!(
-                    "kubectl patch pv $({volume}) -p {retain} && \
-                     kubectl delete --wait=false {pod} pvc/data-$POD"
+                    "kubectl patch pv $({volume}) -p {retain} && kubectl delete --wait=false \
+                     {pod} pvc/data-$POD"
                 )
             }
             (Self::Helm, Action::Set(flags)) => {
@@ -165,7 +170,8 @@ impl Supervisor {
                 let copy = format!("cp -a {dir} {dir}.$(date +%s)");
                 let (stop, start) = (also(Action::Stop), also(Action::Start));
                 format!(
-                    "test -d {dir}/member && {stop} && {copy} && mainstayutl rebuild {dir} && {start}"
+                    "test -d {dir}/member && {stop} && {copy} && mainstayutl rebuild {dir} && \
+                     {start}"
                 )
             }
             (Self::Systemd, Action::ReadLog) => format!("journalctl -u {service} -n 50"),
@@ -176,7 +182,8 @@ impl Supervisor {
             (Self::Systemd, Action::Start) => format!("systemctl start {service}"),
             (Self::Systemd, Action::Stop) => format!("systemctl stop {service}"),
             (Self::Systemd, Action::Restart) => format!("systemctl restart {service}"),
-            // A member does not start with both a flag and its variable, and it ignores the variables if it has a configuration file.
+            // A member does not start with both a flag and its variable, and it ignores the
+            // variables if it has a configuration file.
             (Self::Systemd, Action::Set(flags)) => {
                 let names: Vec<_> =
                     flags.iter().map(|(flag, _)| *flag).chain(["config-file"]).collect();
@@ -185,8 +192,9 @@ impl Supervisor {
                     .map(|(flag, value)| format!("{}={value}", variable_of(flag)))
                     .collect();
                 format!(
-                    "! grep -aoE '{}' /proc/$(systemctl show -p MainPID --value {service})/cmdline && \
-         printf '\\n%s\\n' {} | tee -a /etc/default/{service} && {}   # if this only prints a flag, change that one",
+                    "! grep -aoE '{}' /proc/$(systemctl show -p MainPID --value \
+                     {service})/cmdline && printf '\\n%s\\n' {} | tee -a /etc/default/{service} \
+                     && {}   # if this only prints a flag, change that one",
                     names.join("|"),
                     lines.join(" "),
                     also(Action::Restart)
@@ -223,7 +231,8 @@ impl Supervisor {
     }
 }
 
-/// Returns the commands that stop the static pod and wait for that. A member closes its peer port last.
+/// Returns the commands that stop the static pod and wait for that. A member closes its peer port
+/// last.
 fn stop_pod() -> [String; 2] {
     [
         format!("mv {MANIFEST} {PARKED}"),

@@ -39,8 +39,8 @@ const LIGHT: TableStyle = TableStyle::new()
     .content_lines(ContentLineStyle::new('│', '│', '│'))
     .bottom_border(LineStyle::new('└', '─', '┴', '┘'));
 
-/// Draws a table with thin lines. The headers are in capital letters and centred, and the cells are aligned to
-/// the right.
+/// Draws a table with thin lines. The headers are in capital letters and centred, and the cells are
+/// aligned to the right.
 pub(crate) fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
     let mut table = Table::new();
     table.load_style(LIGHT).set_content_arrangement(ContentArrangement::Disabled);

@@ -1,7 +1,9 @@
-//! Removes the files of a command that does not finish, because of an error or because of SIGTERM, SIGINT or SIGHUP.
+//! Removes the files of a command that does not finish, because of an error or because of SIGTERM,
+//! SIGINT or SIGHUP.
 //!
-//! A restore blocks its thread for minutes, so another thread waits for the signal. It removes the files and ends the process with
-//! that signal. A mutex keeps the command from creating or completing anything meanwhile.
+//! A restore blocks its thread for minutes, so another thread waits for the signal. It removes the
+//! files and ends the process with that signal. A mutex keeps the command from creating or
+//! completing anything meanwhile.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -14,7 +16,8 @@ use super::failure::{Outcome, failed};
 /// A removal can fail because the command has just added a file to the directory.
 const ATTEMPTS: usize = 3;
 
-/// The files of a running command. Dropping this removes them, unless [`Unfinished::keep`] was called.
+/// The files of a running command. Dropping this removes them, unless [`Unfinished::keep`] was
+/// called.
 pub(crate) struct Unfinished(Arc<Mutex<Removals>>);
 
 /// The steps that remove the files. They run in reverse order.
@@ -26,7 +29,8 @@ pub(crate) struct Removals {
 }
 
 impl Unfinished {
-    /// Begins to wait for a signal. Call it early, because the first process of a container ignores signals until then.
+    /// Begins to wait for a signal. Call it early, because the first process of a container ignores
+    /// signals until then.
     pub fn new(runtime: &Runtime) -> Outcome<Self> {
         let (signal, hangup) = stop_signal()
             .and_then(|stop| Ok((stop, hangup_signal()?)))
@@ -42,7 +46,8 @@ impl Unfinished {
             let mut removals = shared.lock().unwrap_or_else(PoisonError::into_inner);
             if !removals.is_over {
                 removals.run();
-                // A shell leaves its loop only if the signal ends the process. The first process cannot end like that.
+                // A shell leaves its loop only if the signal ends the process. The first process
+                // cannot end like that.
                 if std::process::id() != 1 {
                     let _ = signal_hook::low_level::emulate_default_handler(number);
                 }
@@ -52,7 +57,8 @@ impl Unfinished {
         Ok(Self(removals))
     }
 
-    /// Makes a signal wait until the result is dropped. Create a file and add its removal in that time.
+    /// Makes a signal wait until the result is dropped. Create a file and add its removal in that
+    /// time.
     pub fn hold(&self) -> MutexGuard<'_, Removals> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -97,8 +97,8 @@ pub(super) fn migration() -> Command {
 /// The versions of etcd whose storage etcdutl can migrate.
 const MINORS: std::ops::RangeInclusive<u32> = 5..=7;
 
-/// Mainstay's files do not depend on the version of the cluster, so there is never anything to migrate. The command checks
-/// its arguments and says what to do instead.
+/// Mainstay's files do not depend on the version of the cluster, so there is never anything to
+/// migrate. The command checks its arguments and says what to do instead.
 pub(super) fn run_migration(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let dir: &PathBuf = matches.get_one("data-dir").expect("the parser requires it");
     let target = matches.string("target-version");
@@ -112,16 +112,16 @@ pub(super) fn run_migration(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Ve
     }
     if is_etcds(disk, dir) {
         return Err(failed(format!(
-            "{} holds the data of etcd. Migrate it with etcdutl before you start another version of etcd. \
-             Mainstay reads all versions from 3.5 on",
+            "{} holds the data of etcd. Migrate it with etcdutl before you start another version \
+             of etcd. Mainstay reads all versions from 3.5 on",
             dir.display()
         )));
     }
     Storage::close(member_store(disk, dir)?).wait();
     Ok(format!(
-        "Nothing to migrate: the files of Mainstay are the same for every version of the cluster, and a newer \
-         release converts them when it starts. To move this data to etcd {target}, save a backup \
-         (mainstayctl snapshot save) and restore it with etcdutl.\n"
+        "Nothing to migrate: the files of Mainstay are the same for every version of the cluster, \
+         and a newer release converts them when it starts. To move this data to etcd {target}, \
+         save a backup (mainstayctl snapshot save) and restore it with etcdutl.\n"
     )
     .into_bytes())
 }

@@ -1,4 +1,5 @@
-//! `hashkv`: the hash of all keys at one revision, of a stopped member, a backup or a database of etcd's.
+//! `hashkv`: the hash of all keys at one revision, of a stopped member, a backup or a database of
+//! etcd's.
 
 use std::path::{Path, PathBuf};
 

@@ -1,23 +1,27 @@
-//! `mainstayutl` works with backups and with the data directory of a stopped member. Its messages are those of etcdutl.
+//! `mainstayutl` works with backups and with the data directory of a stopped member. Its messages
+//! are those of etcdutl.
 //!
 //! - `snapshot status FILE` checks a backup and prints its stats.
-//! - `snapshot restore FILE` creates the data directory of a new cluster's member. Backups of etcd work as well,
-//!   because both servers use the same format. FILE can also be a data directory that does not start, whose data is then
-//!   salvaged.
+//! - `snapshot restore FILE` creates the data directory of a new cluster's member. Backups of etcd
+//!   work as well, because both servers use the same format. FILE can also be a data directory that
+//!   does not start, whose data is then salvaged.
 //! - `import --data-dir DIR` converts the data of a stopped etcd member before the server's start.
-//! - `hashkv PATH` computes the hash of the keys in a data directory, a backup or a database of etcd. `endpoint hashkv`
-//!   returns the same number for the same revision.
-//! - `defrag` shrinks the store of a stopped member. `mainstayctl defrag` does it while the member serves.
+//! - `hashkv PATH` computes the hash of the keys in a data directory, a backup or a database of
+//!   etcd. `endpoint hashkv` returns the same number for the same revision.
+//! - `defrag` shrinks the store of a stopped member. `mainstayctl defrag` does it while the member
+//!   serves.
 //! - `migrate` says that there is nothing to migrate, and what to do instead.
-//! - `rebuild DATA_DIR` replaces the store of a member with wrong or damaged data. The member copies the state of
-//!   another member at its next start.
+//! - `rebuild DATA_DIR` replaces the store of a member with wrong or damaged data. The member
+//!   copies the state of another member at its next start.
 //! - `version`, `completion`, `help`.
 //!
-//! Like etcdutl, it reports its steps on standard error, and scripts wait for these lines. Results go to standard output.
+//! Like etcdutl, it reports its steps on standard error, and scripts wait for these lines. Results
+//! go to standard output.
 //!
-//! The tool takes the same lock on a data directory as the server. So it rejects the directory of a running
-//! member. NB: If a member was killed, some acknowledged writes may only be in its log, because the store is behind the
-//! log. `hashkv` includes them after the member has started again. A member that was stopped has stored everything.
+//! The tool takes the same lock on a data directory as the server. So it rejects the directory of a
+//! running member. NB: If a member was killed, some acknowledged writes may only be in its log,
+//! because the store is behind the log. `hashkv` includes them after the member has started again.
+//! A member that was stopped has stored everything.
 
 mod defrag;
 mod hashkv;

@@ -29,10 +29,11 @@ pub(super) fn definition() -> Command {
             with_flags(Command::new("restore"))
                 .about("Restores a snapshot to a new data directory")
                 .long_about(
-                    "Makes the data directory of a new cluster's member from a backup.\n\n\
-                     FILE can also be the data directory of a member that does not start, or its data.mdb. The command \
-                     then salvages the store and the usable part of the log, and does not change them. It needs about \
-                     twice the size of the uncompressed data in $TMPDIR.",
+                    "Makes the data directory of a new cluster's member from a backup.\n\nFILE \
+                     can also be the data directory of a member that does not start, or its \
+                     data.mdb. The command then salvages the store and the usable part of the \
+                     log, and does not change them. It needs about twice the size of the \
+                     uncompressed data in $TMPDIR.",
                 )
                 .arg(file())
                 .arg(text("source-wal-dir", "the --wal-dir of the data directory to salvage"))
@@ -141,11 +142,12 @@ fn salvage(
     path: &Path,
     unfinished: &Unfinished,
 ) -> Outcome {
-    // Initial members that are salvaged from different directories would form one cluster with different data.
+    // Initial members that are salvaged from different directories would form one cluster with
+    // different data.
     if !restore.is_alone() {
         return Err(Failure::bad_args(
-            "a salvaged cluster starts with one member: name only this one in --initial-cluster, and add the others \
-             with `mainstayctl member add`",
+            "a salvaged cluster starts with one member: name only this one in --initial-cluster, \
+             and add the others with `mainstayctl member add`",
         ));
     }
     let mut removals = unfinished.hold();
@@ -167,16 +169,17 @@ fn salvage(
         "store-index": salvaged.store.0,
         "entries-from-log": salvaged.last.0 - salvaged.store.0,
     });
-    let text = "salvaged the store and the usable part of the log; later writes are lost. If clients may have seen a later \
-                revision, repeat this with --bump-revision and --mark-compacted";
+    let text = "salvaged the store and the usable part of the log; later writes are lost. If \
+                clients may have seen a later revision, repeat this with --bump-revision and \
+                --mark-compacted";
     log(runtime, LogLevel::Warn, text, &fields);
     Ok(())
 }
 
 fn unsalvaged(path: &Path, error: impl std::fmt::Display) -> Failure {
     failed(format!(
-        "cannot salvage {}: {error}. If its store is lost or damaged, give this command the directory of another member, or a \
-         backup",
+        "cannot salvage {}: {error}. If its store is lost or damaged, give this command the \
+         directory of another member, or a backup",
         path.display()
     ))
 }
@@ -201,7 +204,8 @@ mod tests {
         assert_eq!(text(Format::Simple), "2abff4a0, 38, 2, 25 kB, 3.7.0\n");
         assert_eq!(
             text(Format::Json),
-            "{\"hash\":717223072,\"revision\":38,\"totalKey\":2,\"totalSize\":24576,\"version\":\"3.7.0\"}\n"
+            "{\"hash\":717223072,\"revision\":38,\"totalKey\":2,\"totalSize\":24576,\"version\":\"\
+             3.7.0\"}\n"
         );
     }
 }

@@ -1,7 +1,8 @@
 //! A log file, which may be rotated.
 //!
-//! A full file is renamed to `NAME-TIME.EXT`, and a new one begins. The names and the limits are those of etcd's
-//! logging library, so that the same scripts find the old files. Old files are deleted right after a rotation.
+//! A full file is renamed to `NAME-TIME.EXT`, and a new one begins. The names and the limits are
+//! those of etcd's logging library, so that the same scripts find the old files. Old files are
+//! deleted right after a rotation.
 //!
 //! Left out: compressed files, and local time in names. The configuration warns about both.
 
@@ -31,8 +32,8 @@ impl LogFile {
         Ok(Self { path, file, bytes, rotation })
     }
 
-    /// Writes a line. If the file would become too large, the line begins a new file. If that is not possible, the line stands in
-    /// the old one.
+    /// Writes a line. If the file would become too large, the line begins a new file. If that is
+    /// not possible, the line stands in the old one.
     pub(super) fn write(&mut self, line: &[u8], now: SystemTime) -> io::Result<()> {
         let len = line.len() as u64;
         if let Some(rotation) = &self.rotation

@@ -1,4 +1,5 @@
-//! Writes lines to the journal of systemd. A line is one datagram: <https://systemd.io/JOURNAL_NATIVE_PROTOCOL>.
+//! Writes lines to the journal of systemd. A line is one datagram:
+//! <https://systemd.io/JOURNAL_NATIVE_PROTOCOL>.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;

@@ -1,17 +1,18 @@
 //! One output of the log: a queue of lines, and a thread that writes them.
 //!
-//! Writing a line may take for ever, because nobody reads the pipe, the disk hangs, or the journal is busy. So whoever logs
-//! only puts the line into the queue, and never waits. Each output has its own thread, so the outputs do not wait for one
-//! another either.
+//! Writing a line may take for ever, because nobody reads the pipe, the disk hangs, or the journal
+//! is busy. So whoever logs only puts the line into the queue, and never waits. Each output has its
+//! own thread, so the outputs do not wait for one another either.
 //!
 //! Invariants:
 //! - An output writes its lines in the order of the calls to [`Output::push`].
-//! - The queue has a limit. If it is full, further lines are lost until half of it is free. A line with their number
-//!   takes their place.
-//! - If the output rejects a line, for example because the disk is full, this line is lost too. The number comes before the
-//!   next line that the output accepts.
+//! - The queue has a limit. If it is full, further lines are lost until half of it is free. A line
+//!   with their number takes their place.
+//! - If the output rejects a line, for example because the disk is full, this line is lost too. The
+//!   number comes before the next line that the output accepts.
 //!
-//! NB: These threads do not belong to the runtime, because the log begins before the runtime and ends after it.
+//! NB: These threads do not belong to the runtime, because the log begins before the runtime and
+//! ends after it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -73,7 +74,8 @@ enum Item {
 }
 
 impl Output {
-    /// Starts the thread. `write` writes one line, and `report` makes the line with the number of lost lines.
+    /// Starts the thread. `write` writes one line, and `report` makes the line with the number of
+    /// lost lines.
     ///
     /// # Errors
     /// If the kernel rejects the thread.
@@ -193,7 +195,8 @@ mod tests {
         Line { level: LogLevel::Warn, caller: String::new(), text: format!("{lost} lost") }
     }
 
-    /// Starts an output that writes a line only when the test takes it. The test decides whether this succeeds.
+    /// Starts an output that writes a line only when the test takes it. The test decides whether
+    /// this succeeds.
     fn slow() -> (Output, mpsc::Receiver<String>, mpsc::Sender<bool>) {
         let ((lines, written), (results, result)) = (mpsc::sync_channel(0), mpsc::channel());
         let write = move |line: &Line| {

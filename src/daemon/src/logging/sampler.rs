@@ -1,7 +1,8 @@
-//! Thins out equal log lines, so that thousands of them in a second neither fill the disk nor slow down the server.
+//! Thins out equal log lines, so that thousands of them in a second neither fill the disk nor slow
+//! down the server.
 //!
-//! The rule is etcd's. Of the lines with the same message, the first 100 in a second are printed, and then every 100th.
-//! Their fields do not matter.
+//! The rule is etcd's. Of the lines with the same message, the first 100 in a second are printed,
+//! and then every 100th. Their fields do not matter.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,7 +14,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The number of lines that are printed in a period, and the distance between the further ones.
 const LINES: u64 = 100;
 
-/// The maximum number of messages that are counted. Messages are constant strings, so there are far fewer.
+/// The maximum number of messages that are counted. Messages are constant strings, so there are far
+/// fewer.
 const MESSAGES_MAX: usize = 4096;
 
 /// Counts the lines of each message.

@@ -10,7 +10,8 @@ use super::{Scrape, Stats, units};
 /// A change of the leader is recent for this time.
 pub const ELECTIONS_WINDOW: Duration = Duration::from_secs(300);
 
-/// The most recent changes of the leader in a healthy cluster. A rolling restart of five members can cause that many.
+/// The most recent changes of the leader in a healthy cluster. A rolling restart of five members
+/// can cause that many.
 const ELECTIONS_MAX: f64 = 4.0;
 
 /// One reason why a cluster is not healthy.
@@ -67,8 +68,8 @@ impl Stats {
         all
     }
 
-    /// Returns a notice if the member's flags name members that its cluster has never had. A restore without the flags for the
-    /// membership causes that.
+    /// Returns a notice if the member's flags name members that its cluster has never had. A
+    /// restore without the flags for the membership causes that.
     pub fn split(&self, name: &str) -> Option<Notice> {
         let absent = self.absent_members.filter(|it| *it > 0.0)?;
         Some(Notice::error(
@@ -88,8 +89,8 @@ pub struct Elections {
 }
 
 impl Elections {
-    /// Mainstay reports the number. etcd only counts since its start, so its changes are known to be recent if it is young, or if
-    /// they are part of `change`. `time` is the member's clock.
+    /// Mainstay reports the number. etcd only counts since its start, so its changes are known to
+    /// be recent if it is young, or if they are part of `change`. `time` is the member's clock.
     pub(super) fn of(now: &Scrape, change: &Scrape, time: Duration) -> Option<Self> {
         const SEEN: &str = "etcd_server_leader_changes_seen_total";
         if let Some(recent) = now.value("mainstay_leader_changes_recent") {
@@ -199,7 +200,8 @@ mod tests {
         let judged = |start: u64, before: u64, now: u64| {
             let scrape = |seen| {
                 Scrape::parse(&format!(
-                    "process_start_time_seconds {start}\netcd_server_leader_changes_seen_total {seen}"
+                    "process_start_time_seconds {start}\netcd_server_leader_changes_seen_total \
+                     {seen}"
                 ))
             };
             let [elapsed, time] = [10, 1000].map(Duration::from_secs);

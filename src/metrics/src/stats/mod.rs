@@ -1,7 +1,9 @@
-//! Computes the stats that people look at: rates, latencies, sizes, the busiest key prefixes, and what is wrong.
+//! Computes the stats that people look at: rates, latencies, sizes, the busiest key prefixes, and
+//! what is wrong.
 //!
-//! The status page, `mainstayctl top` and `mainstayctl doctor` share this module, so they agree with each other. Its input is
-//! the page `/metrics`, so it works for etcd too. A value that a server does not report is `None`, never zero.
+//! The status page, `mainstayctl top` and `mainstayctl doctor` share this module, so they agree
+//! with each other. Its input is the page `/metrics`, so it works for etcd too. A value that a
+//! server does not report is `None`, never zero.
 //!
 //! This module does no I/O and reads no clock.
 
@@ -21,7 +23,8 @@ pub use scrape::{Latency, Scrape};
 /// The live views show the averages over this time.
 pub const WINDOW: Duration = Duration::from_secs(10);
 
-/// The work of one member between two scrapes, and its state at the second one. Rates are per second.
+/// The work of one member between two scrapes, and its state at the second one. Rates are per
+/// second.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
     /// The rate of applied puts. Every member applies all of them.
@@ -38,15 +41,18 @@ pub struct Stats {
     pub sync: Option<Latency>,
     /// The application of commands.
     pub apply: Option<Latency>,
-    /// The seconds for which a write has waited for the disk, if that is longer than an election timeout.
+    /// The seconds for which a write has waited for the disk, if that is longer than an election
+    /// timeout.
     pub disk_hangs: Option<f64>,
     /// Whether the free disk space is below the reserve.
     pub disk_is_short: bool,
-    /// The flags of the certificates that have expired or cannot be used. etcd does not report them.
+    /// The flags of the certificates that have expired or cannot be used. etcd does not report
+    /// them.
     pub dead_certificates: Vec<String>,
     /// The recent changes of the leader.
     pub elections: Option<Elections>,
-    /// The number of members in `--initial-cluster` that the cluster has never had. etcd does not report it.
+    /// The number of members in `--initial-cluster` that the cluster has never had. etcd does not
+    /// report it.
     pub absent_members: Option<f64>,
     /// The repair that runs or waits.
     pub repair: Option<Repair>,
@@ -69,8 +75,8 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Compares two scrapes of one member. There are no rates and latencies if the member has restarted between them. `time`
-    /// is the wall time of the second one.
+    /// Compares two scrapes of one member. There are no rates and latencies if the member has
+    /// restarted between them. `time` is the wall time of the second one.
     pub fn between(before: &Scrape, now: &Scrape, elapsed: Duration, time: Duration) -> Self {
         let change = now.since(before).filter(|_| !elapsed.is_zero()).unwrap_or_default();
         let per_second = |count: Option<f64>| count.map(|count| count / elapsed.as_secs_f64());
@@ -151,7 +157,8 @@ pub struct Store {
     pub file_bytes: f64,
     /// The pages in use.
     pub used_bytes: f64,
-    /// The size that counts against the quota. Mainstay counts the pages in use, and etcd the whole file.
+    /// The size that counts against the quota. Mainstay counts the pages in use, and etcd the whole
+    /// file.
     pub counted_bytes: f64,
     /// The quota, if there is one.
     pub quota_bytes: Option<f64>,
@@ -202,8 +209,8 @@ mod tests {
 
     #[test]
     fn free_pages_count_against_the_quota_only_in_etcd() {
-        let etcd = "etcd_mvcc_db_total_size_in_bytes 90\netcd_mvcc_db_total_size_in_use_in_bytes 10\n\
-                    etcd_server_quota_backend_bytes 1e+02\n";
+        let etcd = "etcd_mvcc_db_total_size_in_bytes 90\netcd_mvcc_db_total_size_in_use_in_bytes \
+                    10\netcd_server_quota_backend_bytes 1e+02\n";
         let share = |text: &str| Store::of(&Scrape::parse(text))?.share();
         assert_eq!(share(etcd), Some(0.9));
         assert_eq!(share(&format!("{etcd}mainstay_leases 0")), Some(0.1));

@@ -1,10 +1,12 @@
 //! Finds the key prefixes with the most writes, from a sample of the history.
 //!
-//! A prefix ends with `/` or `:`. A prefix with few writes is added to its parent. So one busy namespace shows as
-//! `/registry/pods/busy/`, and a thousand quiet ones show as `/registry/pods/`. Each write counts for exactly one row.
+//! A prefix ends with `/` or `:`. A prefix with few writes is added to its parent. So one busy
+//! namespace shows as `/registry/pods/busy/`, and a thousand quiet ones show as `/registry/pods/`.
+//! Each write counts for exactly one row.
 //!
-//! A sample has a size limit, so looking at an overloaded cluster adds little to its load. The rates are then estimates: the
-//! sample stands for all revisions of its time. The deletion of a large range is a single event, so it stands only for itself.
+//! A sample has a size limit, so looking at an overloaded cluster adds little to its load. The
+//! rates are then estimates: the sample stands for all revisions of its time. The deletion of a
+//! large range is a single event, so it stands only for itself.
 
 use std::collections::BTreeMap;
 
@@ -143,7 +145,8 @@ fn ends(key: &[u8]) -> impl Iterator<Item = usize> {
     (2..=key.len()).filter(|end| matches!(key[end - 1], b'/' | b':'))
 }
 
-/// Returns the longest prefix of a key. For a key without separators, this is the text before its first digit.
+/// Returns the longest prefix of a key. For a key without separators, this is the text before its
+/// first digit.
 fn prefix_of(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(PREFIX_BYTES_MAX)];
     let end = ends(key).take(DEPTH_MAX).last().or_else(|| key.iter().position(u8::is_ascii_digit));

@@ -58,7 +58,8 @@ impl Scrape {
         label(self.samples(name, filter).next()?.0, wanted).filter(|it| !it.contains([',', '\\']))
     }
 
-    /// Returns how much each sample has grown since an earlier scrape, or `None` if another process has made that one.
+    /// Returns how much each sample has grown since an earlier scrape, or `None` if another process
+    /// has made that one.
     pub fn since(&self, before: &Self) -> Option<Self> {
         let [then, now] =
             [before, self].map(|it| it.value("process_start_time_seconds").unwrap_or(0.0));
@@ -157,8 +158,8 @@ mod tests {
     fn a_latency_covers_only_the_time_between_two_scrapes() {
         let scrape = |fast, all, sum| {
             Scrape::parse(&format!(
-                "h_bucket{{le=\"2\"}} {fast}\nh_bucket{{le=\"16\"}} {all}\nh_bucket{{le=\"+Inf\"}} {all}\n\
-             h_sum {sum}\nh_count {all}"
+                "h_bucket{{le=\"2\"}} {fast}\nh_bucket{{le=\"16\"}} \
+                 {all}\nh_bucket{{le=\"+Inf\"}} {all}\nh_sum {sum}\nh_count {all}"
             ))
         };
         let (before, now) = (scrape(5000, 5000, 100), scrape(5005, 5010, 150));

@@ -5,8 +5,8 @@ use super::Latency;
 /// Stands for a value that is not known.
 pub const UNKNOWN: &str = "-";
 
-/// Formats a size in SI units. Numbers below ten have one decimal, and others have none (`20 kB`, `2.1 GB`, `7
-/// B`).
+/// Formats a size in SI units. Numbers below ten have one decimal, and others have none (`20 kB`,
+/// `2.1 GB`, `7 B`).
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
@@ -75,8 +75,8 @@ pub fn mean(latency: Option<Latency>) -> String {
     latency.map_or(UNKNOWN.to_owned(), |latency| time(latency.mean))
 }
 
-/// Escapes the control characters in a string from outside, because a terminal would interpret them. That includes those that
-/// change the direction of the text.
+/// Escapes the control characters in a string from outside, because a terminal would interpret
+/// them. That includes those that change the direction of the text.
 pub fn printable(text: &str) -> String {
     let shown = |c: char| {
         if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {

@@ -1,8 +1,9 @@
 //! Responses that a service has encoded itself.
 //!
-//! tonic encodes a response as a whole, on the serving thread. For a large response, this takes long and needs much
-//! memory. So a service can encode it on another thread and pass it on in pieces. The last pieces may not exist yet
-//! when the first ones are sent. Only the length of the message must be known, because it comes first.
+//! tonic encodes a response as a whole, on the serving thread. For a large response, this takes
+//! long and needs much memory. So a service can encode it on another thread and pass it on in
+//! pieces. The last pieces may not exist yet when the first ones are sent. Only the length of the
+//! message must be known, because it comes first.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -24,7 +25,8 @@ const PIECE_BYTES: usize = 64 << 10;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// The pieces of a response with one message. If a response has this extension, its message is ignored.
+/// The pieces of a response with one message. If a response has this extension, its message is
+/// ignored.
 #[derive(Clone)]
 pub struct Encoded(Arc<Mutex<Option<Pieces>>>);
 
@@ -35,7 +37,8 @@ impl Encoded {
         Self::of(pieces.iter().map(Bytes::len).sum(), pieces.into(), None)
     }
 
-    /// Makes a response whose pieces arrive while it is sent. Together, they must have `bytes` bytes.
+    /// Makes a response whose pieces arrive while it is sent. Together, they must have `bytes`
+    /// bytes.
     #[must_use]
     pub fn streamed(bytes: usize, pieces: mpsc::Receiver<Result<Bytes, Status>>) -> Self {
         Self::of(bytes, VecDeque::new(), Some(pieces))
@@ -141,7 +144,8 @@ impl http_body::Body for Pieces {
         let status = if is_whole {
             Status::ok("")
         } else {
-            // The client already knows the length, so only an error can tell it that the message is not complete.
+            // The client already knows the length, so only an error can tell it that the message is
+            // not complete.
             Status::internal("mainstay: the response has another length than announced")
         };
         Poll::Ready(Some(Ok(this.end(&status))))

@@ -1,8 +1,9 @@
 //! Passes requests to one service without the router.
 //!
-//! The router of axum finds a service in a tree of patterns. For each request, it also boxes the body of the
-//! request, the future of the route and the body of the response. Nearly all requests go to one service, and
-//! here a comparison of two strings is enough for them. The others still use the router.
+//! The router of axum finds a service in a tree of patterns. For each request, it also boxes the
+//! body of the request, the future of the route and the body of the response. Nearly all requests
+//! go to one service, and here a comparison of two strings is enough for them. The others still use
+//! the router.
 
 use std::convert::Infallible;
 use std::future::Future;

@@ -1,12 +1,16 @@
 //! Reads the messages of a request, and charges each one before it is allocated.
 //!
-//! tonic would allocate a message as soon as it has read its length, and decompress it without asking. So it only gets whole,
-//! uncompressed messages from here:
-//! 1. The length is checked against the limit. A client with a large message must have authenticated ([`Intake::vouch`]).
-//! 2. The memory for the message and for its decoded form is reserved. Meanwhile, the stream's window holds the client back.
-//! 3. The message is collected. A compressed one passes these steps once more, with the length from its trailer.
+//! tonic would allocate a message as soon as it has read its length, and decompress it without
+//! asking. So it only gets whole, uncompressed messages from here:
+//! 1. The length is checked against the limit. A client with a large message must have
+//!    authenticated ([`Intake::vouch`]).
+//! 2. The memory for the message and for its decoded form is reserved. Meanwhile, the stream's
+//!    window holds the client back.
+//! 3. The message is collected. A compressed one passes these steps once more, with the length from
+//!    its trailer.
 //!
-//! tonic keeps its buffer until the stream ends. So the request stays charged for its largest message.
+//! tonic keeps its buffer until the stream ends. So the request stays charged for its largest
+//! message.
 
 use std::future::poll_fn;
 use std::io::Read;
@@ -22,7 +26,8 @@ use tonic::Status;
 
 use super::no_memory;
 
-/// The length of a message header. It contains a flag for compression and the length of the message.
+/// The length of a message header. It contains a flag for compression and the length of the
+/// message.
 const HEAD: usize = 5;
 /// A message up to this length is small. Its sender need not have authenticated.
 const SMALL_BYTES: usize = 64 << 10;
@@ -35,7 +40,8 @@ const INFLATER_BYTES: usize = 64 << 10;
 pub struct Intake {
     /// The maximum length of a message, before and after its decompression.
     pub bytes_max: usize,
-    /// The most bytes of memory that decoding needs for one byte of a message, including the message itself.
+    /// The most bytes of memory that decoding needs for one byte of a message, including the
+    /// message itself.
     pub expansion: usize,
     /// Decides whether the client may send a large message. It is awaited before the first one.
     pub vouch: Option<BoxFuture<'static, Result<(), Status>>>,
@@ -94,7 +100,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         Poll::Ready(Ok(true))
     }
 
-    /// Returns the next message if it is small, uncompressed, complete and affordable, like nearly all messages.
+    /// Returns the next message if it is small, uncompressed, complete and affordable, like nearly
+    /// all messages.
     fn take_simple(&mut self) -> Option<Bytes> {
         let (&[0, ref length @ ..], rest) = self.rest.split_first_chunk::<HEAD>()? else {
             return None;
@@ -162,7 +169,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         Ok(())
     }
 
-    /// Decompresses a message and gives it a header. The last four bytes of gzip are the length (RFC 1952, section 2.3.1).
+    /// Decompresses a message and gives it a header. The last four bytes of gzip are the length
+    /// (RFC 1952, section 2.3.1).
     async fn inflate(&mut self, packed: &[u8]) -> Result<Vec<u8>, Status> {
         let invalid = |why: &dyn std::fmt::Display| {
             Status::internal(format!("grpc: failed to decompress the received message: {why}"))

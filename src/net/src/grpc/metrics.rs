@@ -1,14 +1,14 @@
 //! Counts gRPC calls: how many started and ended, their codes, and their messages.
 //!
-//! Messages are counted in both directions by their headers of five bytes. A call ends with its trailers. If
-//! its response is dropped before that, it counts as `Canceled`, because the client has disconnected or
-//! cancelled the call.
+//! Messages are counted in both directions by their headers of five bytes. A call ends with its
+//! trailers. If its response is dropped before that, it counts as `Canceled`, because the client
+//! has disconnected or cancelled the call.
 //!
-//! A unary call that takes long is logged with etcd's message, but without its keys and values. A rejected call is logged
-//! with its reason.
+//! A unary call that takes long is logged with etcd's message, but without its keys and values. A
+//! rejected call is logged with its reason.
 //!
-//! The counts are the same as those of the usual interceptors of grpc-go. Calls of unknown methods are not
-//! counted.
+//! The counts are the same as those of the usual interceptors of grpc-go. Calls of unknown methods
+//! are not counted.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -45,11 +45,12 @@ impl Warning {
     }
 }
 
-/// The longest reason of a rejection in the log, in characters. A reason may repeat a part of the request.
+/// The longest reason of a rejection in the log, in characters. A reason may repeat a part of the
+/// request.
 const REASON_CHARS_MAX: usize = 200;
 
-/// Tells whether a code means that the member did not do what a client needed. Clients expect the other codes in their daily
-/// work, for example after a compaction or at the end of a lease.
+/// Tells whether a code means that the member did not do what a client needed. Clients expect the
+/// other codes in their daily work, for example after a compaction or at the end of a lease.
 fn is_rejection(code: Code, method: &Method) -> bool {
     match code {
         Code::Ok | Code::Cancelled | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => {
@@ -186,7 +187,8 @@ pub(crate) struct Passed {
     bytes: u64,
 }
 
-/// The length of a message header. It contains a flag for compression and the length of the message.
+/// The length of a message header. It contains a flag for compression and the length of the
+/// message.
 const HEAD: usize = 5;
 
 /// Finds the message headers in the pieces of a body.

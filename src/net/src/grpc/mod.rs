@@ -1,9 +1,10 @@
 //! Wraps gRPC services, so that they behave like grpc-go, with the same codes and messages.
 //!
 //! [`Grpc`] wraps the routes of tonic and handles these cases:
-//! - The client sent a deadline (`grpc-timeout`). When it has passed, the handler is dropped, and the response
-//!   is `DeadlineExceeded`, even in the middle of a stream.
-//! - Messages are checked against the size limit, charged to the budget and decompressed (`message_buffer.rs`).
+//! - The client sent a deadline (`grpc-timeout`). When it has passed, the handler is dropped, and
+//!   the response is `DeadlineExceeded`, even in the middle of a stream.
+//! - Messages are checked against the size limit, charged to the budget and decompressed
+//!   (`message_buffer.rs`).
 //! - The service or method does not exist. The response contains its name.
 //! - Calls are counted, if this is enabled ([`metrics`]).
 //! - The request is compressed with gzip. The response is compressed as well (`match_compression`).
@@ -11,9 +12,9 @@
 //!
 //! [`Split`] passes each request on a port either to gRPC or to the HTTP handlers, like etcd.
 //!
-//! Left out: `grpc-timeout` for clients (tonic's `Request::set_timeout` writes the header, and callers use their own clock).
-//! Responses that consist of encoded pieces ([`Encoded`](encoded::Encoded)) are never compressed, because that would take too
-//! long here.
+//! Left out: `grpc-timeout` for clients (tonic's `Request::set_timeout` writes the header, and
+//! callers use their own clock). Responses that consist of encoded pieces
+//! ([`Encoded`](encoded::Encoded)) are never compressed, because that would take too long here.
 
 pub mod encoded;
 pub mod fast_path;
@@ -95,7 +96,8 @@ impl<S> Grpc<S> {
         Self { calls: Some(calls), ..self }
     }
 
-    /// Logs counted unary calls that take longer than `slow_call`, and counted calls that are rejected.
+    /// Logs counted unary calls that take longer than `slow_call`, and counted calls that are
+    /// rejected.
     #[must_use]
     pub fn warning_after(self, slow_call: Duration, rejections: LogLimit) -> Self {
         Self { slow_call: Some(slow_call), rejections: Some(Arc::new(rejections)), ..self }
@@ -179,8 +181,8 @@ where
     }
 }
 
-/// Makes tonic compress the response if, and only if, the request is compressed. This is what grpc-go does. By itself, tonic
-/// would compress the response for every client that accepts this.
+/// Makes tonic compress the response if, and only if, the request is compressed. This is what
+/// grpc-go does. By itself, tonic would compress the response for every client that accepts this.
 fn match_compression(headers: &mut HeaderMap) -> Result<(), Box<Status>> {
     match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
         None | Some(b"identity") => {
@@ -233,7 +235,8 @@ pub(super) fn only(status: Status) -> Response<Body> {
     status.into_http()
 }
 
-/// Returns the status of a request that gets no memory. Clients of etcd try again after `Unavailable`, and after no other code.
+/// Returns the status of a request that gets no memory. Clients of etcd try again after
+/// `Unavailable`, and after no other code.
 #[must_use]
 pub fn no_memory(shortage: Shortage) -> Status {
     let code = if shortage == Shortage::Busy { Code::Unavailable } else { Code::ResourceExhausted };
@@ -311,8 +314,8 @@ where
     }
 }
 
-/// Ends a call with its response. If the headers contain a status, they are the whole response. Otherwise, the
-/// body ends the call.
+/// Ends a call with its response. If the headers contain a status, they are the whole response.
+/// Otherwise, the body ends the call.
 fn counted(response: Response<Body>, call: Option<Call>) -> Response<ResponseBody> {
     let Some(mut call) = call else { return response.map(ResponseBody::plain) };
     if response.headers().contains_key("grpc-status") {
@@ -386,8 +389,8 @@ impl http_body::Body for Limited {
     }
 }
 
-/// Passes each request on a port to gRPC or to the HTTP handlers. Without TLS, all HTTP/2 requests go to gRPC.
-/// With TLS, only those with gRPC's content type do. HTTP/1 requests never do.
+/// Passes each request on a port to gRPC or to the HTTP handlers. Without TLS, all HTTP/2 requests
+/// go to gRPC. With TLS, only those with gRPC's content type do. HTTP/1 requests never do.
 #[derive(Clone)]
 pub struct Split<G, H> {
     grpc: G,

@@ -1,10 +1,12 @@
 //! Spans of gRPC calls, for a collector of OpenTelemetry.
 //!
-//! A [`Tracer`] decides which calls get a span. It passes finished spans to a queue, and another task sends them. The queue
-//! is limited, and a span that finds it full is dropped. So the collector cannot delay a call.
+//! A [`Tracer`] decides which calls get a span. It passes finished spans to a queue, and another
+//! task sends them. The queue is limited, and a span that finds it full is dropped. So the
+//! collector cannot delay a call.
 //!
-//! The decision is that of etcd: the client decides if it sends a trace in the header `traceparent`. Otherwise, the id of the
-//! trace decides, so that all programs with the same rate choose the same traces.
+//! The decision is that of etcd: the client decides if it sends a trace in the header
+//! `traceparent`. Otherwise, the id of the trace decides, so that all programs with the same rate
+//! choose the same traces.
 
 use std::sync::Arc;
 use std::time::Duration;

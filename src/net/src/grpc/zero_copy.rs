@@ -1,12 +1,15 @@
 //! Streams of messages whose large parts are sent without a copy.
 //!
-//! tonic copies each message into a buffer of its stream. If a thousand streams get the same large event, it makes a
-//! thousand copies, and those of clients that do not read stay in memory. Here, all streams send the same bytes.
+//! tonic copies each message into a buffer of its stream. If a thousand streams get the same large
+//! event, it makes a thousand copies, and those of clients that do not read stay in memory. Here,
+//! all streams send the same bytes.
 //!
-//! A service returns a [`Messages`] as its stream, and adds [`Messages::zero_copy`] to the extensions of its response.
-//! `replace_body` then replaces tonic's body. A compressed response keeps tonic's body.
+//! A service returns a [`Messages`] as its stream, and adds [`Messages::zero_copy`] to the
+//! extensions of its response. `replace_body` then replaces tonic's body. A compressed response
+//! keeps tonic's body.
 //!
-//! Each message comes with the charge for its memory. The body frees it piece by piece, as the connection takes them.
+//! Each message comes with the charge for its memory. The body frees it piece by piece, as the
+//! connection takes them.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -28,7 +31,8 @@ use crate::lock;
 /// The maximum number of bytes of small messages that are sent together.
 const PIECE_BYTES: usize = 32 << 10;
 
-/// Bytes of at least this length are sent without a copy. For fewer, a frame of their own costs more than a copy.
+/// Bytes of at least this length are sent without a copy. For fewer, a frame of their own costs
+/// more than a copy.
 const LARGE_BYTES: usize = 4 << 10;
 
 /// The parts of encoded messages, in their order.

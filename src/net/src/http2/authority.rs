@@ -1,20 +1,22 @@
 //! Accepts clients that send a whole URL as the authority of an HTTP/2 request.
 //!
-//! If etcdctl 3.4 gets its endpoint as a URL and asks one member for its status or hash, it sends `:authority:
-//! http://127.0.0.1:2379`. etcd accepts this, but the HTTP/2 library resets such a request as malformed. So
-//! this module reads the headers before the library does.
+//! If etcdctl 3.4 gets its endpoint as a URL and asks one member for its status or hash, it sends
+//! `:authority: http://127.0.0.1:2379`. etcd accepts this, but the HTTP/2 library resets such a
+//! request as malformed. So this module reads the headers before the library does.
 //!
-//! A *block* is a HEADERS frame with the CONTINUATION frames that follow it. Such a client already sends a URL
-//! in its first block. If the first block is fine, this module ignores the rest of the connection. Otherwise,
-//! it reduces the authority of each block to host and port, and builds new frames.
+//! A *block* is a HEADERS frame with the CONTINUATION frames that follow it. Such a client already
+//! sends a URL in its first block. If the first block is fine, this module ignores the rest of the
+//! connection. Otherwise, it reduces the authority of each block to host and port, and builds new
+//! frames.
 //!
 //! Invariants:
-//! - Bytes that need no change pass unchanged. So do malformed bytes, because the library rejects them.
-//! - Only an incomplete block is held back, and at most [`HELD_MAX`] bytes of it. The library could not use an
-//!   incomplete block anyway.
+//! - Bytes that need no change pass unchanged. So do malformed bytes, because the library rejects
+//!   them.
+//! - Only an incomplete block is held back, and at most [`HELD_MAX`] bytes of it. The library could
+//!   not use an incomplete block anyway.
 //! - The header tables of both sides stay consistent (see [`super::hpack`]).
-//! - Other frames are never changed. Flow control does not apply to header blocks, so nothing counts their
-//!   bytes.
+//! - Other frames are never changed. Flow control does not apply to header blocks, so nothing
+//!   counts their bytes.
 
 use bytes::BytesMut;
 
@@ -23,8 +25,8 @@ use super::frames::{
 };
 use super::hpack::replace_authority;
 
-/// The maximum number of bytes that are held back. A longer block passes unchanged, and so does everything
-/// after it.
+/// The maximum number of bytes that are held back. A longer block passes unchanged, and so does
+/// everything after it.
 const HELD_MAX: usize = 64 * 1024;
 
 /// The maximum payload that every receiver accepts (RFC 9113, 4.2).
@@ -144,7 +146,8 @@ fn corrected(mut frames: &[u8]) -> Option<Vec<u8>> {
     Some(framed(first, priority, &block))
 }
 
-/// Splits the payload of a HEADERS frame into its priority and its part of the block. Removes the padding.
+/// Splits the payload of a HEADERS frame into its priority and its part of the block. Removes the
+/// padding.
 fn opened(head: Head, mut payload: &[u8]) -> Option<(&[u8], &[u8])> {
     if head.flags & PADDED != 0 {
         let (&padding, padded) = payload.split_first()?;
@@ -175,7 +178,8 @@ fn framed(first: Head, priority: &[u8], mut block: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Returns the authority of a URL if it has the form of an endpoint. The result is never longer than the URL.
+/// Returns the authority of a URL if it has the form of an endpoint. The result is never longer
+/// than the URL.
 fn authority_of(url: &[u8]) -> Option<Vec<u8>> {
     /// Other clients send this for a Unix socket, because its path is not a host.
     const NOWHERE: &[u8] = b"localhost";
@@ -199,7 +203,8 @@ mod tests {
 
     /// The other headers that etcdctl 3.4 sends, before and after the authority.
     const BEFORE: &[u8] = b"\x83\x86E\x97`\xa9$\x88-\x9d\xcbeq\xaf\xa0f\xa9%\xa8u\x10\xacnH\xd3j?A";
-    const AFTER: &[u8] = b"_\x8b\x1du\xd0b\r&=LMedz\x8b\x9a\xca\xc8\xb4\xc7`+\xb2\xca\xec\xff@\x02te\x86M\x835\x05\xb1\x1f";
+    const AFTER: &[u8] =
+        b"_\x8b\x1du\xd0b\r&=LMedz\x8b\x9a\xca\xc8\xb4\xc7`+\xb2\xca\xec\xff@\x02te\x86M\x835\x05\xb1\x1f";
     /// `http://127.0.0.1:24379`, as etcdctl 3.4 sends it.
     const CODED: &[u8] = b"\x90\x9d)\xae\xe3\x0c\x04N\xae\x05\xc0\xb8n\t\xa6]\x7f";
 
@@ -223,8 +228,8 @@ mod tests {
         [&[len], value.as_bytes()].concat()
     }
 
-    /// Passes bytes in pieces. Returns the resulting bytes, and whether the rest of the connection needs no
-    /// check.
+    /// Passes bytes in pieces. Returns the resulting bytes, and whether the rest of the connection
+    /// needs no check.
     fn passed(bytes: &[u8], piece: usize) -> (Vec<u8>, bool) {
         let (mut authorities, mut out) = (Authorities::new(), BytesMut::new());
         for piece in bytes.chunks(piece) {
@@ -442,7 +447,8 @@ mod tests {
 
         #[test]
         fn bytes_without_a_url_pass_unchanged(
-            frames in proptest::collection::vec((0_u8..10, any::<u8>(), 0_u32..4, any_bytes()), 0..8),
+            frames in
+                proptest::collection::vec((0_u8..10, any::<u8>(), 0_u32..4, any_bytes()), 0..8),
             rest in any_bytes(),
             piece in 1_usize..50,
         ) {

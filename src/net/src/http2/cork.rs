@@ -1,31 +1,32 @@
 //! A socket that is written only once per turn.
 //!
-//! HTTP/2 writes to its socket once for each DATA frame and once for several headers. So a connection with many
-//! small responses would spend most of its time in system calls. Here, a write only fills a buffer. The task
-//! that owns the connection polls it, which may write any number of frames. This is one *turn*. Then the task
-//! calls [`Cork::end_turn`], which writes everything with as few system calls as possible. So no byte waits
-//! longer than until the end of its turn.
+//! HTTP/2 writes to its socket once for each DATA frame and once for several headers. So a
+//! connection with many small responses would spend most of its time in system calls. Here, a write
+//! only fills a buffer. The task that owns the connection polls it, which may write any number of
+//! frames. This is one *turn*. Then the task calls [`Cork::end_turn`], which writes everything with
+//! as few system calls as possible. So no byte waits longer than until the end of its turn.
 //!
-//! Two values share one socket. HTTP reads and writes [`Corked`], and the task has [`Cork`]. With TLS, the
-//! buffer contains the plaintext, so that TLS records are filled too.
+//! Two values share one socket. HTTP reads and writes [`Corked`], and the task has [`Cork`]. With
+//! TLS, the buffer contains the plaintext, so that TLS records are filled too.
 //!
-//! All plaintext of a connection passes through here. So this module also counts [pings](super::keepalive), corrects
-//! [authorities](super::authority), and shows a client what its server sends.
+//! All plaintext of a connection passes through here. So this module also counts
+//! [pings](super::keepalive), corrects [authorities](super::authority), and shows a client what its
+//! server sends.
 //!
 //! Invariants:
 //! - Bytes reach the socket in the order in which they were written, and only once.
-//! - If there are [`BUFFER_MAX`] unwritten bytes, writes wait for the socket. So memory is limited, and HTTP
-//!   slows down.
-//! - A turn reads at most [`TURN_READ_MAX`] bytes, and writes end when it has written [`TURN_WRITE_MAX`]. The next turn
-//!   follows when the other tasks had theirs.
+//! - If there are [`BUFFER_MAX`] unwritten bytes, writes wait for the socket. So memory is limited,
+//!   and HTTP slows down.
+//! - A turn reads at most [`TURN_READ_MAX`] bytes, and writes end when it has written
+//!   [`TURN_WRITE_MAX`]. The next turn follows when the other tasks had theirs.
 //! - A client that does not read cannot send many more frames ([`Meter`]).
 //! - The socket is shut down only after the buffer is empty.
 //! - A write error is stored. Every later call on either side returns it.
-//! - After [`Cork::release`], there are no turns, and each flush writes to the socket. This is for upgraded
-//!   connections (WebSocket), because another task uses their bytes.
+//! - After [`Cork::release`], there are no turns, and each flush writes to the socket. This is for
+//!   upgraded connections (WebSocket), because another task uses their bytes.
 //!
-//! No lock is held across an await. Both values belong to the same task, so the lock is always free, except
-//! after an upgrade.
+//! No lock is held across an await. Both values belong to the same task, so the lock is always
+//! free, except after an upgrade.
 
 use std::cell::RefCell;
 use std::io;
@@ -44,7 +45,8 @@ use super::meter::Meter;
 use super::write_buffer::WriteBuffer;
 use crate::lock;
 
-/// Writes have to wait if there are this many unwritten bytes. Each client that does not read costs this memory.
+/// Writes have to wait if there are this many unwritten bytes. Each client that does not read costs
+/// this memory.
 pub(crate) const BUFFER_MAX: usize = 128 * 1024;
 
 /// The unwritten bytes that TLS keeps in addition.
@@ -53,8 +55,9 @@ const TLS_BYTES: usize = 64 * 1024;
 /// The maximum number of bytes per read.
 const READ_MAX: usize = 16 * 1024;
 
-/// The maximum number of bytes that a connection reads in one turn. They may contain more than a hundred requests.
-/// Then the other connections have their turn, so a client that sends without a pause does not hold them up.
+/// The maximum number of bytes that a connection reads in one turn. They may contain more than a
+/// hundred requests. Then the other connections have their turn, so a client that sends without a
+/// pause does not hold them up.
 const TURN_READ_MAX: usize = 8 * 1024;
 
 /// A connection that has written this many bytes in one turn continues in its next turn.
@@ -86,7 +89,8 @@ pub(crate) struct State {
 /// The side of HTTP. It is a byte stream.
 pub(crate) struct Corked<S>(Arc<Mutex<Shared<S>>>);
 
-/// Reads up to a number of bytes from a socket and passes them on. At the end of the stream, it passes none on.
+/// Reads up to a number of bytes from a socket and passes them on. At the end of the stream, it
+/// passes none on.
 pub(crate) type ReadFrom<S> =
     fn(&mut S, &mut Context<'_>, usize, &mut dyn FnMut(&[u8])) -> Poll<io::Result<()>>;
 
@@ -97,8 +101,9 @@ pub(crate) fn read_from<S: AsyncRead + Unpin>(
     most: usize,
     take: &mut dyn FnMut(&[u8]),
 ) -> Poll<io::Result<()>> {
-    // NB: Without `unsafe`, hyper's cursor only accepts bytes that are copied to it. The alternative is to fill its buffer with
-    // zeros before each read, which costs more than this copy.
+    // NB: Without `unsafe`, hyper's cursor only accepts bytes that are copied to it. The
+    // alternative is to fill its buffer with zeros before each read, which costs more than this
+    // copy.
     SCRATCH.with_borrow_mut(|scratch| {
         let mut into = ReadBuf::new(&mut scratch[..most]);
         ready!(Pin::new(socket).poll_read(cx, &mut into))?;
@@ -180,8 +185,8 @@ pub(crate) fn cork_reading<S>(
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
-    /// Ends a turn and writes all remaining bytes. If the socket does not accept all of them now, it wakes the
-    /// task later for another turn.
+    /// Ends a turn and writes all remaining bytes. If the socket does not accept all of them now,
+    /// it wakes the task later for another turn.
     ///
     /// # Errors
     /// If the socket has failed. The connection cannot be used any more.
@@ -257,7 +262,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         lock(&self.0).incoming.authorities = Some(Authorities::new());
     }
 
-    /// Tells whether the client has sent pings too often. If so, it queues the last frame for this client.
+    /// Tells whether the client has sent pings too often. If so, it queues the last frame for this
+    /// client.
     pub(crate) fn pinged_too_often(&self) -> bool {
         let mut shared = lock(&self.0);
         let pings = shared.incoming.pings.as_ref();
@@ -382,8 +388,8 @@ impl Incoming {
         }
     }
 
-    /// Handles bytes that were just read. `bytes` is empty at the end of the stream. Returns `false` if HTTP
-    /// has got nothing yet. Then `corrected` may have bytes, or more must be read.
+    /// Handles bytes that were just read. `bytes` is empty at the end of the stream. Returns
+    /// `false` if HTTP has got nothing yet. Then `corrected` may have bytes, or more must be read.
     fn hand_on(&mut self, bytes: &[u8], put: &mut impl FnMut(&[u8])) -> bool {
         self.on_read(bytes);
         let Some(authorities) = &mut self.authorities else {

@@ -1,7 +1,7 @@
 //! Finds HTTP/2 frames and decodes their headers.
 //!
-//! The HTTP/2 library reads and writes whole frames. Code between the library and the socket sees bytes in
-//! pieces of any size, and uses this module to find the frames.
+//! The HTTP/2 library reads and writes whole frames. Code between the library and the socket sees
+//! bytes in pieces of any size, and uses this module to find the frames.
 
 /// The first bytes of an HTTP/2 client with prior knowledge.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -67,8 +67,8 @@ impl Frames {
         Self { skip: PREFACE.len(), ..Self::default() }
     }
 
-    /// Returns the next header and removes it and everything before it from `bytes`. Returns `None` if there is
-    /// no complete header.
+    /// Returns the next header and removes it and everything before it from `bytes`. Returns `None`
+    /// if there is no complete header.
     pub(crate) fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
         let skipped = self.skip.min(bytes.len());
         self.skip -= skipped;

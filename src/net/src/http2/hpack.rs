@@ -2,22 +2,23 @@
 //!
 //! A block is a sequence of *representations*. Each of them is one of these:
 //! - a header that is only an index in a table;
-//! - a *literal* with its value and perhaps its name. They are either plain or in HPACK's Huffman code. The
-//!   literal may also be added to the dynamic table;
+//! - a *literal* with its value and perhaps its name. They are either plain or in HPACK's Huffman
+//!   code. The literal may also be added to the dynamic table;
 //! - a change of the size of that table.
 //!
 //! All of them can be skipped without knowing the table. So no state is kept between blocks.
 //!
 //! Invariants:
 //! - The result is `None` if the block is malformed, or if there is nothing to replace.
-//! - A replaced literal keeps its kind. If the old one was added to the dynamic table, the new one is too. So
-//!   the indexes in later blocks stay correct.
-//! - A replacement must not be longer than the old value. Each entry in the decoder's table is then at most as
-//!   large as in the encoder's table. So the decoder has all entries that the encoder has, and perhaps some
-//!   older ones. These do not matter, because indexes begin with the newest entry.
+//! - A replaced literal keeps its kind. If the old one was added to the dynamic table, the new one
+//!   is too. So the indexes in later blocks stay correct.
+//! - A replacement must not be longer than the old value. Each entry in the decoder's table is then
+//!   at most as large as in the encoder's table. So the decoder has all entries that the encoder
+//!   has, and perhaps some older ones. These do not matter, because indexes begin with the newest
+//!   entry.
 //!
-//! Left out: names that are written out or come from the dynamic table. If a name is in the static table,
-//! encoders use its index there.
+//! Left out: names that are written out or come from the dynamic table. If a name is in the static
+//! table, encoders use its index there.
 
 /// The index of `:authority` in the static table.
 const AUTHORITY: usize = 1;
@@ -86,7 +87,8 @@ fn string<'a>(block: &mut &'a [u8]) -> Option<Coded<'a>> {
     Some(Coded { huffman, bytes })
 }
 
-/// Decodes an integer and removes it from the block. The lowest `prefix` bits of the first byte belong to it.
+/// Decodes an integer and removes it from the block. The lowest `prefix` bits of the first byte
+/// belong to it.
 fn integer(block: &mut &[u8], prefix: u32) -> Option<usize> {
     /// No valid length or index needs a larger shift.
     const SHIFT_MAX: u32 = 21;
@@ -128,20 +130,22 @@ fn put_string(string: &[u8], block: &mut Vec<u8>) {
     block.extend(string);
 }
 
-/// The bytes whose codes have at most 15 bits, in the order of their codes. They include all printable ASCII
-/// characters except the backslash. A value that needs a correction contains no others.
+/// The bytes whose codes have at most 15 bits, in the order of their codes. They include all
+/// printable ASCII characters except the backslash. A value that needs a correction contains no
+/// others.
 const SYMBOLS: &[u8; 95] = b"012aceiost %-./3456789=A_bdfghlmnpru:BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz\
     &*,;XZ!\"()?'+|#>\0$@[]~^}<`{";
 
-/// The number of [`SYMBOLS`] whose codes have this many bits. The code is canonical: codes of the same length
-/// are consecutive, and longer ones follow. So these numbers define the whole code.
+/// The number of [`SYMBOLS`] whose codes have this many bits. The code is canonical: codes of the
+/// same length are consecutive, and longer ones follow. So these numbers define the whole code.
 const CODES_OF_LEN: [usize; 16] = [0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3];
 
-/// Decodes HPACK's Huffman code. Returns `None` for invalid codes and for bytes that are not in [`SYMBOLS`].
+/// Decodes HPACK's Huffman code. Returns `None` for invalid codes and for bytes that are not in
+/// [`SYMBOLS`].
 fn unhuffman(coded: &[u8]) -> Option<Vec<u8>> {
     let mut decoded = Vec::with_capacity(coded.len() * 2);
-    // The bits since the last complete code; their number; the first code with this length; the index of its
-    // symbol.
+    // The bits since the last complete code; their number; the first code with this length; the
+    // index of its symbol.
     let (mut code, mut len, mut first, mut place) = (0, 0, 0, 0);
     let bits = coded.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1));
     for bit in bits {

@@ -29,15 +29,15 @@ where
 #[derive(Clone)]
 pub(crate) struct Clock {
     runtime: Runtime,
-    /// An instant of the standard library that represents the origin of the runtime's clock, because hyper uses
-    /// this type.
+    /// An instant of the standard library that represents the origin of the runtime's clock,
+    /// because hyper uses this type.
     origin: Instant,
 }
 
 impl Clock {
     pub(crate) fn new(runtime: Runtime) -> Self {
-        // NB: Any instant is suitable, because only differences to it are used, and these come from the
-        // runtime.
+        // NB: Any instant is suitable, because only differences to it are used, and these come from
+        // the runtime.
         #[allow(clippy::disallowed_methods, reason = "an arbitrary origin, not a reading of time")]
         let origin = Instant::now();
         Self { runtime, origin }
@@ -58,7 +58,8 @@ impl Timer for Clock {
     }
 }
 
-/// A sleep of the runtime. The mutex is never locked. It is only needed because hyper requires `Sync`.
+/// A sleep of the runtime. The mutex is never locked. It is only needed because hyper requires
+/// `Sync`.
 struct Sleeping<F>(Mutex<Pin<Box<F>>>);
 
 impl<F: Future<Output = ()> + Send + 'static> Sleep for Sleeping<F> {}

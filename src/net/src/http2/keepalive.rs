@@ -1,15 +1,16 @@
 //! Closes connections whose clients send pings too often, like grpc-go.
 //!
-//! The HTTP/2 library responds to pings but does not report them. So this module reads the frame headers in both
-//! directions. These are the rules:
+//! The HTTP/2 library responds to pings but does not report them. So this module reads the frame
+//! headers in both directions. These are the rules:
 //! - A ping is a strike if it comes too soon after the previous one.
 //! - Without open requests, the minimum interval is two hours.
-//! - A response to any request removes all strikes, so that a client may measure its bandwidth with pings.
-//! - After the third strike, the client gets the error `ENHANCE_YOUR_CALM` with the debug data `too_many_pings`, and
-//!   the connection is closed.
+//! - A response to any request removes all strikes, so that a client may measure its bandwidth with
+//!   pings.
+//! - After the third strike, the client gets the error `ENHANCE_YOUR_CALM` with the debug data
+//!   `too_many_pings`, and the connection is closed.
 //!
-//! As in etcd, this only applies to connections without TLS. The library that serves etcd's TLS ports does not
-//! count pings.
+//! As in etcd, this only applies to connections without TLS. The library that serves etcd's TLS
+//! ports does not count pings.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -103,8 +104,8 @@ impl Pings {
         self.strikes > STRIKES_MAX
     }
 
-    /// Returns the frame that closes the connection. Returns `None` if the last frame is incomplete, because no
-    /// other frame can follow it.
+    /// Returns the frame that closes the connection. Returns `None` if the last frame is
+    /// incomplete, because no other frame can follow it.
     pub(crate) fn farewell(&self) -> Option<Vec<u8>> {
         const REASON: &[u8] = b"too_many_pings";
         const ENHANCE_YOUR_CALM: u8 = 11;

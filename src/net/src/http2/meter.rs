@@ -1,10 +1,13 @@
 //! Watches the frames of a client for memory and work that the HTTP/2 library does not report.
 //!
-//! The library answers a malformed request, or a frame for a closed stream, with a reset. The server never sees such a stream.
-//! - If the client does not read, these answers pile up. So a blocked connection reads only [`UNANSWERED_MAX`] more frames.
-//! - A client can provoke resets to get around the limit on resets that it sends itself (CVE-2025-8671). So the connection
-//!   ends after [`VIOLATIONS_MAX`] resets for errors in the protocol. The library's own limit is of no use, because it also
-//!   counts the late frames of expired calls, which every client sends.
+//! The library answers a malformed request, or a frame for a closed stream, with a reset. The
+//! server never sees such a stream.
+//! - If the client does not read, these answers pile up. So a blocked connection reads only
+//!   [`UNANSWERED_MAX`] more frames.
+//! - A client can provoke resets to get around the limit on resets that it sends itself
+//!   (CVE-2025-8671). So the connection ends after [`VIOLATIONS_MAX`] resets for errors in the
+//!   protocol. The library's own limit is of no use, because it also counts the late frames of
+//!   expired calls, which every client sends.
 
 use super::frames::{ACK, CONTINUATION, END_HEADERS, Frames, HEADERS, RST_STREAM, SETTINGS};
 
@@ -12,11 +15,13 @@ use super::frames::{ACK, CONTINUATION, END_HEADERS, Frames, HEADERS, RST_STREAM,
 const UNANSWERED_MAX: usize = 256;
 /// The memory that the library may keep for the answer to one frame.
 const ANSWER_BYTES: usize = 512;
-/// A slow client may send one more frame whenever it has taken this many bytes. A reset is much shorter.
+/// A slow client may send one more frame whenever it has taken this many bytes. A reset is much
+/// shorter.
 const BYTES_PER_FRAME: usize = 64;
 /// The memory for the fields of an incomplete block of headers.
 const BLOCK_BYTES: usize = 192 << 10;
-/// The number of violations that a connection may have in its whole life. A correct client has none.
+/// The number of violations that a connection may have in its whole life. A correct client has
+/// none.
 const VIOLATIONS_MAX: usize = 1024;
 /// The codes `PROTOCOL_ERROR`, `FLOW_CONTROL_ERROR` and `FRAME_SIZE_ERROR` (RFC 9113, section 7).
 const VIOLATIONS: [u32; 3] = [1, 3, 6];
@@ -74,7 +79,8 @@ impl Meter {
         self.unanswered > UNANSWERED_MAX
     }
 
-    /// Returns an estimate of the bytes that the library keeps for streams that the server does not know.
+    /// Returns an estimate of the bytes that the library keeps for streams that the server does not
+    /// know.
     pub(crate) fn hidden_bytes(&self) -> usize {
         self.unanswered * ANSWER_BYTES + usize::from(self.is_in_block) * BLOCK_BYTES
     }

@@ -1,4 +1,5 @@
-//! Additions to the HTTP/2 library, so that it behaves like grpc-go, is fair between connections, and keeps within the budget.
+//! Additions to the HTTP/2 library, so that it behaves like grpc-go, is fair between connections,
+//! and keeps within the budget.
 
 pub(crate) mod authority;
 pub(crate) mod cork;

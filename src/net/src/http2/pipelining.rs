@@ -1,7 +1,8 @@
 //! Pipelining: runs several requests of one stream at a time, while its responses keep their order.
 //!
-//! Each stream may always have one request in progress. Further ones need a permit from their connection, and no stream waits for
-//! one. So thousands of streams cause little more work at a time than without pipelining, and a stalled stream stops no other one.
+//! Each stream may always have one request in progress. Further ones need a permit from their
+//! connection, and no stream waits for one. So thousands of streams cause little more work at a
+//! time than without pipelining, and a stalled stream stops no other one.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -26,7 +27,8 @@ impl Default for Pipeline {
 }
 
 impl Pipeline {
-    /// Runs the futures of a stream, several at a time if there are permits. Returns their results in the order of the stream.
+    /// Runs the futures of a stream, several at a time if there are permits. Returns their results
+    /// in the order of the stream.
     pub fn run<F: Future>(
         self,
         mut requests: impl Stream<Item = F> + Unpin,

@@ -1,12 +1,13 @@
 //! Runs the streams of a connection as a part of the connection's own task.
 //!
-//! The connections wait in the queue of their serving thread. Each has one place, and runs its streams when it is its turn.
-//! So a client with one request does not wait behind each of a thousand busy streams of another client. A request also
-//! needs fewer turns: the connection often reads it, handles it and writes the response in one.
+//! The connections wait in the queue of their serving thread. Each has one place, and runs its
+//! streams when it is its turn. So a client with one request does not wait behind each of a
+//! thousand busy streams of another client. A request also needs fewer turns: the connection often
+//! reads it, handles it and writes the response in one.
 //!
 //! Invariants:
-//! - A turn polls futures for about [`TURN_TIME`], and never more than [`TURN_POLLS_MAX`]. The others keep their place
-//!   for the next turn.
+//! - A turn polls futures for about [`TURN_TIME`], and never more than [`TURN_POLLS_MAX`]. The
+//!   others keep their place for the next turn.
 //! - The futures end with their connection.
 
 use std::future::Future;
@@ -46,7 +47,8 @@ struct Started {
 #[derive(Default)]
 struct New {
     futures: Vec<BoxFuture<'static, ()>>,
-    /// Whether the connection has ended. A future may own a `Starter`, so keeping it now would keep it forever.
+    /// Whether the connection has ended. A future may own a `Starter`, so keeping it now would keep
+    /// it forever.
     ended: bool,
 }
 
@@ -109,7 +111,8 @@ impl Streams {
         self.turn.begin();
     }
 
-    /// Polls the futures that are ready, as far as this turn permits. Returns `false` if there were no new futures.
+    /// Polls the futures that are ready, as far as this turn permits. Returns `false` if there were
+    /// no new futures.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> bool {
         self.starter.0.connection.register(cx.waker());
         let new = std::mem::take(&mut lock(&self.starter.0.new).futures);

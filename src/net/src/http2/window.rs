@@ -1,7 +1,7 @@
 //! Lets the receive window of a connection's streams follow the bandwidth-delay product.
 //!
-//! A sender that fills the window within two round trips is probably waiting for it. So the window grows, up to a limit from
-//! the budget. It never shrinks, and only data that arrives costs memory.
+//! A sender that fills the window within two round trips is probably waiting for it. So the window
+//! grows, up to a limit from the budget. It never shrinks, and only data that arrives costs memory.
 
 use std::time::Duration;
 
@@ -51,7 +51,8 @@ impl Window {
 mod tests {
     use super::*;
 
-    /// Returns the window after ten seconds in which the sender uses the link as far as the window allows.
+    /// Returns the window after ten seconds in which the sender uses the link as far as the window
+    /// allows.
     fn settled(bytes_per_second: usize, round_trip_ms: usize) -> u32 {
         let mut window = Window::new(256 << 10);
         let round_trip = Duration::from_millis(round_trip_ms as u64);

@@ -1,7 +1,8 @@
 //! Bytes on their way to a socket.
 //!
-//! A large response needs a large buffer for a moment, and an idle connection should need none. So the connections of a thread
-//! share one large buffer. A connection takes it when it begins to write, and leaves it when everything is written.
+//! A large response needs a large buffer for a moment, and an idle connection should need none. So
+//! the connections of a thread share one large buffer. A connection takes it when it begins to
+//! write, and leaves it when everything is written.
 
 use std::cell::RefCell;
 

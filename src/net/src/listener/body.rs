@@ -1,8 +1,9 @@
 //! The body of a request.
 //!
-//! The data of an HTTP/2 stream leaves the library as soon as it arrives, whether or not the handler reads it. So it is charged
-//! to the request, and many tiny frames cost no more than their bytes. The stream's window opens only when the handler has
-//! taken the data. So a handler that waits for memory slows its client down.
+//! The data of an HTTP/2 stream leaves the library as soon as it arrives, whether or not the
+//! handler reads it. So it is charged to the request, and many tiny frames cost no more than their
+//! bytes. The stream's window opens only when the handler has taken the data. So a handler that
+//! waits for memory slows its client down.
 
 use std::collections::VecDeque;
 use std::io;
@@ -87,7 +88,8 @@ impl Arrived {
     }
 }
 
-/// The side of the connection. Dropping it ends the body with an error, unless the handler has read it completely.
+/// The side of the connection. Dropping it ends the body with an error, unless the handler has read
+/// it completely.
 pub(super) struct Feeder(Arc<Mutex<Arrived>>);
 
 impl Feeder {
@@ -101,7 +103,8 @@ impl Feeder {
             has_changed = true;
             let Some(Ok(piece)) = next else {
                 arrived.error = next.and_then(Result::err).map(Into::into);
-                // NB: The library gives the rest of the connection's window back when the stream is closed.
+                // NB: The library gives the rest of the connection's window back when the stream is
+                // closed.
                 arrived.stream = None;
                 break;
             };

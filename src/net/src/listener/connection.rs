@@ -1,4 +1,5 @@
-//! Handles the beginning of a connection: the TLS handshake, and finding out which version of HTTP the client uses.
+//! Handles the beginning of a connection: the TLS handshake, and finding out which version of HTTP
+//! the client uses.
 
 use std::io;
 use std::net::IpAddr;
@@ -26,7 +27,8 @@ use crate::tls::{Revocable, ServerTls};
 /// The size of the buffer for the first bytes of a connection.
 const SNIFF_BUFFER: usize = 1024;
 
-/// How long to read from a rejected connection before it is closed, and the maximum number of reads.
+/// How long to read from a rejected connection before it is closed, and the maximum number of
+/// reads.
 const LINGER_TIME: Duration = Duration::from_secs(1);
 const LINGER_READS: usize = 64;
 
@@ -86,7 +88,8 @@ pub(crate) async fn connection(
     }
 }
 
-/// Does everything before the first request: the TLS handshake, and finding out the version of HTTP.
+/// Does everything before the first request: the TLS handshake, and finding out the version of
+/// HTTP.
 async fn opened(
     shared: &Shared,
     stream: Box<dyn Stream>,
@@ -99,8 +102,8 @@ async fn opened(
     Some((socket, version?, ahead))
 }
 
-/// Does the TLS handshake if the listener uses TLS. Returns `None` if the connection must be closed. The reason
-/// is in the log.
+/// Does the TLS handshake if the listener uses TLS. Returns `None` if the connection must be
+/// closed. The reason is in the log.
 async fn secured(
     shared: &Shared,
     mut stream: Box<dyn Stream>,
@@ -134,8 +137,8 @@ async fn secured(
     None
 }
 
-/// Does the TLS handshake and checks the client's certificate. A failure contains the stream if the client can still read
-/// from it.
+/// Does the TLS handshake and checks the client's certificate. A failure contains the stream if the
+/// client can still read from it.
 async fn handshake(
     shared: &Shared,
     tls: &ServerTls,
@@ -196,8 +199,8 @@ fn remote_ip(address: &str) -> Option<IpAddr> {
     host.trim_matches(['[', ']']).parse().ok()
 }
 
-/// Closes a stream so that the last written bytes arrive. If there were unread bytes, closing would reset the
-/// connection, and the other side might not get the alert with the reason.
+/// Closes a stream so that the last written bytes arrive. If there were unread bytes, closing would
+/// reset the connection, and the other side might not get the alert with the reason.
 async fn linger<S: AsyncRead + AsyncWrite + Unpin>(runtime: &Runtime, mut stream: S) {
     let closed = timeout(runtime, LINGER_TIME, async {
         stream.shutdown().await?;
@@ -213,8 +216,8 @@ async fn linger<S: AsyncRead + AsyncWrite + Unpin>(runtime: &Runtime, mut stream
     let _ = closed.await;
 }
 
-/// Finds out the HTTP version. Returns it with the bytes that were read for this, or `None` if this listener
-/// does not support it.
+/// Finds out the HTTP version. Returns it with the bytes that were read for this, or `None` if this
+/// listener does not support it.
 async fn spoken(
     shared: &Shared,
     socket: &mut Socket,

@@ -1,7 +1,9 @@
-//! Serves a connection with HTTP/2. It uses h2 without hyper, because the budget has to control the windows.
+//! Serves a connection with HTTP/2. It uses h2 without hyper, because the budget has to control the
+//! windows.
 //!
-//! Each request is a future of the connection's task. It ends at once, and drops its handler, if the client resets the stream,
-//! if its claim is shed, or if its deadline passes while the client does not read.
+//! Each request is a future of the connection's task. It ends at once, and drops its handler, if
+//! the client resets the stream, if its claim is shed, or if its deadline passes while the client
+//! does not read.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -33,13 +35,14 @@ use crate::http2::stream_executor::Streams;
 use crate::http2::window::Window;
 use crate::options::{Http2, WINDOW_MIN};
 
-/// The maximum number of streams that a client may have reset before the server has handled them. A client may
-/// cancel a hundred watches at once, but a client that does nothing else reaches this limit.
+/// The maximum number of streams that a client may have reset before the server has handled them. A
+/// client may cancel a hundred watches at once, but a client that does nothing else reaches this
+/// limit.
 const RESET_STREAMS_MAX: usize = 1024;
 /// The largest window of a stream. It is enough for 5 Gbit/s between continents.
 const WINDOW_MAX: usize = 64 << 20;
-/// The window of a connection. Only the windows of its streams should make a sender wait, because the data of waiting requests
-/// would otherwise block the requests that they wait for.
+/// The window of a connection. Only the windows of its streams should make a sender wait, because
+/// the data of waiting requests would otherwise block the requests that they wait for.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 /// The most bytes of the connection's send window that one stream asks for at a time.
 const SEND_BYTES_MAX: usize = 64 << 10;
@@ -157,7 +160,8 @@ fn builder(settings: &Http2, window: u32) -> Builder {
     builder
 }
 
-/// What a connection knows about its link: how long it is, how much it carries, and whether it is alive.
+/// What a connection knows about its link: how long it is, how much it carries, and whether it is
+/// alive.
 struct Link {
     window: Window,
     /// The window that the client was told.
@@ -175,7 +179,8 @@ struct Link {
 }
 
 impl Link {
-    /// Handles the end of a turn. Any byte counts as a sign of life, because a pong may be behind much data.
+    /// Handles the end of a turn. Any byte counts as a sign of life, because a pong may be behind
+    /// much data.
     fn poll<T: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         cx: &mut Context<'_>,
@@ -342,7 +347,8 @@ impl Exchange {
         }
     }
 
-    /// Passes data to the library as far as the client's window allows. So the rest can be dropped at any time.
+    /// Passes data to the library as far as the client's window allows. So the rest can be dropped
+    /// at any time.
     async fn send_data(
         &self,
         stream: &mut SendStream<Piece>,

@@ -2,10 +2,11 @@
 //!
 //! - A connection has a claim for the buffers that it always needs ([`ConnectionMemory::claim`]).
 //! - Each request has a claim, which its handler finds in the extensions.
-//! - A piece of a response is charged to its request until HTTP takes it. If it cannot leave within the same turn, it is charged
-//!   to the connection's [`Backlog`].
+//! - A piece of a response is charged to its request until HTTP takes it. If it cannot leave within
+//!   the same turn, it is charged to the connection's [`Backlog`].
 //!
-//! A request that is shed gets an error. If one of the other two claims is shed, the connection is closed.
+//! A request that is shed gets an error. If one of the other two claims is shed, the connection is
+//! closed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,7 +22,8 @@ use mainstay_budget::{Charge, Shortage};
 use crate::caller::ConnectionMemory;
 use crate::grpc::no_memory;
 
-/// The memory that HTTP may need for a queued piece in addition to its bytes. It includes the state of a finished stream.
+/// The memory that HTTP may need for a queued piece in addition to its bytes. It includes the state
+/// of a finished stream.
 const PIECE_BYTES: usize = 1 << 10;
 /// The connection's own claim covers this many queued bytes.
 const QUEUED_BYTES_FREE: usize = 8 << 10;
@@ -31,7 +33,8 @@ pub(super) fn is_grpc(head: &Parts) -> bool {
     head.headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Returns the response to a request that is rejected or shed. Unless it is for gRPC, it has the form of the JSON gateway.
+/// Returns the response to a request that is rejected or shed. Unless it is for gRPC, it has the
+/// form of the JSON gateway.
 pub(super) fn overloaded(is_grpc: bool) -> Response<Body> {
     let status = no_memory(Shortage::Busy);
     if is_grpc {
@@ -97,8 +100,8 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Updates the charge at the end of a turn. The socket holds `held` bytes and has accepted `written` bytes so far.
-    /// Completes if the connection must be closed.
+    /// Updates the charge at the end of a turn. The socket holds `held` bytes and has accepted
+    /// `written` bytes so far. Completes if the connection must be closed.
     pub(super) fn poll_shed(
         &mut self,
         cx: &mut Context<'_>,

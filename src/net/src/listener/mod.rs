@@ -1,4 +1,5 @@
-//! The server side: the accept loop, the thread for each connection, and the detection of its protocol.
+//! The server side: the accept loop, the thread for each connection, and the detection of its
+//! protocol.
 
 pub(crate) mod body;
 mod connection;

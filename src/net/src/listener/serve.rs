@@ -1,27 +1,30 @@
 //! The accept loop. It passes the requests of all connections to a service.
 //!
-//! Each connection is a task on one of the listener's [`Threads`]. It finds out the protocol (with or without TLS, and
-//! HTTP/2 or HTTP/1). Then it polls the connection in turns over a [corked](crate::http2::cork)
-//! socket. Each request is a future, which runs as a part of the same task.
+//! Each connection is a task on one of the listener's [`Threads`]. It finds out the protocol (with
+//! or without TLS, and HTTP/2 or HTTP/1). Then it polls the connection in turns over a
+//! [corked](crate::http2::cork) socket. Each request is a future, which runs as a part of the same
+//! task.
 //!
 //! There are three phases, and all connections are notified of each change:
 //! - *Serve*.
-//! - *Drain*: the listener is closed, clients are told to disconnect (GOAWAY, `Connection: close`), and running
-//!   requests may finish.
+//! - *Drain*: the listener is closed, clients are told to disconnect (GOAWAY, `Connection: close`),
+//!   and running requests may finish.
 //! - *Abort*: all connections are dropped.
 //!
 //! [`Serving::shutdown`] goes through these phases. Dropping [`Serving`] aborts at once.
 //!
 //! Invariants:
-//! - A slow or silent client needs one task and limited memory, and it does not delay other clients. The
-//!   handshake and the detection of the protocol happen in the task of the connection, with a time limit.
-//! - If the limit [`Options::connections`] is reached, no connection is accepted until another one has ended.
-//!   Further connections wait in the queue of the kernel.
+//! - A slow or silent client needs one task and limited memory, and it does not delay other
+//!   clients. The handshake and the detection of the protocol happen in the task of the connection,
+//!   with a time limit.
+//! - If the limit [`Options::connections`] is reached, no connection is accepted until another one
+//!   has ended. Further connections wait in the queue of the kernel.
 //! - An error of `accept` never ends the loop.
-//! - Clients cannot fill the log. A listener writes one line per [`WARN_INTERVAL`] about each problem, and a limited number
-//!   about all problems together ([`LogLimit`]).
+//! - Clients cannot fill the log. A listener writes one line per [`WARN_INTERVAL`] about each
+//!   problem, and a limited number about all problems together ([`LogLimit`]).
 //!
-//! Left out: HTTP/2 after `Upgrade: h2c` (such requests are served as HTTP/1, as in etcd), and HTTP/3.
+//! Left out: HTTP/2 after `Upgrade: h2c` (such requests are served as HTTP/1, as in etcd), and
+//! HTTP/3.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -43,7 +46,8 @@ use crate::options::Options;
 /// The pause after a failed `accept`. Usually, there are no free descriptors then.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How often a listener logs that it has no free connections or descriptors, or that it rejects a client.
+/// How often a listener logs that it has no free connections or descriptors, or that it rejects a
+/// client.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long to wait for the end of aborted connections.
@@ -102,8 +106,8 @@ impl Stats {
         self.accepted.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of connections that failed in the TLS handshake or were rejected because of their
-    /// certificate.
+    /// Returns the number of connections that failed in the TLS handshake or were rejected because
+    /// of their certificate.
     #[cfg(test)]
     pub fn rejected(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
@@ -140,7 +144,8 @@ impl Serving {
         &self.stats
     }
 
-    /// Stops accepting connections, and tells the clients to disconnect when their requests have ended.
+    /// Stops accepting connections, and tells the clients to disconnect when their requests have
+    /// ended.
     pub fn drain(&self) {
         self.phase.send_modify(|phase| *phase = Phase::Drain);
     }
@@ -150,8 +155,8 @@ impl Serving {
         self.gone.recv().await;
     }
 
-    /// Stops accepting connections. Running requests may finish within the time `drain`, and the others are
-    /// dropped. Returns whether all connections ended on their own.
+    /// Stops accepting connections. Running requests may finish within the time `drain`, and the
+    /// others are dropped. Returns whether all connections ended on their own.
     pub async fn shutdown(mut self, drain: Duration) -> bool {
         self.drain();
         let drained = timeout(&self.runtime, drain, self.gone.recv()).await.is_ok();
@@ -173,8 +178,9 @@ pub fn serve<S: Handler>(
     serve_on(&Threads::new(vec![runtime.clone()]), listener, options, vec![service])
 }
 
-/// Serves a listener's connections on several threads. Each thread has a service of its own. The first thread also accepts the
-/// connections, so it must be the one on which the listener was opened.
+/// Serves a listener's connections on several threads. Each thread has a service of its own. The
+/// first thread also accepts the connections, so it must be the one on which the listener was
+/// opened.
 ///
 /// # Panics
 /// If there is not one service for each thread.
@@ -249,8 +255,8 @@ async fn accept<S: Handler>(
         let accepted = tokio::select! {
             biased;
             () = reached(&mut phases, Phase::Drain) => {
-                // NB: Before `alive`, because somebody may wait for the end to listen on the same path. The listener of a path
-                // removes its file.
+                // NB: Before `alive`, because somebody may wait for the end to listen on the same
+                // path. The listener of a path removes its file.
                 drop(listener);
                 return;
             }
@@ -258,7 +264,8 @@ async fn accept<S: Handler>(
                 if connections.free.available_permits() == 0 {
                     let max = connections.max;
                     problems.log("", "too many connections", |since, left_out| {
-                        tracing::warn!(address, max, since, left_out, "too many connections; new ones wait until others end");
+                        tracing::warn!(address, max, since, left_out, "too many connections; new \
+                            ones wait until others end");
                     });
                 }
                 let permit = connections.free.clone().acquire_owned().await;
@@ -270,7 +277,8 @@ async fn accept<S: Handler>(
             Ok(accepted) => accepted,
             Err(error) => {
                 problems.log("", &error.to_string(), |since, left_out| {
-                    tracing::warn!(address, %error, since, left_out, "accepting a connection failed");
+                    tracing::warn!(address, %error, since, left_out, "accepting a connection \
+                        failed");
                 });
                 runtime.sleep(ACCEPT_PAUSE).await;
                 continue;

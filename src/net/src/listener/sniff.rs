@@ -1,8 +1,10 @@
-//! Finds out the protocol from the first bytes of a connection, and makes these bytes readable again.
+//! Finds out the protocol from the first bytes of a connection, and makes these bytes readable
+//! again.
 //!
-//! One port may accept TLS, HTTP/2 with prior knowledge, and HTTP/1. A TLS record begins with byte 22, and no
-//! HTTP request does. HTTP/2 begins with a fixed preface of 24 bytes, and no usual method of HTTP/1 begins like
-//! it. [`Rewound`] returns the bytes that were read for this once more.
+//! One port may accept TLS, HTTP/2 with prior knowledge, and HTTP/1. A TLS record begins with byte
+//! 22, and no HTTP request does. HTTP/2 begins with a fixed preface of 24 bytes, and no usual
+//! method of HTTP/1 begins like it. [`Rewound`] returns the bytes that were read for this once
+//! more.
 
 use std::io;
 use std::pin::Pin;
@@ -16,7 +18,8 @@ use crate::http2::frames::PREFACE;
 /// The first byte of a TLS handshake record.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Reads one byte and tells whether a TLS handshake begins. Returns `false` at the end of the stream.
+/// Reads one byte and tells whether a TLS handshake begins. Returns `false` at the end of the
+/// stream.
 pub(crate) async fn begins_tls<S>(stream: &mut S, read: &mut BytesMut) -> io::Result<bool>
 where
     S: AsyncRead + Unpin,

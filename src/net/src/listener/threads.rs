@@ -1,8 +1,9 @@
 //! Chooses the thread for each connection.
 //!
-//! A connection belongs to one thread until its end. So its requests need no lock, and its data stays in the cache of one
-//! CPU. The price is that connections cannot move: two busy ones may share a thread while another thread has nothing
-//! to do. So a new connection goes to the thread with the least work.
+//! A connection belongs to one thread until its end. So its requests need no lock, and its data
+//! stays in the cache of one CPU. The price is that connections cannot move: two busy ones may
+//! share a thread while another thread has nothing to do. So a new connection goes to the thread
+//! with the least work.
 //!
 //! Invariant: every accepted connection has a thread, and counts there until its end.
 
@@ -16,9 +17,9 @@ use crate::lock;
 /// Past work counts half after this time.
 const HALF_LIFE: Duration = Duration::from_secs(1);
 
-/// A new connection counts like this much work, because its first requests are not done yet. So connections that come
-/// together go to different threads. The end of the connection takes it back, because probes would otherwise decide where the
-/// lasting connections go.
+/// A new connection counts like this much work, because its first requests are not done yet. So
+/// connections that come together go to different threads. The end of the connection takes it back,
+/// because probes would otherwise decide where the lasting connections go.
 const EXPECTED_WORK: Duration = Duration::from_millis(100);
 
 /// A smaller difference of work does not matter. Then the numbers of connections decide.
@@ -50,8 +51,9 @@ struct Load {
 }
 
 impl Load {
-    /// Adds the work since the last look, `passed` ago. Of a long time, only the average of one [`HALF_LIFE`] counts. Otherwise,
-    /// small differences would add up, and one thread would get all of the next connections.
+    /// Adds the work since the last look, `passed` ago. Of a long time, only the average of one
+    /// [`HALF_LIFE`] counts. Otherwise, small differences would add up, and one thread would get
+    /// all of the next connections.
     fn look(&mut self, total: Duration, passed: Duration) {
         let half_lives = passed.as_secs_f64() / HALF_LIFE.as_secs_f64();
         let new = total.saturating_sub(self.total).div_f64(half_lives.max(1.0));
@@ -81,7 +83,8 @@ fn faded(work: Duration, passed: Duration) -> Duration {
 }
 
 impl Threads {
-    /// Makes the group of these threads. Each runtime stands for the thread of its serving executor.
+    /// Makes the group of these threads. Each runtime stands for the thread of its serving
+    /// executor.
     ///
     /// # Panics
     /// If there is none.

@@ -1,4 +1,5 @@
-//! Admits requests and schedules connections, for both versions of HTTP. A *turn* is one poll of a connection.
+//! Admits requests and schedules connections, for both versions of HTTP. A *turn* is one poll of a
+//! connection.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -54,12 +55,14 @@ pub(super) fn admit(
 
 /// Lets the heavy connections of a thread enter its run queue one at a time.
 ///
-/// A request passes that queue several times. Behind hundreds of connections that each use a whole turn, it would take seconds.
-/// This way, it waits for one of them at each pass. The heavy connections still get all the time that the others leave.
+/// A request passes that queue several times. Behind hundreds of connections that each use a whole
+/// turn, it would take seconds. This way, it waits for one of them at each pass. The heavy
+/// connections still get all the time that the others leave.
 ///
-/// They share that time by start-time fair queuing (Goyal, Vin and Cheng, 1996). Short turns are free. So a connection that was taken
-/// for heavy by mistake, because the kernel had preempted it, goes first until it is light again.
-/// A turn costs more if its identity has more connections in the line, so those buy no time.
+/// They share that time by start-time fair queuing (Goyal, Vin and Cheng, 1996). Short turns are
+/// free. So a connection that was taken for heavy by mistake, because the kernel had preempted it,
+/// goes first until it is light again. A turn costs more if its identity has more connections in
+/// the line, so those buy no time.
 #[derive(Default)]
 pub(crate) struct Gate {
     /// The connection that may run.
@@ -75,7 +78,8 @@ pub(crate) struct Gate {
 type Ticket = (Duration, u64);
 
 impl Gate {
-    /// Returns a place in the line for a connection whose last turn has ended at the virtual time `finish`.
+    /// Returns a place in the line for a connection whose last turn has ended at the virtual time
+    /// `finish`.
     fn join(&mut self, finish: Duration, waker: &Waker) -> Ticket {
         self.clock.1 += 1;
         let ticket = (finish.max(self.clock.0), self.clock.1);
@@ -84,7 +88,8 @@ impl Gate {
         ticket
     }
 
-    /// Ends a turn or a wait. Each turn advances the clock, or else a stream of new connections would keep all others waiting.
+    /// Ends a turn or a wait. Each turn advances the clock, or else a stream of new connections
+    /// would keep all others waiting.
     fn leave(&mut self, ticket: Ticket, cost: Duration) {
         self.clock.0 += cost / u32::try_from(self.waiting.len() + 1).unwrap_or(u32::MAX);
         self.waiting.remove(&ticket);
@@ -166,7 +171,8 @@ impl Drop for Weight<'_> {
     }
 }
 
-/// Runs the turns of a connection until its end. The second argument of `turn` says that the client must be told to disconnect.
+/// Runs the turns of a connection until its end. The second argument of `turn` says that the client
+/// must be told to disconnect.
 pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
     shared: &Shared,
     caller: &ConnectionInfo,
@@ -184,13 +190,15 @@ pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
         });
         tokio::select! {
             biased;
-            () = reached(phases, Phase::Drain), if !draining => (draining, goes_away) = (true, true),
+            () = reached(phases, Phase::Drain), if !draining => (draining, goes_away) =
+                (true, true),
             ended = turns => {
                 // After an upgrade, a handler uses the connection, and it does not call `end_turn`.
                 cork.release();
                 return match ended {
                     Ok(()) => Ok(cork.emptied().await?),
-                    // The last bytes may tell the reason, but a client that does not read must not keep the connection.
+                    // The last bytes may tell the reason, but a client that does not read must not
+                    // keep the connection.
                     Err(error) => {
                         let _ = poll_fn(|cx| Poll::Ready(cork.end_turn(cx))).await;
                         Err(error)

@@ -1,11 +1,13 @@
 //! Follows a file of trusted CAs, so that a CA can be added, renewed or removed without a restart.
 //!
-//! Each handshake reads the file, and parses it if a byte has changed. If the file is missing or cannot be parsed, the last
-//! usable CAs stay, because a slip with one file must not cut off all clients and members. The log gets one warning for that.
+//! Each handshake reads the file, and parses it if a byte has changed. If the file is missing or
+//! cannot be parsed, the last usable CAs stay, because a slip with one file must not cut off all
+//! clients and members. The log gets one warning for that.
 //!
 //! Left out:
 //! - Open connections are not checked again.
-//! - A file that is cut off between two certificates looks complete. Only an atomic rename rules that out.
+//! - A file that is cut off between two certificates looks complete. Only an atomic rename rules
+//!   that out.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,7 +38,8 @@ struct State {
 impl Bundle {
     /// Returns the CAs to trust now. The result is the same `Arc` as long as they do not change.
     pub(super) fn roots(&self) -> Arc<Roots> {
-        // NB: The read happens under the lock. Otherwise, a slow thread could bring back an older content.
+        // NB: The read happens under the lock. Otherwise, a slow thread could bring back an older
+        // content.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.is_file {
             return state.roots.clone();
@@ -60,7 +63,8 @@ impl Bundle {
         state.roots.clone()
     }
 
-    /// Parses a new content. A start skips a malformed certificate, but here it may be the damaged form of a trusted one.
+    /// Parses a new content. A start skips a malformed certificate, but here it may be the damaged
+    /// form of a trusted one.
     fn parse(&self, pem: &[u8]) -> Result<Roots, TlsError> {
         let roots = Roots::new(load::certificates(&self.path, pem)?);
         let unknown_to_webpki = &roots.certificates[roots.anchors.len()..];
@@ -80,13 +84,14 @@ impl Bundle {
     }
 }
 
-/// The bundles that are in use, by their path. All users of a file share one bundle. So they agree on the last usable content,
-/// even if one of them had no handshake while that content was there.
+/// The bundles that are in use, by their path. All users of a file share one bundle. So they agree
+/// on the last usable content, even if one of them had no handshake while that content was there.
 #[derive(Default)]
 pub(super) struct Bundles(Mutex<BTreeMap<PathBuf, Weak<Bundle>>>);
 
 impl Bundles {
-    /// Returns the bundle of a file, or that of the system. The file must be usable, unless its bundle is in use already.
+    /// Returns the bundle of a file, or that of the system. The file must be usable, unless its
+    /// bundle is in use already.
     pub(super) fn open(&self, path: Option<&Path>) -> Result<Arc<Bundle>, TlsError> {
         let path = match path {
             Some(path) => path,

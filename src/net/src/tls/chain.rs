@@ -1,24 +1,28 @@
 //! Go's rules for certificate chains, as far as webpki does not have them.
 //!
-//! These are the rules of Go's `Certificate.Verify`. They hold for the root too, although an operator has chosen it:
+//! These are the rules of Go's `Certificate.Verify`. They hold for the root too, although an
+//! operator has chosen it:
 //! - Every certificate of the chain is within its validity period.
-//! - Each signer is a CA by its basic constraints, its key usage allows signing certificates, and its path
-//!   length is sufficient. A root of version 1 has no constraints, but it may sign. An intermediate certificate of
-//!   version 1 may not, because `openssl x509 -req` makes such certificates for clients.
+//! - Each signer is a CA by its basic constraints, its key usage allows signing certificates, and
+//!   its path length is sufficient. A root of version 1 has no constraints, but it may sign. An
+//!   intermediate certificate of version 1 may not, because `openssl x509 -req` makes such
+//!   certificates for clients.
 //! - If a certificate lists extended key usages, the use is among them.
 //! - No certificate has a critical extension that Go does not know.
 //! - The names in the chain satisfy all name constraints.
 //!
-//! webpki reads only the name, the key and the name constraints of a root, and it ignores the key usage of all signers. So
-//! [`check_signers`] checks the other rules for each path that webpki finds.
+//! webpki reads only the name, the key and the name constraints of a root, and it ignores the key
+//! usage of all signers. So [`check_signers`] checks the other rules for each path that webpki
+//! finds.
 //!
-//! [`verify`] is a second way to find a path, for leaves that webpki rejects but Go accepts. A leaf is accepted if it is byte
-//! for byte one of the roots, or if a root has signed it, directly or through the received intermediate certificates. Its
-//! X.509 version does not matter, and neither does a CA flag. This search does not know how to check constraints on names and
-//! policies, so it uses no certificate that has them.
+//! [`verify`] is a second way to find a path, for leaves that webpki rejects but Go accepts. A leaf
+//! is accepted if it is byte for byte one of the roots, or if a root has signed it, directly or
+//! through the received intermediate certificates. Its X.509 version does not matter, and neither
+//! does a CA flag. This search does not know how to check constraints on names and policies, so it
+//! uses no certificate that has them.
 //!
-//! Left out: Go also evaluates constraints on policies that are not critical. RFC 5280 demands that they are critical, and
-//! webpki rejects critical ones in intermediate certificates.
+//! Left out: Go also evaluates constraints on policies that are not critical. RFC 5280 demands that
+//! they are critical, and webpki rejects critical ones in intermediate certificates.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -46,8 +50,8 @@ pub(super) struct NoChain;
 /// The maximum number of intermediate certificates between a leaf and its root.
 const DEPTH_MAX: usize = 5;
 
-/// The maximum number of signatures that one search verifies. Without it, a client could send many intermediate
-/// certificates that have signed each other, and keep a thread busy for hours.
+/// The maximum number of signatures that one search verifies. Without it, a client could send many
+/// intermediate certificates that have signed each other, and keep a thread busy for hours.
 const SIGNATURES_MAX: usize = 100;
 
 type Algorithms<'a> = &'a [&'a dyn SignatureVerificationAlgorithm];
@@ -72,7 +76,8 @@ pub(super) fn verify(
     if search.reaches_root(&leaf, 0) { Ok(()) } else { Err(NoChain) }
 }
 
-/// Checks the signers of a path that webpki has found. The intermediate certificates are sorted from the leaf to the root.
+/// Checks the signers of a path that webpki has found. The intermediate certificates are sorted
+/// from the leaf to the root.
 pub(super) fn check_signers<'a>(
     intermediates: impl Iterator<Item = CertificateDer<'a>>,
     root: &CertificateDer<'_>,
@@ -136,8 +141,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Tells whether a certificate is a root, or whether a root has signed it directly or indirectly. `below`
-    /// is the number of intermediate certificates below it.
+    /// Tells whether a certificate is a root, or whether a root has signed it directly or
+    /// indirectly. `below` is the number of intermediate certificates below it.
     fn reaches_root(&self, child: &Link<'_>, below: usize) -> bool {
         if self.roots.iter().any(|root| root.der == child.der) {
             return true;
@@ -160,7 +165,8 @@ impl Search<'_> {
             && self.is_signature_of(child.der, &signer.certificate)
     }
 
-    /// Tells whether the signer's key made the signature on `der`. After too many signatures, it always returns `false`.
+    /// Tells whether the signer's key made the signature on `der`. After too many signatures, it
+    /// always returns `false`.
     fn is_signature_of(&self, der: &[u8], signer: &X509Certificate<'_>) -> bool {
         let Some(left) = self.signatures_left.get().checked_sub(1) else { return false };
         self.signatures_left.set(left);
@@ -222,7 +228,8 @@ fn root_may_sign(root: &X509Certificate<'_>, below: usize) -> bool {
     root.version() == X509Version::V1 || may_sign(root, below)
 }
 
-/// Tells whether a certificate may sign another one that has `below` intermediate certificates below it.
+/// Tells whether a certificate may sign another one that has `below` intermediate certificates
+/// below it.
 fn may_sign(signer: &X509Certificate<'_>, below: usize) -> bool {
     let is_ca = match signer.basic_constraints() {
         Ok(Some(constraints)) => {

@@ -1,5 +1,5 @@
-//! Self-signed certificates (`--auto-tls`, `--peer-auto-tls`). They encrypt connections but do not prove an
-//! identity.
+//! Self-signed certificates (`--auto-tls`, `--peer-auto-tls`). They encrypt connections but do not
+//! prove an identity.
 
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -24,8 +24,9 @@ pub struct Generated {
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Makes a self-signed certificate for `hosts` under `dir` (`<data-dir>/fixtures/client` or `…/peer`). It is
-/// valid for `years` from `wall` on. If the files exist, they are used without a change.
+/// Makes a self-signed certificate for `hosts` under `dir` (`<data-dir>/fixtures/client` or
+/// `…/peer`). It is valid for `years` from `wall` on. If the files exist, they are used without a
+/// change.
 ///
 /// # Errors
 /// If `years` is 0, or if the files cannot be written.
@@ -63,7 +64,8 @@ pub fn generate(
     let mut private = std::fs::DirBuilder::new();
     private.recursive(true).mode(0o700);
     private.create(dir).map_err(|error| TlsError::Read { path: dir.to_path_buf(), error })?;
-    // Write the key last. After a crash in between, the certificate has no key, and both are made again.
+    // Write the key last. After a crash in between, the certificate has no key, and both are made
+    // again.
     write(&files.cert_file, certificate.pem().as_bytes(), 0o644)?;
     write(&files.key_file, key.serialize_pem().as_bytes(), 0o600)?;
     Ok(files)

@@ -1,4 +1,5 @@
-//! Reads the names in a verified certificate, and decides whether a connection with its holder is allowed.
+//! Reads the names in a verified certificate, and decides whether a connection with its holder is
+//! allowed.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -70,7 +71,8 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     four.or_else(|_| <[u8; 16]>::try_from(bytes).map(|six| IpAddr::V6(Ipv6Addr::from(six)))).ok()
 }
 
-/// Restricts whose certificates are accepted. The rules are the same for both directions of connections.
+/// Restricts whose certificates are accepted. The rules are the same for both directions of
+/// connections.
 #[derive(Clone, Debug, Default)]
 pub struct Allowed {
     /// A revocation list in DER format. Connections with a certificate on this list are closed.
@@ -89,14 +91,15 @@ impl Allowed {
             return Ok(());
         }
         Err(TlsError::Options(format!(
-            "AllowedCNs and AllowedHostnames are mutually exclusive (cns={cns:?}, hostnames={hostnames:?})"
+            "AllowedCNs and AllowedHostnames are mutually exclusive (cns={cns:?}, \
+             hostnames={hostnames:?})"
         )))
     }
 
     /// Checks the certificates of the other side after the handshake. The leaf is the first one.
     ///
-    /// `verified` tells whether the handshake has checked them. As in etcd, certificates that nobody has checked prove no
-    /// name.
+    /// `verified` tells whether the handshake has checked them. As in etcd, certificates that
+    /// nobody has checked prove no name.
     pub(super) fn check(
         &self,
         shown: &[CertificateDer<'_>],
@@ -127,9 +130,10 @@ fn covers_host(der: &CertificateDer<'_>, host: &str) -> bool {
 
 /// Rejects a certificate with addresses or names if none of them belongs to the peer's address.
 ///
-/// As in etcd, a name belongs to the address if DNS knows the address by that name, or if the name has that address. A
-/// wildcard matches any name that ends like it, so `*.example.com` also covers `a.b.example.com`. Both lookups run at the
-/// same time. So a DNS server that does not respond to one of them does not delay a peer that the other one confirms.
+/// As in etcd, a name belongs to the address if DNS knows the address by that name, or if the name
+/// has that address. A wildcard matches any name that ends like it, so `*.example.com` also covers
+/// `a.b.example.com`. Both lookups run at the same time. So a DNS server that does not respond to
+/// one of them does not delay a peer that the other one confirms.
 pub(super) async fn check_address(
     dns: &dyn Resolver,
     identity: &PeerIdentity,
@@ -181,7 +185,8 @@ async fn has_address(dns: &dyn Resolver, names: &[String], address: IpAddr) -> b
     false
 }
 
-/// Checks that the address has one of the names. The error contains the reason if the lookup failed.
+/// Checks that the address has one of the names. The error contains the reason if the lookup
+/// failed.
 async fn has_name(
     dns: &dyn Resolver,
     names: &[String],
@@ -211,7 +216,8 @@ mod tests {
 
     use super::*;
 
-    /// The responses of a DNS server. A lookup that is not listed fails, and the lookup of `silent` never ends.
+    /// The responses of a DNS server. A lookup that is not listed fails, and the lookup of `silent`
+    /// never ends.
     #[derive(Default)]
     struct Dns {
         addresses: BTreeMap<&'static str, &'static str>,

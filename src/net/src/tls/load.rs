@@ -49,10 +49,15 @@ impl Pair {
         let key = PrivateKeyDer::from_pem_slice(&self.key)
             .map_err(|_| contents(key_file, "tls: failed to find any PEM data in key input"))?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
-            contents(key_file, "tls: failed to parse private key (RSA, ECDSA on P-256, P-384 and P-521, and Ed25519 are supported)")
+            contents(
+                key_file,
+                "tls: failed to parse private key (RSA, ECDSA on P-256, P-384 and P-521, and \
+                 Ed25519 are supported)",
+            )
         })?;
         let certified = CertifiedKey::new(chain, key);
-        // Only a certain mismatch is an error. rustls cannot parse some old certificates, but they may match.
+        // Only a certain mismatch is an error. rustls cannot parse some old certificates, but they
+        // may match.
         match certified.keys_match() {
             Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
                 Err(contents(cert_file, "tls: private key does not match public key"))
@@ -100,7 +105,8 @@ pub(super) fn certificates(
     Ok(found)
 }
 
-// NB: These files belong to the operator, not to the node. So they are not read from the simulated disk.
+// NB: These files belong to the operator, not to the node. So they are not read from the simulated
+// disk.
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read { path: path.into(), error })
 }

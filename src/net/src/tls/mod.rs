@@ -1,23 +1,26 @@
-//! TLS for clients and peers. It uses rustls with ring, and [`secp521r1`](mainstay_runtime::secp521r1) for a curve that ring does not have.
+//! TLS for clients and peers. It uses rustls with ring, and
+//! [`secp521r1`](mainstay_runtime::secp521r1) for a curve that ring does not have.
 //!
 //! Certificates that work with etcd must work here, so the rules are those of Go and etcd:
-//! - If a server has a CA file, or if it has to authenticate clients, every client needs a certificate. Without
-//!   a CA file, the CAs of the system are trusted.
-//! - Both sides read certificate and key at each handshake, so that the files can be renewed without a restart.
-//!   If they are invalid at this moment, the handshake fails, and the old ones are not used. The same holds for the
-//!   revocation list.
-//! - Unlike etcd, both sides also read the CA file at each handshake. If it is invalid, the old CAs stay ([`bundle`]).
-//! - ALPN only offers `h2`. If a client only offers `http/1.1`, it is served as if it did not use ALPN.
+//! - If a server has a CA file, or if it has to authenticate clients, every client needs a
+//!   certificate. Without a CA file, the CAs of the system are trusted.
+//! - Both sides read certificate and key at each handshake, so that the files can be renewed
+//!   without a restart. If they are invalid at this moment, the handshake fails, and the old ones
+//!   are not used. The same holds for the revocation list.
+//! - Unlike etcd, both sides also read the CA file at each handshake. If it is invalid, the old CAs
+//!   stay ([`bundle`]).
+//! - ALPN only offers `h2`. If a client only offers `http/1.1`, it is served as if it did not use
+//!   ALPN.
 //! - Certificates that webpki rejects but Go accepts are accepted ([`verify`]).
-//! - Revocation and names are checked after the handshake, with the same code for both sides ([`Allowed`]). A server also
-//!   checks addresses ([`ServerTls::check_peer`]). So for a rejected peer, the handshake succeeds, and then the connection is
-//!   closed.
-//! - A client that resumes a session is checked as if it had presented its certificate again. A change of the CAs or of the
-//!   server's certificate ends all sessions. Clients here resume none.
+//! - Revocation and names are checked after the handshake, with the same code for both sides
+//!   ([`Allowed`]). A server also checks addresses ([`ServerTls::check_peer`]). So for a rejected
+//!   peer, the handshake succeeds, and then the connection is closed.
+//! - A client that resumes a session is checked as if it had presented its certificate again. A
+//!   change of the CAs or of the server's certificate ends all sessions. Clients here resume none.
 //!
 //! Left out:
-//! - Cipher suites with CBC or without forward secrecy, because rustls has none. The server logs a warning if a flag
-//!   asks for one.
+//! - Cipher suites with CBC or without forward secrecy, because rustls has none. The server logs a
+//!   warning if a flag asks for one.
 //! - Generated certificates with P-521 keys, as etcd makes them. Ours have P-256 keys.
 
 mod bundle;
@@ -89,8 +92,8 @@ impl From<TlsError> for io::Error {
     }
 }
 
-/// The parts of the runtime that TLS needs: the cryptography, and the wall clock for the validity periods of
-/// certificates. The clones of a platform also share the CA files that they have read.
+/// The parts of the runtime that TLS needs: the cryptography, and the wall clock for the validity
+/// periods of certificates. The clones of a platform also share the CA files that they have read.
 #[derive(Clone)]
 pub struct Platform {
     wall: Arc<dyn Fn() -> Duration + Send + Sync>,
@@ -145,8 +148,8 @@ pub struct Protocol {
     pub version_min: Version,
     /// The maximum version, or `None` for no limit.
     pub version_max: Option<Version>,
-    /// The names of the allowed TLS 1.2 suites, best first. Empty for all. As in Go, the suites of TLS 1.3
-    /// cannot be chosen.
+    /// The names of the allowed TLS 1.2 suites, best first. Empty for all. As in Go, the suites of
+    /// TLS 1.3 cannot be chosen.
     pub cipher_suites: Vec<String>,
 }
 
@@ -163,7 +166,8 @@ pub struct ServerTlsOptions {
     pub client_cert_auth: bool,
     /// The clients that may connect.
     pub allowed: Allowed,
-    /// Whether a client certificate with addresses or names must be valid for the address of the client.
+    /// Whether a client certificate with addresses or names must be valid for the address of the
+    /// client.
     pub check_address: bool,
     /// The versions and suites.
     pub protocol: Protocol,
@@ -185,8 +189,8 @@ pub struct ServerTls {
     current: Mutex<ServerConfigs>,
 }
 
-/// The configurations for one certificate and one set of CAs. They contain the sessions that clients can resume, so they are
-/// kept exactly as long as the files do not change.
+/// The configurations for one certificate and one set of CAs. They contain the sessions that
+/// clients can resume, so they are kept exactly as long as the files do not change.
 #[derive(Clone)]
 struct ServerConfigs {
     pair: Pair,
@@ -226,8 +230,8 @@ impl ServerTls {
 
     /// Does the handshake.
     ///
-    /// If the handshake fails. The alert was already sent. The error contains the stream if it can still be
-    /// used, so that the caller can close it without losing the alert.
+    /// If the handshake fails. The alert was already sent. The error contains the stream if it can
+    /// still be used, so that the caller can close it without losing the alert.
     pub(super) async fn accept<S>(
         &self,
         stream: S,
@@ -247,7 +251,8 @@ impl ServerTls {
                 accepted.map_err(|(error, stream)| (error, Some(stream)))
             }
             Err(error) => {
-                // Tell the peer that this is an error of the server. It does not matter if this fails.
+                // Tell the peer that this is an error of the server. It does not matter if this
+                // fails.
                 let _ = hello.io.write_all(&ALERT_INTERNAL_ERROR).await;
                 Err((error.into(), Some(hello.io)))
             }
@@ -287,8 +292,8 @@ impl ServerTls {
         Ok(current.clone())
     }
 
-    /// Checks revocation, names and address of a client after the handshake. Returns `None` for a client
-    /// without a certificate, if none is required.
+    /// Checks revocation, names and address of a client after the handshake. Returns `None` for a
+    /// client without a certificate, if none is required.
     ///
     /// If the peer may not connect. The error has etcd's message.
     pub(super) async fn check_peer(
@@ -299,7 +304,8 @@ impl ServerTls {
     ) -> io::Result<Option<PeerIdentity>> {
         let shown = connection.peer_certificates().unwrap_or_default();
         let identity = match connection.handshake_kind() {
-            // NB: rustls does not check the certificate of an old session again. It may have expired.
+            // NB: rustls does not check the certificate of an old session again. It may have
+            // expired.
             Some(HandshakeKind::Resumed) => self.judge(shown)?,
             _ => self.options.allowed.check(shown, true)?,
         };
@@ -311,8 +317,8 @@ impl ServerTls {
         Ok(identity)
     }
 
-    /// Checks a client's certificates like a handshake, but without a connection and an address. The tests with
-    /// hostile input use this function too.
+    /// Checks a client's certificates like a handshake, but without a connection and an address.
+    /// The tests with hostile input use this function too.
     ///
     /// # Errors
     /// If the client may not connect.
@@ -470,8 +476,8 @@ impl ClientTls {
     }
 }
 
-/// Explains an error if it means that the server has rejected the client's certificate. The alert with the reason arrives during the
-/// handshake with TLS 1.2, and later with TLS 1.3.
+/// Explains an error if it means that the server has rejected the client's certificate. The alert
+/// with the reason arrives during the handshake with TLS 1.2, and later with TLS 1.3.
 pub(super) fn rejection(error: &io::Error) -> Option<String> {
     let Some(rustls::Error::AlertReceived(alert)) = error.get_ref()?.downcast_ref() else {
         return None;

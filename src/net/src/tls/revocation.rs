@@ -82,7 +82,8 @@ pub(super) fn watch(
         loop {
             runtime.sleep(INTERVAL).await;
             if list.has_any(&serials, runtime.now()) {
-                return tracing::warn!(file = %list.path.display(), "closing a connection with a revoked certificate");
+                return tracing::warn!(file = %list.path.display(), "closing a connection with a \
+                    revoked certificate");
             }
         }
     }))

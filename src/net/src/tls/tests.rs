@@ -29,8 +29,8 @@ pub(crate) fn platform() -> Platform {
     }
 }
 
-/// Returns the path of a client certificate with X.509 version 1, of its key or of its CA. OpenSSL 3.0 made
-/// these files.
+/// Returns the path of a client certificate with X.509 version 1, of its key or of its CA. OpenSSL
+/// 3.0 made these files.
 pub(crate) fn version_1(file: &str) -> PathBuf {
     fixture(file)
 }

@@ -36,7 +36,8 @@ impl Validity {
         chain.iter().filter_map(Self::of).min_by_key(|validity| validity.not_after)
     }
 
-    /// A set of CAs ends with the last of them, because an old CA often stays in the file after a rotation.
+    /// A set of CAs ends with the last of them, because an old CA often stays in the file after a
+    /// rotation.
     fn of_roots(roots: &[CertificateDer<'_>]) -> Option<Self> {
         roots.iter().filter_map(Self::of).max_by_key(|validity| validity.not_after)
     }
@@ -63,8 +64,9 @@ impl Validity {
             .ok_or_else(|| load::contents(cert_file, "the certificate is malformed"))
     }
 
-    /// Asks a server for its chain, and ends the handshake there. So this works with an expired certificate, and without a
-    /// certificate of the client. It has no time limit, and it proves nothing about the server's identity.
+    /// Asks a server for its chain, and ends the handshake there. So this works with an expired
+    /// certificate, and without a certificate of the client. It has no time limit, and it proves
+    /// nothing about the server's identity.
     ///
     /// # Errors
     /// If there is no connection, or the server presents no certificate.
@@ -100,8 +102,8 @@ impl Validity {
         (self.not_before..=self.not_after).contains(&now)
     }
 
-    /// Tells whether less than 30 days and less than a fifth of the period are left. Tools that renew short-lived certificates
-    /// act before that.
+    /// Tells whether less than 30 days and less than a fifth of the period are left. Tools that
+    /// renew short-lived certificates act before that.
     pub fn ends_soon(&self, now: Duration) -> bool {
         let notice = (self.not_after.saturating_sub(self.not_before) / 5).min(NOTICE_MAX);
         now + notice > self.not_after
@@ -114,7 +116,8 @@ impl ServerTls {
         (&self.options.cert_file, &self.options.key_file)
     }
 
-    /// Reads the CA file as the next handshake will, and returns the validity of the CAs that are trusted then.
+    /// Reads the CA file as the next handshake will, and returns the validity of the CAs that are
+    /// trusted then.
     pub fn ca_validity(&self) -> Option<Validity> {
         self.options.trusted_ca_file.as_ref()?;
         Validity::of_roots(&self.bundle.as_ref()?.roots().certificates)

@@ -1,10 +1,11 @@
 //! Verifies certificates with webpki and Go's rules.
 //!
-//! If webpki finds a path to a root, and if [`chain`] accepts its signers, the certificate is accepted. webpki looks for
-//! another path as long as [`chain`] rejects. So an expired root does no harm beside a valid one.
+//! If webpki finds a path to a root, and if [`chain`] accepts its signers, the certificate is
+//! accepted. webpki looks for another path as long as [`chain`] rejects. So an expired root does no
+//! harm beside a valid one.
 //!
-//! If there is no such path, [`chain`] looks for one itself, because three kinds of certificates work with etcd but not with
-//! webpki:
+//! If there is no such path, [`chain`] looks for one itself, because three kinds of certificates
+//! work with etcd but not with webpki:
 //! - a leaf that is in the CA file itself;
 //! - a leaf that is marked as a CA;
 //! - a client certificate of X.509 version 1, which `openssl x509 -req` makes by default.
@@ -36,7 +37,8 @@ pub(super) fn servers(roots: Arc<Roots>, provider: &CryptoProvider) -> Arc<dyn S
     Arc::new(Servers { roots, algorithms: provider.signature_verification_algorithms })
 }
 
-/// Returns a verifier that accepts any server (`--insecure-skip-tls-verify`, generated certificates).
+/// Returns a verifier that accepts any server (`--insecure-skip-tls-verify`, generated
+/// certificates).
 pub(super) fn anybody(provider: &CryptoProvider) -> Arc<dyn ServerCertVerifier> {
     Arc::new(Anybody { algorithms: provider.signature_verification_algorithms })
 }
@@ -96,8 +98,8 @@ struct Clients {
 
 impl ClientCertVerifier for Clients {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Send no names of CAs. The list could lack a root that only the second check accepts, and a client
-        // might then not send its certificate.
+        // Send no names of CAs. The list could lack a root that only the second check accepts, and
+        // a client might then not send its certificate.
         &[]
     }
 

@@ -2,35 +2,37 @@
 //!
 //! Four rules prevent unnecessary elections in a healthy cluster:
 //!
-//! - *Pre-vote*: a node raises its term only after a majority has said that it would vote for the node. The
-//!   configuration can turn this off.
-//! - *Shield*: a node that has heard its leader within the election timeout refuses to vote for another node,
-//!   unless the leader itself asked for the election.
-//! - *Quorum check*: a leader that has not heard a majority within an election timeout steps down. So the
-//!   shield never protects a leader that is cut off.
-//! - *Newer term*: a node that raised its term while it was cut off reports the term to a leader with an older
-//!   term (`Node::on_message`). Otherwise, the node could never join the others again.
+//! - *Pre-vote*: a node raises its term only after a majority has said that it would vote for the
+//!   node. The configuration can turn this off.
+//! - *Shield*: a node that has heard its leader within the election timeout refuses to vote for
+//!   another node, unless the leader itself asked for the election.
+//! - *Quorum check*: a leader that has not heard a majority within an election timeout steps down.
+//!   So the shield never protects a leader that is cut off.
+//! - *Newer term*: a node that raised its term while it was cut off reports the term to a leader
+//!   with an older term (`Node::on_message`). Otherwise, the node could never join the others
+//!   again.
 //!
-//! A broken connection to the leader ends the shield at once and starts a pre-vote early, without waiting for a
-//! timeout. The voters begin in the order of their ids, so that they rarely split the vote.
+//! A broken connection to the leader ends the shield at once and starts a pre-vote early, without
+//! waiting for a timeout. The voters begin in the order of their ids, so that they rarely split the
+//! vote.
 //!
-//! A node responds to every request for its vote, even if it is not a voter in its own configuration. It may not
-//! have applied its promotion yet, and the candidate may need this vote.
+//! A node responds to every request for its vote, even if it is not a voter in its own
+//! configuration. It may not have applied its promotion yet, and the candidate may need this vote.
 //!
-//! Vote requests and rejections contain a position that is committed. Otherwise, two nodes could block each other
-//! for ever, if one has applied a membership change and the other only has it in its log. The first one cannot
-//! win, because its log is shorter. The second one does not campaign, because it believes that it is a learner,
-//! or it asks for the vote of a member that is gone.
+//! Vote requests and rejections contain a position that is committed. Otherwise, two nodes could
+//! block each other for ever, if one has applied a membership change and the other only has it in
+//! its log. The first one cannot win, because its log is shorter. The second one does not campaign,
+//! because it believes that it is a learner, or it asks for the vote of a member that is gone.
 //!
-//! A candidate that has voted for itself may receive a request from another candidate with a longer log. It
-//! then waits one more timeout, so that the other one can campaign first. Random timeouts alone are not enough.
-//! If one node's clock is faster, this node could always campaign first and keep the other one from winning
-//! (`raft-sim` seed 240018913, without pre-votes).
+//! A candidate that has voted for itself may receive a request from another candidate with a longer
+//! log. It then waits one more timeout, so that the other one can campaign first. Random timeouts
+//! alone are not enough. If one node's clock is faster, this node could always campaign first and
+//! keep the other one from winning (`raft-sim` seed 240018913, without pre-votes).
 //!
-//! A candidate asks for votes only when its own term, vote and log are durable. A vote is granted to the log
-//! that the request describes. If the candidate crashed and lost the end of its log, a vote that is still on
-//! its way would elect it with a shorter log. Committed entries that the voter has could be missing in that
-//! log.
+//! A candidate asks for votes only when its own term, vote and log are durable. A vote is granted
+//! to the log that the request describes. If the candidate crashed and lost the end of its log, a
+//! vote that is still on its way would elect it with a shorter log. Committed entries that the
+//! voter has could be missing in that log.
 
 use mainstay_types::{LogPosition, NodeId, Term};
 
@@ -58,11 +60,11 @@ impl Node {
         self.elapsed += 1;
         self.heartbeat_elapsed += 1;
         self.tick_transfer();
-        // NB: This comes before the quorum check, because the quorum check resets `active`, and the new leader
-        // must be an active peer.
+        // NB: This comes before the quorum check, because the quorum check resets `active`, and the
+        // new leader must be an active peer.
         let timeout = self.config.election_ticks;
-        // Try only in every second election timeout. Proposals are rejected during a transfer, and perhaps no
-        // other node can take over.
+        // Try only in every second election timeout. Proposals are rejected during a transfer, and
+        // perhaps no other node can take over.
         if stalled / timeout % 2 == 1 {
             self.hand_leadership_over();
         }
@@ -101,7 +103,8 @@ impl Node {
         self.elapsed = 0;
         self.draw_timeout();
         if !self.campaign_if_able() && self.leader.is_some() {
-            // The node cannot win itself, but it must stop sending requests to a leader that is gone.
+            // The node cannot win itself, but it must stop sending requests to a leader that is
+            // gone.
             self.become_follower(self.term, None);
         }
     }
@@ -128,7 +131,8 @@ impl Node {
         }
     }
 
-    /// Tells whether the node has heard its leader recently, so that it refuses to elect another one.
+    /// Tells whether the node has heard its leader recently, so that it refuses to elect another
+    /// one.
     fn is_shielding(&self) -> bool {
         // A leader also rejects, because its quorum check shows that a majority still follows it.
         self.role == Role::Leader
@@ -144,9 +148,9 @@ impl Node {
         if !self.conf.is_voter(self.config.id) {
             return false;
         }
-        // The change is committed, so other members may have applied it already. A campaign in the old
-        // configuration could win a majority that has no member in common with a majority of the new
-        // configuration.
+        // The change is committed, so other members may have applied it already. A campaign in the
+        // old configuration could win a majority that has no member in common with a majority of
+        // the new configuration.
         let unapplied = self.log.first_conf_after(self.applied);
         let over_a_change = unapplied.is_some_and(|index| index <= self.commit);
         self.installing.is_none() && !over_a_change && self.role != Role::Leader
@@ -197,9 +201,10 @@ impl Node {
 
     /// Becomes a follower of `leader`, in this term or a newer one.
     ///
-    /// The election timer restarts if the node has a leader now, or if it was no follower before. It continues
-    /// if a follower only learns of a newer term (Ongaro 2014, §3.4). Otherwise, in a cluster without
-    /// pre-votes, candidates that cannot win would delay the one that can win again and again.
+    /// The election timer restarts if the node has a leader now, or if it was no follower before.
+    /// It continues if a follower only learns of a newer term (Ongaro 2014, §3.4). Otherwise, in a
+    /// cluster without pre-votes, candidates that cannot win would delay the one that can win again
+    /// and again.
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         assert!(term >= self.term, "term regression {} → {term}", self.term);
         let waits_on = self.role == Role::Follower && leader.is_none();
@@ -244,15 +249,16 @@ impl Node {
         let last = self.log.last().index;
         let others = self.conf.members().into_iter().filter(|id| *id != self.config.id);
         self.peers = others.map(|id| (id, Progress::new(last.next()))).collect();
-        // Unapplied entries in the log may contain a configuration change. No other change may follow before it
-        // is applied.
+        // Unapplied entries in the log may contain a configuration change. No other change may
+        // follow before it is applied.
         self.conf_pending = self.log.last_conf().unwrap_or_default();
         self.uncommitted_bytes = self.log.payload_bytes(self.commit, last);
         // The first append announces the leader, so it needs no heartbeat.
         self.append_own(Payload::Empty);
     }
 
-    /// Handles a message from the leader of this term. Returns `false` if the sender cannot be the leader.
+    /// Handles a message from the leader of this term. Returns `false` if the sender cannot be the
+    /// leader.
     pub(super) fn on_leader_contact(&mut self, from: NodeId) -> bool {
         let foreign = self.leader.is_some_and(|leader| leader != from);
         if self.role == Role::Leader || foreign {
@@ -298,8 +304,8 @@ impl Node {
         LogPosition::new(self.commit, self.log.term_at(self.commit).unwrap_or_default())
     }
 
-    /// Learns a committed position from another node. If this log contains the position, then everything up to
-    /// it is equal in both logs, and therefore committed.
+    /// Learns a committed position from another node. If this log contains the position, then
+    /// everything up to it is equal in both logs, and therefore committed.
     pub(super) fn learn_commit(&mut self, commit: LogPosition) {
         if self.role != Role::Leader && self.installing.is_none() && self.log.holds(commit) {
             self.commit_to(commit.index);
@@ -325,9 +331,10 @@ impl Node {
             }
             self.say(from, Message::VoteResponse { granted: false });
             if !self.config.pre_vote {
-                // NB: A rejection must include a committed position, as the response to a pre-vote does. The
-                // candidate may be in an old configuration, because it does not know that a change is
-                // committed. If it needs this vote, it would ask for ever (script `rejected_vote_tells_commit`).
+                // NB: A rejection must include a committed position, as the response to a pre-vote
+                // does. The candidate may be in an old configuration, because it does not know that
+                // a change is committed. If it needs this vote, it would ask for ever (script
+                // `rejected_vote_tells_commit`).
                 self.respond_to_pre_vote(from, self.term, false);
             }
             return;
@@ -377,7 +384,8 @@ impl Node {
             return;
         }
         self.silent = self.config.election_ticks;
-        // Without a pre-vote, an early campaign would unseat a leader that the other nodes still hear.
+        // Without a pre-vote, an early campaign would unseat a leader that the other nodes still
+        // hear.
         if self.config.pre_vote && self.may_campaign() {
             let voters = self.conf.voters.iter().filter(|id| **id != peer);
             let rank = voters.take_while(|id| **id != self.config.id).count();

@@ -1,16 +1,17 @@
 //! The conditions for a membership change, and its effect when it is applied.
 //!
-//! The leader accepts a change only under two conditions. All earlier changes must be applied *on this node*,
-//! and the leader must have committed an entry of its term. The second condition is necessary, because the log
-//! of a new leader may end in a change that may or may not be committed (Ongaro, raft-dev, July 2015).
+//! The leader accepts a change only under two conditions. All earlier changes must be applied *on
+//! this node*, and the leader must have committed an entry of its term. The second condition is
+//! necessary, because the log of a new leader may end in a change that may or may not be committed
+//! (Ongaro, raft-dev, July 2015).
 //!
-//! A change takes effect when the driver reports that it was applied. The machine may reject a change. The
-//! change then has no effect on any node, because the machines of all nodes reject it.
+//! A change takes effect when the driver reports that it was applied. The machine may reject a
+//! change. The change then has no effect on any node, because the machines of all nodes reject it.
 //!
-//! A leader that removes itself continues to lead until another node has taken over. It does not vote and
-//! accepts no proposals. If it stopped at once, the other members might not know that the change is committed.
-//! For example, the remaining member of two would need the vote of the removed member, which rejects it because
-//! its own log is longer (script `removed_leader`).
+//! A leader that removes itself continues to lead until another node has taken over. It does not
+//! vote and accepts no proposals. If it stopped at once, the other members might not know that the
+//! change is committed. For example, the remaining member of two would need the vote of the removed
+//! member, which rejects it because its own log is longer (script `removed_leader`).
 
 use mainstay_types::Index;
 
@@ -90,8 +91,8 @@ impl Node {
         for id in members {
             self.peers.entry(id).or_insert_with(|| {
                 let mut peer = Progress::new(next);
-                // The new peer had no time to respond. Without this, it would count against the leader in the
-                // next quorum check.
+                // The new peer had no time to respond. Without this, it would count against the
+                // leader in the next quorum check.
                 peer.active = true;
                 peer
             });

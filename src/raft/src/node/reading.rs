@@ -1,5 +1,5 @@
-//! Read rounds, and questions to the leader. `reads.rs` stores them. This file decides when a round begins and
-//! which responses confirm it.
+//! Read rounds, and questions to the leader. `reads.rs` stores them. This file decides when a round
+//! begins and which responses confirm it.
 
 use mainstay_types::{Index, NodeId, Term};
 
@@ -46,8 +46,8 @@ impl Node {
     /// Begins one round or sends one question for all reads since the driver last asked for work.
     pub(super) fn batch_reads(&mut self) {
         if self.role == Role::Leader {
-            // Before its first commit, a leader does not know which entries its predecessors have committed.
-            // The reads wait until the leader's first, empty entry is committed.
+            // Before its first commit, a leader does not know which entries its predecessors have
+            // committed. The reads wait until the leader's first, empty entry is committed.
             let ready = self.has_committed_in_term();
             if ready && self.reads.begin_round(self.commit).is_some() {
                 self.send_heartbeats(true);

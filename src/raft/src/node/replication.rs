@@ -1,14 +1,14 @@
 //! Proposals, appends, and the decision which entries are committed.
 //!
-//! A proposal is only appended to the log when it arrives. The appends to the peers are built when the driver
-//! asks for work, so one append contains all entries that arrived in the meantime.
+//! A proposal is only appended to the log when it arrives. The appends to the peers are built when
+//! the driver asks for work, so one append contains all entries that arrived in the meantime.
 //!
-//! A peer may need entries that have left the memory. If the driver has kept them on disk, the leader asks for them
-//! page by page ([`LogRead`]). Otherwise, the peer gets a snapshot.
+//! A peer may need entries that have left the memory. If the driver has kept them on disk, the
+//! leader asks for them page by page ([`LogRead`]). Otherwise, the peer gets a snapshot.
 //!
-//! An entry is committed when a quorum has it on disk *and the entry is of this leader's term* (Ongaro &
-//! Ousterhout 2014, §5.4.2, figure 8). Earlier entries are then committed too. The leader's own disk counts
-//! like the disk of any other voter.
+//! An entry is committed when a quorum has it on disk *and the entry is of this leader's term*
+//! (Ongaro & Ousterhout 2014, §5.4.2, figure 8). Earlier entries are then committed too. The
+//! leader's own disk counts like the disk of any other voter.
 
 use mainstay_types::{Index, LogPosition, NodeId};
 
@@ -48,8 +48,8 @@ impl Node {
             if self.role == Role::Leader {
                 self.propose_as_leader(Some(from), proposal);
             } else {
-                // Proposals are forwarded only once. Two nodes with outdated information could otherwise
-                // forward them to each other for ever.
+                // Proposals are forwarded only once. Two nodes with outdated information could
+                // otherwise forward them to each other for ever.
                 self.reject(Some(from), proposal.id, Rejection::NotLeader);
             }
         }
@@ -159,7 +159,8 @@ impl Node {
             last_new = entry.position();
         }
         if prev.index < self.commit && prev.index < self.log.base().index {
-            // The append is older than the log in memory. Everything in it is already committed on this node.
+            // The append is older than the log in memory. Everything in it is already committed on
+            // this node.
             self.accept(from, self.commit);
             return;
         }
@@ -188,8 +189,8 @@ impl Node {
         }
     }
 
-    /// Appends the new entries. It truncates the log only if an entry contradicts it, because a late append
-    /// must not remove entries that a newer append has brought.
+    /// Appends the new entries. It truncates the log only if an entry contradicts it, because a
+    /// late append must not remove entries that a newer append has brought.
     fn take_entries(&mut self, from: NodeId, entries: Vec<Entry>) -> bool {
         let known = entries.iter().take_while(|entry| self.log.holds(entry.position())).count();
         let Some(first) = entries.get(known).map(|entry| entry.index) else { return true };
@@ -231,8 +232,8 @@ impl Node {
             }
             AppendResponse::Reject { prev, hint } => {
                 let agreeable = self.log.last_agreeable(hint);
-                // If the logs only agree before the base, the peer needs a snapshot. A `next` before the base
-                // requests one.
+                // If the logs only agree before the base, the peer needs a snapshot. A `next`
+                // before the base requests one.
                 let agreeable =
                     if agreeable == base { hint.index.min(base.index) } else { agreeable.index };
                 peer.on_reject(prev, agreeable);
@@ -251,8 +252,8 @@ impl Node {
             if id == self.config.id { own.get() } else { matched.get() }
         };
         let agreed = Index(quorum::agreed(&self.conf, held));
-        // An entry of an older term is not committed because a quorum has it. It is committed only together
-        // with a later entry of this term.
+        // An entry of an older term is not committed because a quorum has it. It is committed only
+        // together with a later entry of this term.
         let countable = self.log.term_at(agreed) == Some(self.term);
         if agreed > self.commit && countable {
             let bytes = self.log.payload_bytes(self.commit, agreed);
@@ -261,12 +262,14 @@ impl Node {
         }
     }
 
-    /// Tells whether this leader has committed an entry of its term. Only then does it know the commit index.
+    /// Tells whether this leader has committed an entry of its term. Only then does it know the
+    /// commit index.
     pub(super) fn has_committed_in_term(&self) -> bool {
         self.log.term_at(self.commit) == Some(self.term)
     }
 
-    /// Sends heartbeats. The clock sends them to all peers, and a read round sends them to voters only.
+    /// Sends heartbeats. The clock sends them to all peers, and a read round sends them to voters
+    /// only.
     pub(super) fn send_heartbeats(&mut self, voters_only: bool) {
         let round = self.reads.round();
         let commit = self.commit;
@@ -275,8 +278,8 @@ impl Node {
             if voters_only && !conf.is_voter(*to) {
                 continue;
             }
-            // At most the index up to which the peer is known to match. After that, its log may contain entries
-            // of another leader.
+            // At most the index up to which the peer is known to match. After that, its log may
+            // contain entries of another leader.
             let known = commit.min(peer.matched());
             let message = Message::Heartbeat { commit: known, round };
             out.messages_now.push(Envelope { from: config.id, to: *to, term: *term, message });
@@ -301,8 +304,8 @@ impl Node {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.active = true;
         peer.round = peer.round.max(round);
-        // React only to the clock's heartbeats. Reads can cause thousands of heartbeats per second, and a
-        // reaction to each of them would repeat appends that are merely on their way.
+        // React only to the clock's heartbeats. Reads can cause thousands of heartbeats per second,
+        // and a reaction to each of them would repeat appends that are merely on their way.
         if std::mem::take(&mut peer.asked) {
             peer.on_heartbeat();
             // An append may be lost, so ask whether everything has arrived.

@@ -1,5 +1,5 @@
-//! The messages around a snapshot. The core decides *which peer needs a snapshot* and *whether this node
-//! installs one*. The drivers transfer the content.
+//! The messages around a snapshot. The core decides *which peer needs a snapshot* and *whether this
+//! node installs one*. The drivers transfer the content.
 //!
 //! ```text
 //!  leader core      leader driver                  receiver driver           receiver core
@@ -20,20 +20,23 @@
 //!
 //! Rules for the receiving driver:
 //!
-//! - Step the envelope *after* the content is staged. If the next `Ready` has no `install`, the snapshot is
-//!   outdated, or the node is installing another one. Delete the staged content then. [`Node::wants_snapshot`]
-//!   can give the same response before the transfer, but only the result after the transfer is binding.
-//! - `install` is ordered with the hand-overs to the disk, after all earlier ones and before all later ones.
-//!   First replace the state of the machine durably. Then replace the log by an empty one that begins after the
-//!   snapshot's position. Then step `SnapshotInstalled`.
-//! - After a crash between these two replacements, the log does not contain the position of the machine. The
-//!   driver then drops the log and starts from the machine's position. The dropped entries contradicted the
-//!   snapshot and were never committed.
-//! - Nothing is appended or delivered during an installation, and there is only one installation at a time.
-//! - A driver may also replace the state of the machine while the log stays, with `StateReplaced`. It needs this if
-//!   its own state does not count (`driver/imported.rs`). The node acknowledges appends during the transfer, and it
-//!   keeps every entry that it has acknowledged.
-//! - Always step `SnapshotSent`, even if the stream broke. Until then, the peer gets only heartbeats.
+//! - Step the envelope *after* the content is staged. If the next `Ready` has no `install`, the
+//!   snapshot is outdated, or the node is installing another one. Delete the staged content then.
+//!   [`Node::wants_snapshot`] can give the same response before the transfer, but only the result
+//!   after the transfer is binding.
+//! - `install` is ordered with the hand-overs to the disk, after all earlier ones and before all
+//!   later ones. First replace the state of the machine durably. Then replace the log by an empty
+//!   one that begins after the snapshot's position. Then step `SnapshotInstalled`.
+//! - After a crash between these two replacements, the log does not contain the position of the
+//!   machine. The driver then drops the log and starts from the machine's position. The dropped
+//!   entries contradicted the snapshot and were never committed.
+//! - Nothing is appended or delivered during an installation, and there is only one installation at
+//!   a time.
+//! - A driver may also replace the state of the machine while the log stays, with `StateReplaced`.
+//!   It needs this if its own state does not count (`driver/imported.rs`). The node acknowledges
+//!   appends during the transfer, and it keeps every entry that it has acknowledged.
+//! - Always step `SnapshotSent`, even if the stream broke. Until then, the peer gets only
+//!   heartbeats.
 
 use mainstay_types::{Index, LogPosition, NodeId};
 
@@ -42,8 +45,8 @@ use crate::entry::SnapshotMeta;
 use crate::ready::Role;
 
 impl Node {
-    /// Tells whether the node would install a snapshot that ends at `position` now. This is only a hint that
-    /// can save a transfer.
+    /// Tells whether the node would install a snapshot that ends at `position` now. This is only a
+    /// hint that can save a transfer.
     pub fn wants_snapshot(&self, position: LogPosition) -> bool {
         let behind = position.index > self.commit && !self.log.holds(position);
         behind && self.installing.is_none()

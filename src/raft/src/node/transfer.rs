@@ -1,10 +1,11 @@
-//! The transfer of leadership (Ongaro 2014, §3.10). The leader rejects new proposals, waits until the target
-//! has its whole log, and asks the target to campaign at once. The other nodes vote even if they have heard the
-//! leader recently, because the request says that the leader wants the election. If the target does not take
-//! over within an election timeout, the leader continues to lead.
+//! The transfer of leadership (Ongaro 2014, §3.10). The leader rejects new proposals, waits until
+//! the target has its whole log, and asks the target to campaign at once. The other nodes vote even
+//! if they have heard the leader recently, because the request says that the leader wants the
+//! election. If the target does not take over within an election timeout, the leader continues to
+//! lead.
 //!
-//! A leader whose own disk hangs starts a transfer on its own. It cannot store anything, but the other nodes
-//! would not notice that, because heartbeats do not wait for the disk.
+//! A leader whose own disk hangs starts a transfer on its own. It cannot store anything, but the
+//! other nodes would not notice that, because heartbeats do not wait for the disk.
 
 use mainstay_types::NodeId;
 
@@ -69,8 +70,8 @@ impl Node {
         }
     }
 
-    /// Steps down. It first sends the commit index to the others. They may still use the old configuration, and
-    /// no other node can tell them that it has ended.
+    /// Steps down. It first sends the commit index to the others. They may still use the old
+    /// configuration, and no other node can tell them that it has ended.
     fn resign(&mut self) {
         self.flush_appends();
         self.become_follower(self.term, None);
@@ -91,7 +92,8 @@ impl Node {
             let caught_up = peer.matched() >= self.commit;
             self.conf.voters.contains(id) && peer.active && caught_up
         });
-        // If several logs are equally long, the lowest id wins, so that the choice is the same in every run.
+        // If several logs are equally long, the lowest id wins, so that the choice is the same in
+        // every run.
         able.max_by_key(|(id, peer)| (peer.matched(), std::cmp::Reverse(**id))).map(|(id, _)| *id)
     }
 }

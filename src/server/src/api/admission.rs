@@ -34,15 +34,16 @@ fn kind(path: &str) -> RequestKind {
     }
 }
 
-/// Returns the most bytes that one byte of a method's message can need after decoding, including itself.
+/// Returns the most bytes that one byte of a method's message can need after decoding, including
+/// itself.
 fn expansion(path: &str) -> usize {
     match path.split('/').nth(1) {
         // An empty URL has two bytes and becomes a `String` in a vector that grows by doubling.
         Some("etcdserverpb.Cluster") => 1 + size_of::<String>(),
         // The same holds for a filter, which has one byte.
         Some("etcdserverpb.Watch") => 1 + 2 * size_of::<i32>(),
-        // Keys and values share the message, but a write copies them into its command. Transactions are also charged by their
-        // operations (`txn.rs`).
+        // Keys and values share the message, but a write copies them into its command. Transactions
+        // are also charged by their operations (`txn.rs`).
         _ => 2,
     }
 }
@@ -83,7 +84,8 @@ impl Api {
         }
     }
 
-    /// Lets a user pay for a request that counted as unauthenticated, because this member did not know the token yet.
+    /// Lets a user pay for a request that counted as unauthenticated, because this member did not
+    /// know the token yet.
     pub(super) fn recognise(&self, claim: &Claim, headers: &HeaderMap, extensions: &Extensions) {
         if claim.pool() == Some(Pool::Unauthenticated)
             && let Some(connection) = extensions.get::<Arc<ConnectionInfo>>()

@@ -2,8 +2,9 @@
 //!
 //! Changes go through the log. Reads are served from this member's table, after a read barrier.
 //!
-//! A client with a user name calls `Authenticate` before any other method. If the response says that
-//! authentication is not enabled, the client continues without a token. After any other error, it gives up.
+//! A client with a user name calls `Authenticate` before any other method. If the response says
+//! that authentication is not enabled, the client continues without a token. After any other error,
+//! it gives up.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -43,8 +44,8 @@ impl Api {
     }
 }
 
-/// Methods for changes without a password. Each request becomes one command, and each response contains only a
-/// header.
+/// Methods for changes without a password. Each request becomes one command, and each response
+/// contains only a header.
 macro_rules! changes {
     ($($method:ident($request:ident) -> $response:ident, $op:expr;)*) => {
         #[tonic::async_trait]
@@ -190,8 +191,8 @@ impl Api {
     ) -> GrpcResult<pb::AuthUserChangePasswordResponse> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
-        // NB: As in etcd, a client may send a hash instead of a password. If it sends neither, nobody can authenticate
-        // as this user.
+        // NB: As in etcd, a client may send a hash instead of a password. If it sends neither,
+        // nobody can authenticate as this user.
         let password = if request.password.is_empty() {
             let hashed = BASE64_STANDARD.decode(request.hashed_password);
             Secret(hashed.map_err(|_| rejected(&Rejection::NoPasswordUser))?.into())

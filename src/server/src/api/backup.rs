@@ -1,5 +1,5 @@
-//! The messages of `Maintenance.Snapshot`. They contain a database file in etcd's format, and then the SHA-256 of
-//! that file.
+//! The messages of `Maintenance.Snapshot`. They contain a database file in etcd's format, and then
+//! the SHA-256 of that file.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_proto::etcdserverpb as pb;

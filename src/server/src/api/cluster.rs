@@ -24,11 +24,12 @@ fn convert_all(mut members: Vec<Member>) -> Vec<pb::Member> {
     members.into_iter().map(convert).collect()
 }
 
-/// The most bytes in all peer URLs of a member. Every member keeps them in memory, and compares each with all others.
+/// The most bytes in all peer URLs of a member. Every member keeps them in memory, and compares
+/// each with all others.
 const URL_BYTES_MAX: usize = 8 << 10;
 
-/// Checks peer URLs like etcd. There must be at least one, and each must have the form `scheme://host:port`
-/// without a path.
+/// Checks peer URLs like etcd. There must be at least one, and each must have the form
+/// `scheme://host:port` without a path.
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     let good = |url: &String| mainstay_config::Url::parse(url).is_ok();
     let is_long = urls.iter().map(String::len).sum::<usize>() > URL_BYTES_MAX;
@@ -85,7 +86,8 @@ impl Cluster for Api {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
-        // NB: etcd writes an unparsable URL to the log here. After that, its members panic at every start.
+        // NB: etcd writes an unparsable URL to the log here. After that, its members panic at every
+        // start.
         if !request.peer_urls.is_empty() {
             check_urls(&request.peer_urls)?;
         }

@@ -1,23 +1,26 @@
 //! The queue of candidates for a lock or for the leadership of an election.
 //!
-//! Each candidate has a key `NAME/LEASE`, which is attached to its lease. The first created key belongs to the owner.
-//! Every other candidate waits until the key before its own is deleted. So one deletion wakes only one candidate.
+//! Each candidate has a key `NAME/LEASE`, which is attached to its lease. The first created key
+//! belongs to the owner. Every other candidate waits until the key before its own is deleted. So
+//! one deletion wakes only one candidate.
 //!
-//! The queue consists of ordinary keys, leases and watches. So candidates of this service and those of etcd's client
-//! libraries wait in the same queue.
+//! The queue consists of ordinary keys, leases and watches. So candidates of this service and those
+//! of etcd's client libraries wait in the same queue.
 //!
 //! Invariants:
-//! - A request gets its response only when no earlier key exists and its own key still exists, at one revision.
-//! - If the client leaves before it has the response, this member deletes the key. So a task of its own waits for the
-//!   lock. The request's handler ends when the client leaves.
-//! - Each request writes its key, even if the key exists. This member deletes the key of a client that has left only
-//!   if no later request has written it. Otherwise, a client that repeats a request could lose its lock without
-//!   noticing. In etcd, this can happen.
+//! - A request gets its response only when no earlier key exists and its own key still exists, at
+//!   one revision.
+//! - If the client leaves before it has the response, this member deletes the key. So a task of its
+//!   own waits for the lock. The request's handler ends when the client leaves.
+//! - Each request writes its key, even if the key exists. This member deletes the key of a client
+//!   that has left only if no later request has written it. Otherwise, a client that repeats a
+//!   request could lose its lock without noticing. In etcd, this can happen.
 //!
-//! Other differences from etcd: a candidate whose key is deleted while it waits gets its error at once, in an election
-//! too. A token that expires during the wait does no harm.
+//! Other differences from etcd: a candidate whose key is deleted while it waits gets its error at
+//! once, in an election too. A token that expires during the wait does no harm.
 //!
-//! NB: If the outcome of the first write is unknown, the key may exist after the error. Then its lease ends it.
+//! NB: If the outcome of the first write is unknown, the key may exist after the error. Then its
+//! lease ends it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,14 +44,15 @@ use crate::frontend::{Caller, WatchError, WatchStream};
 /// The TTL of the lease for a request that names none. The client cannot renew it.
 const LEASE_SECONDS: i64 = 60;
 
-/// The number of attempts to delete the key of a client that has left. After that, its lease decides.
+/// The number of attempts to delete the key of a client that has left. After that, its lease
+/// decides.
 const WITHDRAWALS_MAX: u32 = 10;
 
 /// The number of bytes of events that a wait takes from the hub at a time.
 const TAKE_BYTES: usize = 64 << 10;
 
-/// Converts an error inside a lock or an election to the error that the client sees. In etcd, these services use a
-/// client library, so almost every error loses its code.
+/// Converts an error inside a lock or an election to the error that the client sees. In etcd, these
+/// services use a client library, so almost every error loses its code.
 pub(super) fn relayed(status: Status) -> Status {
     match status.code() {
         Code::DeadlineExceeded | Code::Cancelled => status,
@@ -95,8 +99,8 @@ impl Queue {
     }
 }
 
-/// Makes a transaction that runs `success` if a key was created at a revision. Revision 0 means that the key does not
-/// exist.
+/// Makes a transaction that runs `success` if a key was created at a revision. Revision 0 means
+/// that the key does not exist.
 pub(super) fn if_created_at(key: &Bytes, created: i64, success: Vec<TxnOp>) -> Txn {
     let compare = Compare {
         range: KeyRange::One(key.clone()),
@@ -177,8 +181,8 @@ impl Changes {
         Ok(Self { watchers, due, charge: Charge::default(), member: api.handle.watch_status() })
     }
 
-    /// Waits for the next changes. Returns `None` if a compaction has removed them. Then the caller must read the
-    /// ranges again.
+    /// Waits for the next changes. Returns `None` if a compaction has removed them. Then the caller
+    /// must read the ranges again.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<(Revision, Event)>>, Status> {
         loop {
             self.charge.set(0);
@@ -221,17 +225,17 @@ impl Changes {
     }
 }
 
-/// The response to a candidate: its place, and the revision at which it was the owner. The sender confirms that the client
-/// gets the response.
+/// The response to a candidate: its place, and the revision at which it was the owner. The sender
+/// confirms that the client gets the response.
 type Owned = (Place, Revision, oneshot::Sender<()>);
 
 impl Api {
-    /// Puts a client into a queue, and waits until it is the owner. Also returns the revision at which it was the owner.
-    /// `gone` is the error if its key is deleted before that. `value` is `None` for a lock, which keeps the value of a
-    /// key that exists.
+    /// Puts a client into a queue, and waits until it is the owner. Also returns the revision at
+    /// which it was the owner. `gone` is the error if its key is deleted before that. `value` is
+    /// `None` for a lock, which keeps the value of a key that exists.
     ///
-    /// NB: The caller must respond without waiting for anything else. Otherwise, the client could leave without the
-    /// response, and its key would remain.
+    /// NB: The caller must respond without waiting for anything else. Otherwise, the client could
+    /// leave without the response, and its key would remain.
     pub(super) async fn queue_up(
         &self,
         caller: Caller,
@@ -292,8 +296,8 @@ impl Api {
         }
     }
 
-    /// Waits until a candidate is the owner. Returns the revision at which it was. `gone` is the error if its key is
-    /// deleted before that. Sets `waited` if there was another owner.
+    /// Waits until a candidate is the owner. Returns the revision at which it was. `gone` is the
+    /// error if its key is deleted before that. Sets `waited` if there was another owner.
     async fn first_in_queue(
         &self,
         caller: &Caller,
@@ -328,12 +332,14 @@ impl Api {
         if lease == 0 {
             return Ok(self.grant(caller, 0, LEASE_SECONDS).await?.0);
         }
-        // An error does not matter here. If the lease does not exist, the following put is rejected.
+        // An error does not matter here. If the lease does not exist, the following put is
+        // rejected.
         let _ = self.handle.lease_renew(caller, LeaseId(lease)).await;
         Ok(LeaseId(lease))
     }
 
-    /// Creates a client's key, or writes the one that it already has. Also tells whether the key is new.
+    /// Creates a client's key, or writes the one that it already has. Also tells whether the key is
+    /// new.
     async fn enter(
         &self,
         caller: &Caller,

@@ -1,8 +1,8 @@
-//! Checks requests, and converts outcomes into responses. `command` converts the requests that have passed, because the log has
-//! the same messages.
+//! Checks requests, and converts outcomes into responses. `command` converts the requests that have
+//! passed, because the log has the same messages.
 //!
-//! This module rejects malformed requests with etcd's codes and in etcd's order. So the other modules never see a
-//! malformed request.
+//! This module rejects malformed requests with etcd's codes and in etcd's order. So the other
+//! modules never see a malformed request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -74,12 +74,12 @@ pub fn txn(request: pb::TxnRequest, ops_max: usize) -> Checked<Txn> {
     Ok(Txn::from_wire(request).expect(CHECKED))
 }
 
-/// Checks sizes, keys and the number of operations at every level. The operations of the outer levels count
-/// against the limit of a nested transaction.
+/// Checks sizes, keys and the number of operations at every level. The operations of the outer
+/// levels count against the limit of a nested transaction.
 ///
-/// NB: `depth` is a limit of our own, because etcd only limits the number of operations. A transaction that is
-/// nested deeper could not be read back from the log, and it would need much of the stack. With etcd's default for `ops_max`, both
-/// limits are the same, and so are the errors.
+/// NB: `depth` is a limit of our own, because etcd only limits the number of operations. A
+/// transaction that is nested deeper could not be read back from the log, and it would need much of
+/// the stack. With etcd's default for `ops_max`, both limits are the same, and so are the errors.
 fn check_txn(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Checked<()> {
     if depth == 0 {
         return reject(&Rejection::TooManyOps);
@@ -108,16 +108,17 @@ fn check_txn(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Checked<
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
-    /// The starts and ends of ranges that do not overlap. With a list, each put would be compared with each delete.
+    /// The starts and ends of ranges that do not overlap. With a list, each put would be compared
+    /// with each delete.
     deletes: BTreeMap<Bytes, Bytes>,
 }
 
 impl Writes {
     /// Tells whether a delete of this branch affects a key.
     ///
-    /// NB: Elsewhere, a `range_end` of one zero byte means "no end", but etcd does not apply this rule here. So
-    /// such a delete conflicts with no put, not even with a put of its own first key. We do the same, because
-    /// clients must see the same results as with etcd.
+    /// NB: Elsewhere, a `range_end` of one zero byte means "no end", but etcd does not apply this
+    /// rule here. So such a delete conflicts with no put, not even with a put of its own first key.
+    /// We do the same, because clients must see the same results as with etcd.
     fn deletes_key(&self, key: &[u8]) -> bool {
         let mut earlier = self.deletes.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         earlier.next_back().is_some_and(|(_, end)| key < end.as_ref())
@@ -149,9 +150,9 @@ impl Writes {
     }
 }
 
-/// Rejects a branch that puts a key twice, or that puts and deletes the same key. The two branches of a nested
-/// transaction may write the same keys, because only one of them runs. But they must not write keys that the
-/// operations beside the nested transaction write.
+/// Rejects a branch that puts a key twice, or that puts and deletes the same key. The two branches
+/// of a nested transaction may write the same keys, because only one of them runs. But they must
+/// not write keys that the operations beside the nested transaction write.
 fn branch_writes(ops: &[pb::RequestOp]) -> Checked<Writes> {
     use pb::request_op::Request;
     let mut writes = Writes::default();
@@ -166,8 +167,9 @@ fn branch_writes(ops: &[pb::RequestOp]) -> Checked<Writes> {
             writes.delete(delete.key.clone(), end);
         }
     }
-    // NB: The order is that of etcd, and it affects the result. A nested put is compared with the deletes of this
-    // level and of earlier nested transactions. A nested delete is not compared with the puts of earlier ones.
+    // NB: The order is that of etcd, and it affects the result. A nested put is compared with the
+    // deletes of this level and of earlier nested transactions. A nested delete is not compared
+    // with the puts of earlier ones.
     for op in ops {
         let Some(Request::RequestTxn(txn)) = &op.request else { continue };
         let (success, failure) = (branch_writes(&txn.success)?, branch_writes(&txn.failure)?);

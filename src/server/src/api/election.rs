@@ -1,9 +1,11 @@
 //! `v3electionpb.Election`: elections among clients. See [`queue`](super::concurrency).
 //!
-//! The value of the leader's key is the leader's proposal, which it may change. Observers get each leader and each of
-//! its proposals. If a leader resigns soon, an observer may miss it, but it always gets the last one.
+//! The value of the leader's key is the leader's proposal, which it may change. Observers get each
+//! leader and each of its proposals. If a leader resigns soon, an observer may miss it, but it
+//! always gets the last one.
 //!
-//! If an observer may not read the election, it gets an error. In etcd, its stream ends without one.
+//! If an observer may not read the election, it gets an error. In etcd, its stream ends without
+//! one.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -58,7 +60,8 @@ impl Election for Api {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let pb::ProclaimRequest { leader, value } = request.into_inner();
         let pb::LeaderKey { key, rev, lease, .. } = leader_key(leader)?;
-        // A key that does not exist has the create revision 0. So the comparison would hold, and the put would make a leader.
+        // A key that does not exist has the create revision 0. So the comparison would hold, and
+        // the put would make a leader.
         if rev == 0 {
             return Err(Status::unknown(NOT_LEADER));
         }

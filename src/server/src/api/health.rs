@@ -1,5 +1,6 @@
-//! `grpc.health.v1.Health`. The name `""` has the status `SERVING` from the start, as in etcd. The name [`PROGRAM`] has it too,
-//! so that tools can tell Mainstay from etcd. All other names are unknown.
+//! `grpc.health.v1.Health`. The name `""` has the status `SERVING` from the start, as in etcd. The
+//! name [`PROGRAM`] has it too, so that tools can tell Mainstay from etcd. All other names are
+//! unknown.
 
 use std::pin::Pin;
 
@@ -58,7 +59,8 @@ impl Health for Api {
             if updates.send(Ok(HealthCheckResponse { status: status as i32 })).await.is_err() {
                 return;
             }
-            // The stream stays open without further messages until the client goes or the member stops.
+            // The stream stays open without further messages until the client goes or the member
+            // stops.
             loop {
                 tokio::select! {
                     biased;

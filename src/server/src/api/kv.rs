@@ -1,7 +1,8 @@
 //! `etcdserverpb.KV`: reads, writes, transactions, compaction.
 //!
-//! A linearizable read waits for a read barrier, and then this member serves it from its own store. Writes go
-//! through the log. A transaction without writes is treated as a read. No code here holds a lock across an await.
+//! A linearizable read waits for a read barrier, and then this member serves it from its own store.
+//! Writes go through the log. A transaction without writes is treated as a read. No code here holds
+//! a lock across an await.
 
 use std::pin::Pin;
 
@@ -33,8 +34,9 @@ fn unexpected(outcome: &Outcome) -> Status {
     Status::internal(format!("mainstay: the machine responded with {outcome:?}"))
 }
 
-/// Tells whether the client has asked for a serializable read. Only a range can say so. So the transaction must have
-/// operations, and all of them must be serializable ranges. As in etcd, a nested transaction is none.
+/// Tells whether the client has asked for a serializable read. Only a range can say so. So the
+/// transaction must have operations, and all of them must be serializable ranges. As in etcd, a
+/// nested transaction is none.
 pub(super) fn is_serializable(request: &pb::TxnRequest) -> bool {
     use pb::request_op::Request;
     let mut ops = request.success.iter().chain(&request.failure).peekable();
@@ -63,7 +65,8 @@ impl Kv for Api {
                 }
                 Ok(response)
             }
-            // The box keeps the future of the usual, short reads small. It is copied for each request.
+            // The box keeps the future of the usual, short reads small. It is copied for each
+            // request.
             Ok((Read::Long(read), charge)) => {
                 Box::pin(self.long_range(&caller, LaterOf::Range, read, Some(charge))).await
             }
@@ -215,8 +218,8 @@ impl Api {
         response
     }
 
-    /// Counts a read. Logs it if it took long, with the message and the fields of etcd. Writes are logged when they are
-    /// applied.
+    /// Counts a read. Logs it if it took long, with the message and the fields of etcd. Writes are
+    /// logged when they are applied.
     fn note_read<M>(
         &self,
         began: Instant,
@@ -265,8 +268,8 @@ fn chunk(response: pb::RangeResponse) -> pb::RangeStreamResponse {
     pb::RangeStreamResponse { range_response: Some(response) }
 }
 
-/// Cuts a response into chunks of about `bytes_max` bytes. The last chunk also has the header, the count and
-/// `more`.
+/// Cuts a response into chunks of about `bytes_max` bytes. The last chunk also has the header, the
+/// count and `more`.
 fn cut(mut response: pb::RangeResponse, bytes_max: usize) -> Vec<pb::RangeResponse> {
     let mut chunks = Vec::new();
     let (mut chunk, mut bytes) = (Vec::new(), 0);
@@ -284,8 +287,9 @@ fn cut(mut response: pb::RangeResponse, bytes_max: usize) -> Vec<pb::RangeRespon
 }
 
 impl Api {
-    /// Sends a range in chunks. All chunks show the same revision, and the last one also has the header, the count
-    /// and `more`. For a slow client, this member keeps only a few chunks in memory.
+    /// Sends a range in chunks. All chunks show the same revision, and the last one also has the
+    /// header, the count and `more`. For a slow client, this member keeps only a few chunks in
+    /// memory.
     ///
     /// NB: etcd sorts each chunk separately. So it loses some keys and repeats others.
     async fn stream_range(

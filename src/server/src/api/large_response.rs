@@ -1,9 +1,10 @@
-//! Large responses. Other threads read and encode them, because this would delay all other requests on the serving
-//! thread.
+//! Large responses. Other threads read and encode them, because this would delay all other requests
+//! on the serving thread.
 //!
-//! gRPC sends the length of a message first. So a [`Draft`] measures the message while it is read. The beginning stays
-//! in memory as encoded pieces, as far as the budget has spare memory. The rest is dropped and read once more when
-//! the client reads it. Both passes see the same revision, so they have the same bytes.
+//! gRPC sends the length of a message first. So a [`Draft`] measures the message while it is read.
+//! The beginning stays in memory as encoded pieces, as far as the budget has spare memory. The rest
+//! is dropped and read once more when the client reads it. Both passes see the same revision, so
+//! they have the same bytes.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_budget::Charge;
@@ -55,7 +56,8 @@ fn encoded_response<M: Default>(encoded: Encoded) -> Response<M> {
     response
 }
 
-/// Encodes keys as the field that has them in this kind of response: `kvs`, `prev_kv` or `prev_kvs`.
+/// Encodes keys as the field that has them in this kind of response: `kvs`, `prev_kv` or
+/// `prev_kvs`.
 fn keys(of: LaterOf, kvs: Vec<KeyValue>) -> Bytes {
     let tag = if matches!(of, LaterOf::DeleteRange(_)) { 3 } else { 2 };
     let kvs: Vec<_> = kvs.into_iter().map(convert::key_value).collect();
@@ -121,7 +123,8 @@ pub(super) struct ChunkedRange {
 }
 
 impl ChunkedRange {
-    /// Reads the next chunk with `read`, which may also encode it. The charge is enough for any chunk in both forms.
+    /// Reads the next chunk with `read`, which may also encode it. The charge is enough for any
+    /// chunk in both forms.
     pub(super) async fn next<T: Send + 'static>(
         &mut self,
         read: impl FnOnce(&mut dyn LongRange) -> Result<T, Rejection> + Send + 'static,
@@ -140,7 +143,8 @@ fn charged(bytes: Bytes, mut charge: Charge) -> Bytes {
 }
 
 impl Api {
-    /// Starts to read a long range. If the read has begun, `first` is its charge from [`Handle::range`](crate::frontend::Handle::range).
+    /// Starts to read a long range. If the read has begun, `first` is its charge from
+    /// [`Handle::range`](crate::frontend::Handle::range).
     pub(super) async fn chunked(
         &self,
         caller: &Caller,
@@ -179,7 +183,8 @@ impl Api {
         let mut draft = Draft::default();
         draft.push(head(of, header));
         let has_spare = || !buggify!("responses_do_not_fit") && caller.claim.has_spare(CHUNK_BYTES);
-        // A transaction may have thousands of ranges, so even the first chunk stays only if it has been read, or there is memory.
+        // A transaction may have thousands of ranges, so even the first chunk stays only if it has
+        // been read, or there is memory.
         let (mut fits, mut has_rest) = (first.is_some() || has_spare(), false);
         let (mut range, mut has_begun) = (self.chunked(caller, range, first).await?, false);
         loop {
@@ -241,7 +246,8 @@ impl Api {
         encoded_response(Encoded::streamed(bytes, stream))
     }
 
-    /// Sends the parts of a draft while the client reads them. The error is `None` if the client has gone.
+    /// Sends the parts of a draft while the client reads them. The error is `None` if the client
+    /// has gone.
     async fn stream(
         &self,
         caller: &Caller,

@@ -151,7 +151,8 @@ impl Api {
         Some(ttl.map(|ttl| pb::LeaseKeepAliveResponse { header, id, ttl }).map_err(fail))
     }
 
-    /// Grants a lease and returns its id, its TTL and the store's revision. If `id` is 0, this member draws an id.
+    /// Grants a lease and returns its id, its TTL and the store's revision. If `id` is 0, this
+    /// member draws an id.
     pub(super) async fn grant(
         &self,
         caller: &Caller,

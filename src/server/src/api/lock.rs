@@ -8,8 +8,8 @@ use tonic::{Request, Response, Status};
 use super::concurrency::{Queue, delete, relayed};
 use super::{Api, ServedBy, fail, status};
 
-/// The error for a client whose key was deleted while it waited, because its lease has ended or somebody deleted the
-/// key.
+/// The error for a client whose key was deleted while it waited, because its lease has ended or
+/// somebody deleted the key.
 const EXPIRED: &str = "mutex: session is expired";
 
 #[tonic::async_trait]

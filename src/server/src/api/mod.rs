@@ -5,8 +5,8 @@
 //! - [`admission`] decides who pays for the memory of a request.
 //! - [`convert`] turns requests into commands and outcomes into responses.
 //! - [`status`] contains every error code and message.
-//! - Each service has one file: [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`], [`auth`], [`lock`],
-//!   [`election`], [`health`], [`upgrade`].
+//! - Each service has one file: [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`],
+//!   [`auth`], [`lock`], [`election`], [`health`], [`upgrade`].
 //!
 //! Left out: server reflection, as in etcd.
 
@@ -126,8 +126,8 @@ enum ServedBy {
 }
 
 impl Api {
-    /// Makes the part that all services share. If `certificates_authenticate` is true, the common name in a client's
-    /// certificate is the name of its user.
+    /// Makes the part that all services share. If `certificates_authenticate` is true, the common
+    /// name in a client's certificate is the name of its user.
     pub fn new(handle: Handle, certificates_authenticate: bool) -> Self {
         Self { handle, certificates_authenticate }
     }
@@ -145,8 +145,8 @@ impl Api {
         self.header(self.handle.revision())
     }
 
-    /// Checks a request before everything else. All data methods of the handle require the [`Caller`] that this
-    /// function returns.
+    /// Checks a request before everything else. All data methods of the handle require the
+    /// [`Caller`] that this function returns.
     fn admit<'a, T>(
         &'a self,
         request: &Request<T>,
@@ -198,7 +198,8 @@ fn credentials(
         let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
         return Credentials::Token(Secret(Bytes::copy_from_slice(token)));
     }
-    // A gateway sends its own certificate for all its clients, so the certificate does not identify the caller.
+    // A gateway sends its own certificate for all its clients, so the certificate does not identify
+    // the caller.
     let certificate = certificate
         .filter(|_| certificates_authenticate && !headers.contains_key("grpcgateway-accept"));
     certificate

@@ -2,7 +2,8 @@
 //!
 //! - Raft messages go to the inbox of the transport.
 //! - Snapshots go to [`Arrivals`].
-//! - Calls that only a leader can serve use the same [`crate::frontend::LocalMember`] as this member's own clients.
+//! - Calls that only a leader can serve use the same [`crate::frontend::LocalMember`] as this
+//!   member's own clients.
 
 use std::path::PathBuf;
 use std::pin::Pin;

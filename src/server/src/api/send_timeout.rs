@@ -1,10 +1,11 @@
 //! How long a member waits for a client that reads a large response slowly.
 //!
-//! While a response is unfinished, the store keeps rows that a compaction would delete. So there must be an end. A limit for each
-//! message would not be enough: a client could take one message in every few minutes, and block the deletion for days.
+//! While a response is unfinished, the store keeps rows that a compaction would delete. So there
+//! must be an end. A limit for each message would not be enough: a client could take one message in
+//! every few minutes, and block the deletion for days.
 //!
-//! A client may pause for [`PAUSE_MAX`] in total. Each byte that it reads gives it more time, so no client is cut off if it
-//! takes at least [`BYTES_PER_SECOND_MIN`].
+//! A client may pause for [`PAUSE_MAX`] in total. Each byte that it reads gives it more time, so no
+//! client is cut off if it takes at least [`BYTES_PER_SECOND_MIN`].
 
 use std::time::Duration;
 
@@ -39,8 +40,8 @@ impl SendTimeout {
         (PAUSE_MAX + earned).saturating_sub(self.waited)
     }
 
-    /// Sends a message of this size as soon as the client reads it. The error is `None` if the client has gone. Otherwise, the
-    /// client was too slow and should get the error.
+    /// Sends a message of this size as soon as the client reads it. The error is `None` if the
+    /// client has gone. Otherwise, the client was too slow and should get the error.
     pub(super) async fn send<T>(
         &mut self,
         to: &mpsc::Sender<T>,

@@ -1,12 +1,15 @@
-//! Receives the snapshots of a leader. [`transport::snapshot`](crate::transport::snapshot) is the other side.
+//! Receives the snapshots of a leader. [`transport::snapshot`](crate::transport::snapshot) is the
+//! other side.
 //!
-//! A transfer has a task of its own, so it outlives its connection. The sender's next call is another *attempt* of the same
-//! transfer. It replaces the earlier one, which may not know yet that its connection is broken.
+//! A transfer has a task of its own, so it outlives its connection. The sender's next call is
+//! another *attempt* of the same transfer. It replaces the earlier one, which may not know yet that
+//! its connection is broken.
 //!
 //! Invariants:
 //! - The first report of an attempt has exactly the number of parts that were taken before it.
-//! - Only the latest transfer can be continued, and only for [`RESUME_WITHIN`]. So at most one unfinished store waits for a sender.
-//!   During a repair, that store stays on disk afterwards, and also across a restart ([`Label`]).
+//! - Only the latest transfer can be continued, and only for [`RESUME_WITHIN`]. So at most one
+//!   unfinished store waits for a sender. During a repair, that store stays on disk afterwards, and
+//!   also across a restart ([`Label`]).
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -252,7 +255,8 @@ impl Arrival {
         Err(self.reject(error).await)
     }
 
-    /// Reacts to an error, and returns the response. Parts are queued, so any later step can return the error of a part.
+    /// Reacts to an error, and returns the response. Parts are queued, so any later step can return
+    /// the error of a part.
     async fn reject(&mut self, error: IncomingError) -> Status {
         match error {
             IncomingError::Receive(ReceiveError::Format(_) | ReceiveError::Table(_)) => {
@@ -285,7 +289,8 @@ impl Arrival {
         Ok(())
     }
 
-    /// Stops this member if it does not understand the snapshot of a known peer. It could never catch up.
+    /// Stops this member if it does not understand the snapshot of a known peer. It could never
+    /// catch up.
     fn unreadable(&self, error: &dyn std::error::Error) {
         if self.transfer.is_some() {
             self.target

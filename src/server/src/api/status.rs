@@ -2,8 +2,9 @@
 //!
 //! Clients compare the messages, so the messages must be the same as in etcd, including the prefix.
 //!
-//! For some errors, etcd declares a code but its server sends `Unknown`. The reason is that the server maps them
-//! to the error type of the client library. We send `Unknown` as well. Comments in the table mark these errors.
+//! For some errors, etcd declares a code but its server sends `Unknown`. The reason is that the
+//! server maps them to the error type of the client library. We send `Unknown` as well. Comments in
+//! the table mark these errors.
 
 use mainstay_store::auth::jwt::JwtError;
 use mainstay_store::cluster::{DowngradeError, UnsafeChange};
@@ -44,15 +45,15 @@ pub fn status(error: &ServeError) -> Status {
             Code::Unavailable,
             "etcdserver: request timed out, waiting for the applied index took too long",
         ),
-        // NB: Without a leader, a proposal in etcd waits until its context ends. So this error has the code and
-        // the message of the context, without the prefix.
+        // NB: Without a leader, a proposal in etcd waits until its context ends. So this error has
+        // the code and the message of the context, without the prefix.
         ServeError::Deadline => (Code::DeadlineExceeded, "context deadline exceeded"),
         // NB: etcd declares `ResourceExhausted` for this error, but its server sends `Unknown`.
         ServeError::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
         ServeError::TooLarge => (Code::InvalidArgument, "etcdserver: request is too large"),
         ServeError::Stopped => (Code::Unavailable, "etcdserver: server stopped"),
-        // NB: Clients of etcd use another member after this code. They do not after `DataLoss`, which etcd sends for
-        // writes.
+        // NB: Clients of etcd use another member after this code. They do not after `DataLoss`,
+        // which etcd sends for writes.
         ServeError::CorruptMember => (
             Code::Unavailable,
             "mainstay: the data of this member is corrupt, so another member has to respond",
@@ -156,7 +157,8 @@ pub fn rejected(rejection: &Rejection) -> Status {
         Rejection::AuthFailed => {
             (InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
         }
-        // NB: etcd declares no code for this error. So its server sends `Unknown`, and the message has no prefix.
+        // NB: etcd declares no code for this error. So its server sends `Unknown`, and the message
+        // has no prefix.
         Rejection::NoPasswordUser => {
             (Unknown, "auth: authentication failed, password was given for no password user")
         }
@@ -197,11 +199,12 @@ pub fn rejected(rejection: &Rejection) -> Status {
     Status::new(code, text)
 }
 
-/// The error message for a read or a watch below the compact revision. Watchers get the message without a status.
+/// The error message for a read or a watch below the compact revision. Watchers get the message
+/// without a status.
 pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
-/// Converts a status back into our own error. The status comes from a peer that served a request in place of
-/// this member.
+/// Converts a status back into our own error. The status comes from a peer that served a request in
+/// place of this member.
 pub fn read_back(status: &Status) -> Option<ServeError> {
     let zero = mainstay_types::Revision(0);
     let rejections = [
@@ -235,7 +238,8 @@ pub fn name_too_long() -> Status {
 /// Makes the status of a new password for a user who was added without one.
 pub fn user_has_no_password() -> Status {
     Status::failed_precondition(
-        "mainstay: this user was added with --no-password and cannot have a password; delete the user and add it again",
+        "mainstay: this user was added with --no-password and cannot have a password; delete the \
+         user and add it again",
     )
 }
 

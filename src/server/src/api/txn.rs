@@ -1,8 +1,9 @@
 //! Decodes and checks transactions.
 //!
-//! A transaction within all of etcd's limits can have a million operations, because they can be nested. Each one needs a few bytes
-//! in the message, and hundreds afterwards. So the operations are counted and charged before the message is decoded, and a
-//! background thread decodes and checks a large transaction.
+//! A transaction within all of etcd's limits can have a million operations, because they can be
+//! nested. Each one needs a few bytes in the message, and hundreds afterwards. So the operations
+//! are counted and charged before the message is decoded, and a background thread decodes and
+//! checks a large transaction.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -41,7 +42,8 @@ fn count_operations(txn: &[u8], mut fields_max: usize) -> Option<usize> {
             open.pop();
             continue;
         }
-        // Decoding may go far before it notices a wrong length. So assume the most operations that would fit.
+        // Decoding may go far before it notices a wrong length. So assume the most operations that
+        // would fit.
         let Some((number, content)) = next_field(rest) else { return Some(txn.len() / 2) };
         fields_max = fields_max.checked_sub(1)?;
         let is_txn = depth % 2 == 1;
@@ -68,7 +70,8 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     Some((number, message.split_off(..length)?))
 }
 
-/// The service `etcdserverpb.KV`. Unlike the generated one, it does not decode transactions before their handler runs.
+/// The service `etcdserverpb.KV`. Unlike the generated one, it does not decode transactions before
+/// their handler runs.
 #[derive(Clone)]
 pub struct KvService {
     /// The generated service.

@@ -1,18 +1,19 @@
 //! `etcdserverpb.Watch`: many watchers on one bidirectional stream.
 //!
-//! Each stream has one task, which reads the requests and writes the responses. So the responses have the order in
-//! which the task made its decisions. A watcher's `created` response comes before its events, and nothing follows
-//! its `canceled` response.
+//! Each stream has one task, which reads the requests and writes the responses. So the responses
+//! have the order in which the task made its decisions. A watcher's `created` response comes before
+//! its events, and nothing follows its `canceled` response.
 //!
-//! The task takes events from the [`Hub`](mainstay_store::watch::Hub) in portions, and takes the next one when the client has read
-//! the last. It serves the client's requests between two portions, so they never wait behind a backlog. Each response carries
-//! the charge for its memory.
+//! The task takes events from the [`Hub`](mainstay_store::watch::Hub) in portions, and takes the
+//! next one when the client has read the last. It serves the client's requests between two
+//! portions, so they never wait behind a backlog. Each response carries the charge for its memory.
 //!
-//! NB: When the client closes its side of the stream, the server continues to send events. curl and the JSON
-//! gateway rely on this. A stream ends in these cases:
+//! NB: When the client closes its side of the stream, the server continues to send events. curl and
+//! the JSON gateway rely on this. A stream ends in these cases:
 //! - The client is gone.
 //! - The member stops, or the alarm CORRUPT names it. The client then continues at another member.
-//! - The client asked for `hasleader`, and the member has had no leader for three election timeouts.
+//! - The client asked for `hasleader`, and the member has had no leader for three election
+//!   timeouts.
 
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -49,16 +50,19 @@ const RESPONSES_MAX: usize = 16;
 /// The number of bytes that the task takes from the hub at a time.
 const TAKE_BYTES: usize = 256 << 10;
 
-/// The number of requests after which events get their turn, and then the other tasks of the thread.
+/// The number of requests after which events get their turn, and then the other tasks of the
+/// thread.
 const REQUESTS_PER_TURN: usize = 128;
 
-/// A response refers to at most this many events. It has a copy of any further ones, so that the connection writes it quickly.
+/// A response refers to at most this many events. It has a copy of any further ones, so that the
+/// connection writes it quickly.
 const SHARED_EVENTS_MAX: usize = 2048;
 
 /// The memory of an event in a response, without its bytes.
 const EVENT_BYTES: usize = 2 * size_of::<Bytes>();
 
-/// The number of events that the task encodes before other tasks of its thread get their turn. One revision may have many.
+/// The number of events that the task encodes before other tasks of its thread get their turn. One
+/// revision may have many.
 const EVENTS_PER_TURN: usize = 256;
 
 /// A stream that requires a leader ends after this number of election timeouts without a leader.
@@ -116,8 +120,8 @@ fn write_in_parts(mut response: EncodedWatchResponse, parts: &mut Parts) {
 }
 
 impl Api {
-    /// Starts the session of a stream in the task of its connection, if that can run one. With a task of its own, each message would
-    /// wait behind all other connections twice more.
+    /// Starts the session of a stream in the task of its connection, if that can run one. With a
+    /// task of its own, each message would wait behind all other connections twice more.
     fn start_session(
         &self,
         connection: Option<Arc<net::ConnectionInfo>>,
@@ -129,8 +133,8 @@ impl Api {
         }
     }
 
-    /// Tells whether a stream of requests ended with an invalid message, and counts it then. Otherwise, the client has
-    /// gone. An error of the connection has no code of its own.
+    /// Tells whether a stream of requests ended with an invalid message, and counts it then.
+    /// Otherwise, the client has gone. An error of the connection has no code of its own.
     pub(super) fn is_invalid(&self, status: &Status, api: &'static str) -> bool {
         let is_invalid = status.code() != tonic::Code::Unknown;
         if is_invalid {
@@ -139,7 +143,8 @@ impl Api {
         is_invalid
     }
 
-    /// Waits until this member has had no leader for so long that a stream that requires a leader ends.
+    /// Waits until this member has had no leader for so long that a stream that requires a leader
+    /// ends.
     pub(super) async fn leaderless(&self) {
         let leaderless_max = self.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
         let clock = self.handle.runtime();
@@ -228,8 +233,8 @@ impl Session {
     async fn run(self, mut requests: Streaming<pb::WatchRequest>, wants_leader: bool) {
         let clock = self.api.handle.runtime().clone();
         let interval = self.api.handle.limits().watch_progress_interval;
-        // Add up to a tenth at random. Otherwise, streams that were opened together would send their progress
-        // reports together.
+        // Add up to a tenth at random. Otherwise, streams that were opened together would send
+        // their progress reports together.
         let spread = clock.random_u64() % 1000;
         let interval = interval + interval.mul_f64(spread_fraction(spread));
         let mut next_progress = clock.now() + interval;
@@ -242,7 +247,8 @@ impl Session {
             let now = clock.now();
             let mut wake = next_progress;
             if wants_leader {
-                // NB: This must not mark the status as seen, because the branch below has to learn of every change.
+                // NB: This must not mark the status as seen, because the branch below has to learn
+                // of every change.
                 let leaderless = member.borrow().leader.is_none();
                 leaderless_since = leaderless.then(|| leaderless_since.unwrap_or(now));
                 if let Some(since) = leaderless_since {
@@ -272,7 +278,8 @@ impl Session {
                 },
 
                 changed = member.changed() => {
-                    let end = if changed.is_err() { Err(ServeError::Stopped) } else { self.may_continue() };
+                    let end =
+                        changed.map_err(|_| ServeError::Stopped).and_then(|()| self.may_continue());
                     self.end_on(end).await
                 }
                 () = clock.sleep(wake - now) => {
@@ -377,7 +384,8 @@ impl Session {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.watchers.request_progress();
-                // The hub queues only a few reports, so send this one at once if the client keeps up.
+                // The hub queues only a few reports, so send this one at once if the client keeps
+                // up.
                 if self.responses.capacity() > 0 && !backlog.is_due {
                     self.deliver(backlog).await?;
                 }
@@ -387,7 +395,8 @@ impl Session {
         backlog.requests += 1;
         if backlog.requests >= REQUESTS_PER_TURN {
             backlog.requests = 0;
-            // This waits for the client, so that a flood of requests cannot keep the events from it.
+            // This waits for the client, so that a flood of requests cannot keep the events from
+            // it.
             self.drained().await;
             self.deliver(backlog).await?;
             yield_now().await;
@@ -561,8 +570,9 @@ impl Session {
         }
     }
 
-    /// Sends events in one response, or in several fragments if the client permits that and there are many. With previous
-    /// values, it stops between two revisions when the turn is over. `are_charged` tells whether the backlog pays for the events.
+    /// Sends events in one response, or in several fragments if the client permits that and there
+    /// are many. With previous values, it stops between two revisions when the turn is over.
+    /// `are_charged` tells whether the backlog pays for the events.
     async fn send_events(
         &self,
         head: WatchHead,
@@ -613,7 +623,8 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the bytes of an event for a response, and lets `charge` cover them. It keeps no previous value while it waits.
+    /// Returns the bytes of an event for a response, and lets `charge` cover them. It keeps no
+    /// previous value while it waits.
     async fn encode(
         &self,
         event: &Encoded,
@@ -661,8 +672,8 @@ impl Session {
     }
 }
 
-/// Adds the previous key-value pair to an encoded event. In protobuf, fields that are appended to an encoded
-/// message become part of the message.
+/// Adds the previous key-value pair to an encoded event. In protobuf, fields that are appended to
+/// an encoded message become part of the message.
 fn with_previous(event: &Bytes, previous: KeyValue) -> Bytes {
     let prev_kv = Some(convert::key_value(previous));
     let field = mvccpb::Event { prev_kv, ..mvccpb::Event::default() };

@@ -1,7 +1,7 @@
 //! Updates the member's metrics after applied entries and read-only transactions.
 //!
-//! The machine itself does not count. Outcomes and events contain all that is necessary, and they are the same at
-//! every member. So the metrics are the same too.
+//! The machine itself does not count. Outcomes and events contain all that is necessary, and they
+//! are the same at every member. So the metrics are the same too.
 
 use std::time::Duration;
 
@@ -89,8 +89,8 @@ pub(crate) fn count_read_only(metrics: &Metrics, txn: &TxnOutcome) {
 /// - A transaction counts only if it did more than one operation.
 /// - The comparisons of a transaction that writes count as another transaction.
 ///
-/// There is one difference. etcd also counts a range when a put or a delete returns the previous value. Here, an
-/// outcome does not show that.
+/// There is one difference. etcd also counts a range when a put or a delete returns the previous
+/// value. Here, an outcome does not show that.
 pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
     let (mut deleted, mut put_bytes) = (0, 0);
     for (_, changes) in &applied.events {
@@ -142,8 +142,8 @@ pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
     metrics.leases_expired.add_len(expired.sum());
 }
 
-/// Adds the duration of a page of applied commands. Reading the clock for each command would cost more than most
-/// commands do, so they share the time equally.
+/// Adds the duration of a page of applied commands. Reading the clock for each command would cost
+/// more than most commands do, so they share the time equally.
 pub(crate) fn time(metrics: &Metrics, applied: &Applied, took: Duration) {
     let count: u64 = applied.counts.iter().map(|some| some.count).sum();
     let each = took / u32::try_from(count.max(1)).unwrap_or(u32::MAX);

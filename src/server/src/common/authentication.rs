@@ -2,10 +2,12 @@
 //!
 //! Invariants:
 //! - A password leaves this module only as a bcrypt hash, and it is never logged.
-//! - Hashing takes a tenth of a second of CPU time, so it runs on workers. Other requests do not wait for
-//!   it, and connections are served round-robin. The workers have the normal priority, because clients wait for them. There
-//!   are only a few, so they leave CPU time to the other threads.
-//! - If an entry makes a token invalid, this module rejects the token with every table of users that has the entry.
+//! - Hashing takes a tenth of a second of CPU time, so it runs on workers. Other requests do not
+//!   wait for it, and connections are served round-robin. The workers have the normal priority,
+//!   because clients wait for them. There are only a few, so they leave CPU time to the other
+//!   threads.
+//! - If an entry makes a token invalid, this module rejects the token with every table of users
+//!   that has the entry.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -74,13 +76,15 @@ impl std::fmt::Debug for Authentication {
 
 impl Authentication {
     pub(crate) fn new(runtime: &Runtime, tokens: TokenKind, bcrypt_cost: u32) -> Self {
-        // With more workers than CPUs, hashing would not be faster, but the other threads would get less time.
+        // With more workers than CPUs, hashing would not be faster, but the other threads would get
+        // less time.
         let count = runtime.cpus().min(WORKERS_MAX);
         let workers = (0..count).map(|_| runtime.computer("passwords", false)).collect();
         Self { tokens, bcrypt_cost, workers: WorkerPool::new(workers) }
     }
 
-    /// Returns the memory of the simple tokens. With a time, it first deletes those that have expired by then.
+    /// Returns the memory of the simple tokens. With a time, it first deletes those that have
+    /// expired by then.
     pub(crate) fn token_bytes(&self, now: Option<Instant>) -> usize {
         let TokenKind::Simple(tokens) = &self.tokens else { return 0 };
         let mut tokens = lock(tokens);
@@ -116,8 +120,8 @@ impl Authentication {
             if Jwt::issued_at(&token.0).is_some_and(|issued| issued > revision()))
     }
 
-    /// Returns the identity that belongs to credentials. It normally has the current revision of the permissions. For
-    /// a signed token, it has the revision at which the token was made.
+    /// Returns the identity that belongs to credentials. It normally has the current revision of
+    /// the permissions. For a signed token, it has the revision at which the token was made.
     pub(crate) fn identify(
         &self,
         credentials: &Credentials,
@@ -141,7 +145,8 @@ impl Authentication {
             (Credentials::Token(_), TokenKind::Disabled) => None,
         };
         let (who, credential) = known.ok_or(ServeError::InvalidToken)?;
-        // A restore lowers the auth revision, so the revision alone does not show that the password has changed.
+        // A restore lowers the auth revision, so the revision alone does not show that the password
+        // has changed.
         let has_changed = credential.is_some_and(|bound| bound != auth.credential(&who.user));
         if has_changed || auth.has_revoked(&who) {
             return Err(ServeError::Rejected(Rejection::AuthOldRevision, Revision(0)));
@@ -169,8 +174,8 @@ impl Authentication {
     /// Returns random letters for a simple token.
     pub(crate) fn letters(runtime: &Runtime) -> Secret {
         let count = TOKEN_LETTERS.len() as u64;
-        // Numbers at or above the last multiple of `count` are skipped, because they would make the first letters
-        // more likely.
+        // Numbers at or above the last multiple of `count` are skipped, because they would make the
+        // first letters more likely.
         let fair = u64::MAX - u64::MAX % count;
         let draw = || std::iter::repeat_with(|| runtime.random_u64()).find(|n| *n < fair);
         let letter = |_| {

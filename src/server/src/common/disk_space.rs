@@ -1,53 +1,60 @@
-//! Free disk space, the store's quota, and the NOSPACE alarm. The member rejects a write before it can fail for
-//! lack of space.
+//! Free disk space, the store's quota, and the NOSPACE alarm. The member rejects a write before it
+//! can fail for lack of space.
 //!
-//! If a write to the log or the store fails, the process ends, because only a restart can find out what is on
-//! disk. This module prevents that for a full disk. It checks the free space twice a second (`maintenance/disk_monitor.rs`), and also when
-//! much was written since the last check. It raises etcd's NOSPACE alarm while there is still space for the
-//! operations that the alarm allows: deletes, compactions, lease revocations, and their log entries.
+//! If a write to the log or the store fails, the process ends, because only a restart can find out
+//! what is on disk. This module prevents that for a full disk. It checks the free space twice a
+//! second (`maintenance/disk_monitor.rs`), and also when much was written since the last check. It
+//! raises etcd's NOSPACE alarm while there is still space for the operations that the alarm allows:
+//! deletes, compactions, lease revocations, and their log entries.
 //!
-//! etcd has no such check. Its member stops when a write fails, and stays down until an operator frees space.
+//! etcd has no such check. Its member stops when a write fails, and stays down until an operator
+//! frees space.
 //!
 //! # When the alarm is raised
 //!
-//! A disk is *short* when its free space falls below a reserve, until it has somewhat more than that again. The
-//! reserve follows the size of the disk ([`Shares`]), because a fixed reserve would reject every write on a small
-//! disk.
+//! A disk is *short* when its free space falls below a reserve, until it has somewhat more than
+//! that again. The reserve follows the size of the disk ([`Shares`]), because a fixed reserve would
+//! reject every write on a small disk.
 //!
-//! Deletes and compactions free pages inside the store's file, and the disk stays as full as before. But a store with many free
-//! pages does not grow. So the member then needs little more than the log's part of the reserve, and accepts writes again.
+//! Deletes and compactions free pages inside the store's file, and the disk stays as full as
+//! before. But a store with many free pages does not grow. So the member then needs little more
+//! than the log's part of the reserve, and accepts writes again.
 //!
-//! The alarm stops writes at every member. So a short member raises it only if the cluster *needs* this member.
-//! That is the case if the other voters that it is connected to do not form a quorum, and always in a cluster of
-//! one.
+//! The alarm stops writes at every member. So a short member raises it only if the cluster *needs*
+//! this member. That is the case if the other voters that it is connected to do not form a quorum,
+//! and always in a cluster of one.
 //!
-//! If the others form a quorum, the cluster can still accept writes, so the member does not raise the alarm. It
-//! still receives the entries. In the worst case, it stops, as etcd's member does. If another member becomes short
-//! after that, the cluster may need that one, and then it raises the alarm.
+//! If the others form a quorum, the cluster can still accept writes, so the member does not raise
+//! the alarm. It still receives the entries. In the worst case, it stops, as etcd's member does. If
+//! another member becomes short after that, the cluster may need that one, and then it raises the
+//! alarm.
 //!
-//! A disk is *out* of space when almost nothing is free ([`OUT_BYTES`]), usually because another program filled
-//! it. Then even writing the alarm's own log entry might fail. A member that the cluster needs then rejects every
-//! request that causes a write, immediately and without the alarm. It still serves reads. Applied changes stay in
-//! memory until there is space (`store_writer.rs`).
+//! A disk is *out* of space when almost nothing is free ([`OUT_BYTES`]), usually because another
+//! program filled it. Then even writing the alarm's own log entry might fail. A member that the
+//! cluster needs then rejects every request that causes a write, immediately and without the alarm.
+//! It still serves reads. Applied changes stay in memory until there is space (`store_writer.rs`).
 //!
 //! # When the alarm is cleared
 //!
-//! etcd's alarm stays until an operator runs `alarm disarm`. Here, a member clears the alarm that it raised for
-//! its disk or its quota, so that no cluster rejects writes without need. Two conditions must hold:
+//! etcd's alarm stays until an operator runs `alarm disarm`. Here, a member clears the alarm that
+//! it raised for its disk or its quota, so that no cluster rejects writes without need. Two
+//! conditions must hold:
 //! - The disk is not short, or the cluster does not need this member.
 //! - The store is below its quota by a tenth or 64 MiB, whichever is less.
 //!
-//! The distance between the two limits prevents the alarm from being raised and cleared again and again. An alarm
-//! that a client raised under this member's id stays, also after a restart, because the table of alarms has its origin. With `--auto-disarm-nospace=false`, every alarm stays, as in
+//! The distance between the two limits prevents the alarm from being raised and cleared again and
+//! again. An alarm that a client raised under this member's id stays, also after a restart, because
+//! the table of alarms has its origin. With `--auto-disarm-nospace=false`, every alarm stays, as in
 //! etcd. The leader clears the alarms of removed members, because they cannot do it themselves.
 //!
 //! Invariants:
-//! - The free space of a member never changes the outcome of an entry. Only the replicated alarm does.
+//! - The free space of a member never changes the outcome of an entry. Only the replicated alarm
+//!   does.
 //! - A worker queries the disk, never a task that serves requests.
 //! - The check ends with the member, and it keeps no part of the member alive while it waits.
 //!
-//! Not covered: inodes, and quotas of the file system. `statvfs` does not report such quotas, so a write fails and
-//! the member stops.
+//! Not covered: inodes, and quotas of the file system. `statvfs` does not report such quotas, so a
+//! write fails and the member stops.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
@@ -61,14 +68,14 @@ use tokio::sync::Notify;
 
 /// How the space of a disk is divided, depending on its size.
 ///
-/// On a disk of 1 GiB or more, log segments have 64 MiB, as in etcd, and the reserve is 96 MiB. On a smaller disk,
-/// the segments are shorter, because the log frees space only in whole segments.
+/// On a disk of 1 GiB or more, log segments have 64 MiB, as in etcd, and the reserve is 96 MiB. On
+/// a smaller disk, the segments are shorter, because the log frees space only in whole segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
     /// The length of a log segment.
     pub segment_bytes: u64,
-    /// If less than this is free, the disk is short. It is enough for one segment, and for the pages that a few
-    /// batches of the store take before they free others.
+    /// If less than this is free, the disk is short. It is enough for one segment, and for the
+    /// pages that a few batches of the store take before they free others.
     pub(crate) reserve_bytes: u64,
     /// If at least this much is free again, the disk is not short any more.
     again_bytes: u64,
@@ -84,7 +91,8 @@ impl Shares {
     fn by_size(size: u64) -> Self {
         const MIB: u64 = 1 << 20;
         let segment_bytes = (size / 16 / MIB * MIB).clamp(4 * MIB, 64 * MIB);
-        // A batch of the store has up to 8 MiB. Index pages and pages that are not yet freed take as much again.
+        // A batch of the store has up to 8 MiB. Index pages and pages that are not yet freed take
+        // as much again.
         let reserve_bytes = (segment_bytes + (segment_bytes / 2).max(20 * MIB)).min(size / 2);
         let again_bytes = reserve_bytes + reserve_bytes / 3;
         Self { segment_bytes, reserve_bytes, again_bytes }
@@ -104,11 +112,12 @@ impl Shares {
     }
 }
 
-/// If less than this is free, this member proposes nothing at all. Even the alarm is a write to the log.
+/// If less than this is free, this member proposes nothing at all. Even the alarm is a write to the
+/// log.
 const OUT_BYTES: u64 = 1 << 20;
 
-/// The estimated disk space for one byte of the log, used between two checks. It covers the log itself, and the
-/// row and the index pages in the store.
+/// The estimated disk space for one byte of the log, used between two checks. It covers the log
+/// itself, and the row and the index pages in the store.
 const COST_FACTOR: i64 = 4;
 
 /// The known free space on this member's disk. All tasks that write or ask share it.
@@ -127,14 +136,16 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Creates the state at the start of the member. If the alarm is on ([`is_alarm_raised`]), the disk may still be short.
+    /// Creates the state at the start of the member. If the alarm is on ([`is_alarm_raised`]), the
+    /// disk may still be short.
     pub(crate) fn new(alarm_is_on: bool, shares: Shares) -> Self {
         Self {
             shares,
             free: AtomicU64::new(u64::MAX),
             reusable: AtomicU64::new(0),
             left: AtomicI64::new(i64::MAX),
-            // A restart does not end the shortage. The disk must first have enough free space again.
+            // A restart does not end the shortage. The disk must first have enough free space
+            // again.
             short: AtomicBool::new(alarm_is_on),
             rejects: AtomicBool::new(false),
             look: Notify::new(),
@@ -146,8 +157,8 @@ impl DiskSpace {
         self.rejects.load(Ordering::Relaxed)
     }
 
-    /// Tells whether this member must not write any entry, not even one that frees space. The write could fail and
-    /// stop this member, and then it could not serve reads either.
+    /// Tells whether this member must not write any entry, not even one that frees space. The write
+    /// could fail and stop this member, and then it could not serve reads either.
     pub(crate) fn is_out(&self) -> bool {
         self.rejects() && self.free.load(Ordering::Relaxed) < OUT_BYTES
     }
@@ -162,7 +173,8 @@ impl DiskSpace {
         Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
     }
 
-    /// Records that the log grew. Called once per batch. Requests an early check if the space may be used up.
+    /// Records that the log grew. Called once per batch. Requests an early check if the space may
+    /// be used up.
     pub(crate) fn spend(&self, bytes: usize) {
         let cost = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_mul(COST_FACTOR);
         let before = self.left.fetch_sub(cost, Ordering::Relaxed);
@@ -190,13 +202,15 @@ impl DiskSpace {
         self.look.notified().await;
     }
 
-    /// Notes the bytes in the free pages of the store's file. They are only asked for if the disk is tight.
+    /// Notes the bytes in the free pages of the store's file. They are only asked for if the disk
+    /// is tight.
     pub(crate) fn observe_reusable(&self, free: u64, reusable: impl FnOnce() -> u64) {
         let is_tight = free < self.shares.again_bytes;
         self.reusable.store(if is_tight { reusable() } else { 0 }, Ordering::Relaxed);
     }
 
-    /// Stores the result of a check. Returns whether the disk has become short, or is not short any more.
+    /// Stores the result of a check. Returns whether the disk has become short, or is not short any
+    /// more.
     pub(crate) fn observe(&self, free: u64) -> bool {
         self.free.store(free, Ordering::Relaxed);
         let was = self.is_short();
@@ -210,8 +224,8 @@ impl DiskSpace {
     }
 }
 
-/// Tells whether the alarm of member `own` is on at the start. The store may be older than the entry that raised
-/// the alarm, so the entries after it in the log (`ahead`) count too.
+/// Tells whether the alarm of member `own` is on at the start. The store may be older than the
+/// entry that raised the alarm, so the entries after it in the log (`ahead`) count too.
 pub(crate) fn is_alarm_raised<'a>(
     own: NodeId,
     on: &[Alarm],
@@ -232,7 +246,8 @@ pub(crate) fn is_alarm_raised<'a>(
     })
 }
 
-/// Tells whether the free space is enough for a batch of the store. Its index pages take about as much as its changes.
+/// Tells whether the free space is enough for a batch of the store. Its index pages take about as
+/// much as its changes.
 pub(crate) fn has_space(free: u64, batch_bytes: usize) -> bool {
     free >= OUT_BYTES + 2 * u64::try_from(batch_bytes).expect("a size in memory fits")
 }

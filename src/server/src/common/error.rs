@@ -1,5 +1,5 @@
-//! The reasons for not serving a request. The API maps each reason to a code and a message. This module does not
-//! depend on gRPC.
+//! The reasons for not serving a request. The API maps each reason to a code and a message. This
+//! module does not depend on gRPC.
 
 use mainstay_store::auth::jwt::JwtError;
 use mainstay_store::cluster::{DowngradeError, UnsafeChange};
@@ -8,8 +8,8 @@ use mainstay_types::{FormatLevel, Revision};
 
 /// The reason for not serving a request.
 ///
-/// NB: After a variant that begins with `Timeout`, and after [`ServeError::Stopped`], a write may still be applied.
-/// Every other variant means that the write was not applied and never will be.
+/// NB: After a variant that begins with `Timeout`, and after [`ServeError::Stopped`], a write may
+/// still be applied. Every other variant means that the write was not applied and never will be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServeError {
     /// The state machine rejected the request at this revision.
@@ -21,7 +21,8 @@ pub enum ServeError {
     /// Raft accepted the request, but no response came in time.
     #[error("request timed out")]
     Timeout,
-    /// As [`ServeError::Timeout`]. A new leader was elected meanwhile, so the former one may have lost the request.
+    /// As [`ServeError::Timeout`]. A new leader was elected meanwhile, so the former one may have
+    /// lost the request.
     #[error("request timed out, possibly due to previous leader failure")]
     TimeoutLeaderFailed,
     /// As [`ServeError::Timeout`]. A connection that the request needs was lost meanwhile.
@@ -41,7 +42,8 @@ pub enum ServeError {
     NoMemory(#[from] mainstay_budget::Shortage),
     /// The tables in memory are full, and the request would add to this kind of row.
     #[error(
-        "there is no memory for further {0}; remove some, or raise the server's --memory-budget-bytes"
+        "there is no memory for further {0}; remove some, or raise the server's \
+         --memory-budget-bytes"
     )]
     TablesFull(&'static str),
     /// Applying a command would need more than this many bytes.
@@ -92,13 +94,15 @@ pub enum ServeError {
     /// This member cannot prove that it still leads, so it cannot renew a lease.
     #[error("not a primary lessor")]
     NotPrimaryLessor,
-    /// The disk has no space for a compact copy of the store. Contains the needed and the free number of bytes.
+    /// The disk has no space for a compact copy of the store. Contains the needed and the free
+    /// number of bytes.
     #[error(
-        "a defragmentation needs {0} bytes of free disk space for a copy of the store and for the reserve, and {1} are \
-         free"
+        "a defragmentation needs {0} bytes of free disk space for a copy of the store and for the \
+         reserve, and {1} are free"
     )]
     NoSpaceForCopy(u64, u64),
-    /// The store contains something that the format of backups cannot hold. The message says what to do.
+    /// The store contains something that the format of backups cannot hold. The message says what
+    /// to do.
     #[error("{0}")]
     NoBackup(String),
     /// The store could not be defragmented. It continues as it was, unless the member stops.
@@ -109,7 +113,8 @@ pub enum ServeError {
     UnsafeChange(UnsafeChange),
     /// The cluster cannot be raised to this level. The string names the members that prevent it.
     #[error(
-        "the cluster cannot be raised to format level {0}: {1}. Upgrade, start or remove such members, and try again"
+        "the cluster cannot be raised to format level {0}: {1}. Upgrade, start or remove such \
+         members, and try again"
     )]
     NotUpgraded(FormatLevel, String),
     /// The request needs a higher format level.

@@ -1,9 +1,9 @@
 //! A fair queue: round-robin over identities, and then over the connections of each one.
 //!
-//! With a plain queue, a client that sends a thousand requests at once makes everybody else wait for all of them.
-//! Here, each connection has a queue of its own, and the next item always comes from the next connection. So a client
-//! with one request waits for at most one item of each other connection. More
-//! connections give an identity no more turns.
+//! With a plain queue, a client that sends a thousand requests at once makes everybody else wait
+//! for all of them. Here, each connection has a queue of its own, and the next item always comes
+//! from the next connection. So a client with one request waits for at most one item of each other
+//! connection. More connections give an identity no more turns.
 //!
 //! Invariants:
 //! - The items of one connection stay in their order.

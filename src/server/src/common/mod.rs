@@ -1,4 +1,5 @@
-//! The types and small mechanisms that the driver and the frontend share. Nothing here knows either of them.
+//! The types and small mechanisms that the driver and the frontend share. Nothing here knows either
+//! of them.
 
 pub(crate) mod apply_metrics;
 pub(crate) mod authentication;
@@ -20,14 +21,16 @@ pub(crate) use repairs::{ImportStage, Repairs};
 pub use status::NodeStatus;
 
 /// How to replace a member that must not vote again.
-pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member replace ID`, and start it with empty directories and \
-     the settings that this command prints";
+pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member replace ID`, and \
+                                  start it with empty directories and the settings that this \
+                                  command prints";
 
 /// The remedy for a directory with writes that its cluster lacks.
-pub(crate) const CHOOSE_HISTORY: &str = "There are two histories, and this directory may have the \
-    only copy of some writes, so it is never replaced automatically. To keep the history of the \
-    other members, move this data directory away and start again. To keep this one, stop the other \
-    members, move their data away, and start once with --force-new-cluster";
+pub(crate) const CHOOSE_HISTORY: &str = "There are two histories, and this directory may have \
+    the only copy of some writes, so it is \
+     never replaced automatically. To keep the history of the other members, move this data \
+     directory away and start again. To keep this one, stop the other members, move their data \
+     away, and start once with --force-new-cluster";
 
 /// Formats an id as etcd does in logs and metrics.
 pub(crate) fn hex(id: mainstay_types::NodeId) -> String {

@@ -1,4 +1,5 @@
-//! The ids of the commands that this member proposes. They lead from an applied entry back to its caller.
+//! The ids of the commands that this member proposes. They lead from an applied entry back to its
+//! caller.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -31,13 +32,15 @@ impl RequestIds {
         ProposalId { boot: id.boot, sequence: id.sequence }
     }
 
-    /// Returns the request id of a rejected proposal, or `None` if an earlier start of this member proposed it.
+    /// Returns the request id of a rejected proposal, or `None` if an earlier start of this member
+    /// proposed it.
     pub(crate) fn rejected(&self, id: ProposalId) -> Option<RequestId> {
         let ProposalId { boot, sequence } = id;
         (boot == self.boot).then_some(RequestId { member: self.member, boot, sequence })
     }
 
-    /// Tells whether this start of this member created the id. Only then can a caller wait for it here.
+    /// Tells whether this start of this member created the id. Only then can a caller wait for it
+    /// here.
     pub(crate) fn made(&self, id: RequestId) -> bool {
         (id.member, id.boot) == (self.member, self.boot)
     }

@@ -32,10 +32,12 @@ pub struct NodeStatus {
     /// Whether entries wait for a quorum or for this member's WAL, and none has become durable for
     /// as long as a request may wait. Reads still work then, because heartbeats need no disk.
     pub(crate) is_stalled: bool,
-    /// Whether a read barrier would open at once. This member is the only one, and it has applied all committed entries, with
-    /// one of its own term (Ongaro 2014, §6.4). The driver clears this before anybody can learn of another commit.
+    /// Whether a read barrier would open at once. This member is the only one, and it has applied
+    /// all committed entries, with one of its own term (Ongaro 2014, §6.4). The driver clears this
+    /// before anybody can learn of another commit.
     pub(crate) barrier_is_open: bool,
-    /// Whether the member is about to stop. It still finishes requests, but it ends the streams and waits that have no end.
+    /// Whether the member is about to stop. It still finishes requests, but it ends the streams and
+    /// waits that have no end.
     pub is_draining: bool,
     /// Why the member has stopped, if it has.
     pub stopped: Option<StopReason>,
@@ -67,9 +69,9 @@ impl NodeStatus {
         self.is_draining || self.stopped.is_some()
     }
 
-    /// Updates the status from the Raft node. Returns whether to wake the tasks that wait for a change. Another
-    /// leader or role wakes them, but a new entry does not. This runs in each turn of the driver, so it does not
-    /// allocate memory.
+    /// Updates the status from the Raft node. Returns whether to wake the tasks that wait for a
+    /// change. Another leader or role wakes them, but a new entry does not. This runs in each turn
+    /// of the driver, so it does not allocate memory.
     pub(crate) fn update(&mut self, node: &Node, applied: LogPosition, own: NodeId) -> bool {
         let now = (node.term(), node.leader(), node.role(), node.commit(), applied);
         let before = (self.term, self.leader, self.role, self.commit, self.applied);

@@ -1,11 +1,12 @@
 //! Deletes the directory of an old store in small steps.
 //!
-//! A file system frees the space of a deleted file in one transaction of its journal, and the next sync of the log waits for
-//! that. With a store of 1 GB, writes paused for 0.1 s. So the files first become shorter, step by step, with a pause after
-//! each step.
+//! A file system frees the space of a deleted file in one transaction of its journal, and the next
+//! sync of the log waits for that. With a store of 1 GB, writes paused for 0.1 s. So the files
+//! first become shorter, step by step, with a pause after each step.
 //!
-//! Invariant: The directory is not in force any more when its removal begins, and its last reader is done. A reader that still
-//! had the file mapped would end the process. After a crash, the next start deletes what is left.
+//! Invariant: The directory is not in force any more when its removal begins, and its last reader
+//! is done. A reader that still had the file mapped would end the process. After a crash, the next
+//! start deletes what is left.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,8 +24,8 @@ const STEP_BYTES: u64 = 4 << 20;
 
 /// Deletes the directory of a store, once its last reader is done.
 ///
-/// NB: No worker may wait for the last reader, because that reader may be a slow client. The batches of the current
-/// store would queue up behind it in memory.
+/// NB: No worker may wait for the last reader, because that reader may be a slow client. The
+/// batches of the current store would queue up behind it in memory.
 pub(crate) fn remove_when_closed(
     runtime: &Runtime,
     worker: &Worker,
@@ -50,7 +51,8 @@ pub(crate) fn remove_when_closed(
     }));
 }
 
-/// Makes a file of the directory shorter, or deletes the directory if all files are short. Returns whether something is left.
+/// Makes a file of the directory shorter, or deletes the directory if all files are short. Returns
+/// whether something is left.
 fn remove_a_part(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     let step = buggify!("remove_little", 16 << 10, STEP_BYTES);
     for name in disk.list(dir)? {
@@ -97,7 +99,8 @@ mod tests {
         let test = Tokio::start(Settings::default(), async move |runtime| {
             let (reader, worker) = (old.clone(), runtime.worker("store"));
             remove_when_closed(&runtime, &worker, Some(old.close()), dir.clone());
-            // The task of the removal runs during the first job, so its jobs would come before the second.
+            // The task of the removal runs during the first job, so its jobs would come before the
+            // second.
             for _ in 0..2 {
                 let job = timeout(&runtime, Duration::from_secs(10), worker.ask(|| ())).await;
                 assert!(job.is_ok(), "the worker waits for the reader");

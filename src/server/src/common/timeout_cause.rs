@@ -1,7 +1,7 @@
 //! Why a write got no outcome in time. Clients get the reason as etcd words it.
 //!
-//! The reason is a guess from what this member has seen since the write came in. It knows its leaders and its
-//! connections, but not what happened to the write at another member.
+//! The reason is a guess from what this member has seen since the write came in. It knows its
+//! leaders and its connections, but not what happened to the write at another member.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +28,8 @@ impl TimeoutCause {
     /// Returns the error for a write that came in at `since` and was taken by Raft.
     pub(crate) fn reason(&self, since: Instant) -> ServeError {
         let lost_leader = self.leader_since.is_some_and(|elected| {
-            // The former leader may have failed up to two election timeouts before the next one was elected.
+            // The former leader may have failed up to two election timeouts before the next one was
+            // elected.
             since < elected && elected < since + self.election_timeout * 2
         });
         if lost_leader {

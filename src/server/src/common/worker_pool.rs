@@ -37,7 +37,8 @@ impl PoolWorker {
             if let Some((_, job)) = next {
                 job();
             }
-            // The job lasted some time. So another worker, which is still busy, may have been told about a job that waits.
+            // The job lasted some time. So another worker, which is still busy, may have been told
+            // about a job that waits.
             let left = member.told.fetch_sub(1, Ordering::Relaxed) - 1;
             if left == 0 && !lock(&waiting).is_empty() {
                 member.tell(waiting);
@@ -73,7 +74,8 @@ impl WorkerPool {
             let Some(work) = work.upgrade().and_then(|work| work.lock().ok()?.take()) else {
                 return;
             };
-            // A panic on a worker normally ends the process. But a panic in a request should end only that request.
+            // A panic on a worker normally ends the process. But a panic in a request should end
+            // only that request.
             let work = std::panic::AssertUnwindSafe(work);
             if let Ok(done) = std::panic::catch_unwind(work) {
                 let _ = reply.send(done);

@@ -1,10 +1,13 @@
-//! Applies committed entries, publishes their events, and lets the store's file follow, without delaying the driver's loop.
+//! Applies committed entries, publishes their events, and lets the store's file follow, without
+//! delaying the driver's loop.
 //!
-//! Most entries take microseconds, and the driver's thread applies them itself. An entry that may take long (see
-//! [`Machine::apply_inline`]) goes to the `apply` worker, together with the machine. On a machine with many CPUs, so do
-//! pages of [`PAGE_ENTRIES_MIN`] entries, because writes would otherwise use one CPU only. Meanwhile, the driver still
-//! handles proposals, heartbeats, appends, elections and deadlines. Everything else that needs the machine waits in a queue until
-//! the worker returns it. The worker also takes over if the events of some entries have more watchers than fit into a slice of work.
+//! Most entries take microseconds, and the driver's thread applies them itself. An entry that may
+//! take long (see [`Machine::apply_inline`]) goes to the `apply` worker, together with the machine.
+//! On a machine with many CPUs, so do pages of [`PAGE_ENTRIES_MIN`] entries, because writes would
+//! otherwise use one CPU only. Meanwhile, the driver still handles proposals, heartbeats, appends,
+//! elections and deadlines. Everything else that needs the machine waits in a queue until the
+//! worker returns it. The worker also takes over if the events of some entries have more watchers
+//! than fit into a slice of work.
 //!
 //! ```text
 //!   committed ─┐                    few short entries: applied here
@@ -14,12 +17,13 @@
 //! ```
 //!
 //! Invariants:
-//! - Either this part or the worker has the machine. The tasks for the machine run in the order in which the core
-//!   requested them.
+//! - Either this part or the worker has the machine. The tasks for the machine run in the order in
+//!   which the core requested them.
 //! - The machine applies each entry once, in log order.
-//! - An entry has the same effects in the same order, whether the driver's thread or the worker applies it. The effects
-//!   are events, inputs for the core, and responses. The events come first.
-//! - [`Applier::applied`] is the last entry that the driver has finished. The store may be one page ahead of it.
+//! - An entry has the same effects in the same order, whether the driver's thread or the worker
+//!   applies it. The effects are events, inputs for the core, and responses. The events come first.
+//! - [`Applier::applied`] is the last entry that the driver has finished. The store may be one page
+//!   ahead of it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -67,14 +71,15 @@ pub(crate) struct ApplyFinished {
     took: Duration,
 }
 
-/// The worker gets a page with at least this many entries, if it has a CPU for itself. With fewer entries, it would take
-/// longer to wake the worker than to apply them.
+/// The worker gets a page with at least this many entries, if it has a CPU for itself. With fewer
+/// entries, it would take longer to wake the worker than to apply them.
 const PAGE_ENTRIES_MIN: usize = 32;
 
 /// The least number of serving threads with which the worker gets pages of short entries.
 const SHARING_THREADS_MIN: usize = 4;
 
-/// The machine, the tasks that wait for it, and those who follow it: the watch hub and the store's file.
+/// The machine, the tasks that wait for it, and those who follow it: the watch hub and the store's
+/// file.
 pub(super) struct Applier {
     runtime: Runtime,
     /// `None` while the worker has the machine.
@@ -92,7 +97,8 @@ pub(super) struct Applier {
     budget: Budget,
 }
 
-/// Publishes the events of applied entries to the watchers, for one slice of work. The others stay in `applied`.
+/// Publishes the events of applied entries to the watchers, for one slice of work. The others stay
+/// in `applied`.
 fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
     if applied.events.is_empty() {
         return;
@@ -217,8 +223,9 @@ impl Applier {
         if self.has_work() { self.tasks.pop_front() } else { None }
     }
 
-    /// Applies entries up to the first one that may take long, and publishes a slice of their events. Returns the number of entries,
-    /// their results, and the time that they took. It applies nothing if the worker should get all of them.
+    /// Applies entries up to the first one that may take long, and publishes a slice of their
+    /// events. Returns the number of entries, their results, and the time that they took. It
+    /// applies nothing if the worker should get all of them.
     pub(super) fn apply_inline(&mut self, entries: &[Entry]) -> (usize, Applied, Duration) {
         if entries.len() >= self.page_entries_min {
             return (0, Applied::default(), Duration::ZERO);
@@ -235,8 +242,8 @@ impl Applier {
         (done, applied, took)
     }
 
-    /// Lends the machine to the worker for the first of these entries, which may take long, or for the short ones at their
-    /// beginning. The others wait until the machine is back.
+    /// Lends the machine to the worker for the first of these entries, which may take long, or for
+    /// the short ones at their beginning. The others wait until the machine is back.
     pub(super) fn offload(&mut self, mut entries: VecDeque<Entry>) {
         if entries.is_empty() {
             return;
@@ -244,7 +251,8 @@ impl Applier {
         let mut machine = self.machine.take().expect("tasks run while the machine is here");
         let (hub, metrics) = (Arc::clone(&self.hub), self.metrics.clone());
         let (clock, events) = (self.runtime.clone(), self.events.clone());
-        // A simulated job is one step. With a second one, clients see the store while it is ahead of the hub, as with real threads.
+        // A simulated job is one step. With a second one, clients see the store while it is ahead
+        // of the hub, as with real threads.
         let later = buggify!("events_are_published_late").then(|| self.worker.clone());
         let (budget, worker, runtime) = (self.budget.clone(), self.worker.clone(), clock.clone());
         self.worker.run(move || {
@@ -289,7 +297,8 @@ impl Applier {
         });
     }
 
-    /// Lends the machine to the worker, which publishes the remaining events of the first `done` entries.
+    /// Lends the machine to the worker, which publishes the remaining events of the first `done`
+    /// entries.
     pub(super) fn publish_rest(
         &mut self,
         mut entries: VecDeque<Entry>,
@@ -302,7 +311,8 @@ impl Applier {
         self.publish_slice(ApplyFinished { machine, done: entries.into(), left, applied, took });
     }
 
-    /// Lets the worker publish one slice. It reports to the driver after each, so that the streams get the hub's lock in between.
+    /// Lets the worker publish one slice. It reports to the driver after each, so that the streams
+    /// get the hub's lock in between.
     fn publish_slice(&self, mut back: ApplyFinished) {
         let (hub, events) = (Arc::clone(&self.hub), self.events.clone());
         self.worker.run(move || {
@@ -312,8 +322,8 @@ impl Applier {
         });
     }
 
-    /// Takes the machine back from the worker, with its entries and their results. Returns `None` if the worker has to publish
-    /// more events first.
+    /// Takes the machine back from the worker, with its entries and their results. Returns `None`
+    /// if the worker has to publish more events first.
     pub(super) fn take_back(
         &mut self,
         back: ApplyFinished,
@@ -329,7 +339,8 @@ impl Applier {
         Some((done, applied, took))
     }
 
-    /// Notes that the driver has handled the results of the entries up to `position`. Returns whether they began a term.
+    /// Notes that the driver has handled the results of the entries up to `position`. Returns
+    /// whether they began a term.
     pub(super) fn finished(&mut self, position: LogPosition) -> bool {
         let before = std::mem::replace(&mut self.applied, position);
         assert!(before <= position, "{position} is finished after {before}");
@@ -376,21 +387,23 @@ impl Applier {
         hub.wake_streams();
     }
 
-    /// Returns the time of the next batch for the store's file. While the machine is lent, there is none.
+    /// Returns the time of the next batch for the store's file. While the machine is lent, there is
+    /// none.
     pub(super) fn wake_at(&self, logged: Index) -> Option<Instant> {
         self.machine.as_ref().and_then(|_| self.store_writer.wake_at(logged))
     }
 
-    /// Starts what is due on the store's worker. Returns the index up to which the log may delete its entries, if it has
-    /// changed.
+    /// Starts what is due on the store's worker. Returns the index up to which the log may delete
+    /// its entries, if it has changed.
     ///
-    /// No batch is closed while the worker applies entries, because it would have to wait for their reads. So call this also
-    /// before the worker gets the machine again.
+    /// No batch is closed while the worker applies entries, because it would have to wait for their
+    /// reads. So call this also before the worker gets the machine again.
     pub(super) fn write_store(&mut self, now: Instant, logged: Index) -> Option<Index> {
         self.store_writer.turn(now, self.machine.as_ref()?, logged).flushed_below
     }
 
-    /// Writes everything that is applied to the store's file. It must be durable in the log. The receiver learns when this is done.
+    /// Writes everything that is applied to the store's file. It must be durable in the log. The
+    /// receiver learns when this is done.
     pub(super) fn store_everything(&mut self) -> oneshot::Receiver<()> {
         let storage = self.reader.store().storage().clone();
         let mut kept = self.store_writer.take_kept();

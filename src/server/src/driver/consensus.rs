@@ -1,10 +1,14 @@
-//! The member's part in the consensus: the Raft node, the queue in front of the log, and the way to the other members.
+//! The member's part in the consensus: the Raft node, the queue in front of the log, and the way to
+//! the other members.
 //!
-//! Only this part steps the node, so the node needs no lock. Others may read the node's state ([`Consensus::node`]).
+//! Only this part steps the node, so the node needs no lock. Others may read the node's state
+//! ([`Consensus::node`]).
 //!
 //! Invariants:
-//! - The WAL writer gets the node's hand-overs in the order of their tickets, and reports them in the same order.
-//! - Promises (`messages_after_persist`) wait here until the WAL writer has reported their ticket as durable.
+//! - The WAL writer gets the node's hand-overs in the order of their tickets, and reports them in
+//!   the same order.
+//! - Promises (`messages_after_persist`) wait here until the WAL writer has reported their ticket
+//!   as durable.
 //! - The log on disk keeps every entry that the store's file lacks.
 //! - The log on disk also keeps the entries that lagging peers need ([`Retention`]).
 
@@ -118,7 +122,8 @@ impl Consensus {
         }
     }
 
-    /// Proposes commands or a membership change. The node rejects a proposal later if it cannot become an entry.
+    /// Proposes commands or a membership change. The node rejects a proposal later if it cannot
+    /// become an entry.
     pub(super) fn propose(&mut self, proposals: impl IntoIterator<Item = Proposal>) {
         for proposal in proposals {
             self.node.step(Input::Propose(proposal));
@@ -147,13 +152,14 @@ impl Consensus {
         self.node.step(Input::PeerConnectionLost(peer));
     }
 
-    /// Takes the node's next requests. Pass them to [`Consensus::send_and_write`] before the fields after the promises
-    /// are handled.
+    /// Takes the node's next requests. Pass them to [`Consensus::send_and_write`] before the fields
+    /// after the promises are handled.
     pub(super) fn take_ready(&mut self) -> Option<Ready> {
         self.node.take_ready()
     }
 
-    /// Sends the messages of a [`Ready`], queues its writes, and keeps its promises until the writes are durable.
+    /// Sends the messages of a [`Ready`], queues its writes, and keeps its promises until the
+    /// writes are durable.
     pub(super) fn send_and_write(&mut self, ready: &mut Ready) {
         self.transport.watermarks().raise(self.node.commit().min(self.node.persisted()));
         if !ready.messages_now.is_empty() {
@@ -178,8 +184,8 @@ impl Consensus {
         });
     }
 
-    /// Handles the WAL writer's report of durable tickets, and sends the promises that waited for them. `marked` tells
-    /// whether the log has started again after a snapshot.
+    /// Handles the WAL writer's report of durable tickets, and sends the promises that waited for
+    /// them. `marked` tells whether the log has started again after a snapshot.
     pub(super) fn written(&mut self, tickets: Vec<Ticket>, marked: bool) {
         if marked && let Some(meta) = self.installing.take() {
             info!(index = meta.position.index.0, "installed a snapshot");
@@ -196,15 +202,16 @@ impl Consensus {
         }
     }
 
-    /// Sends messages. The simulator can lose, repeat and reorder them here, because real networks do that. Our
-    /// own transport does none of it while a connection between two members lasts.
+    /// Sends messages. The simulator can lose, repeat and reorder them here, because real networks
+    /// do that. Our own transport does none of it while a connection between two members lasts.
     fn send(&self, mut messages: Vec<Envelope>) {
         if buggify!("message_is_lost") {
             messages.pop();
         }
         if buggify!("message_comes_twice") {
-            // A transport must not repeat proposals or rejections. A repeated proposal would be in the log twice. A
-            // repeated rejection can have the same effect, because each rejection allows another attempt.
+            // A transport must not repeat proposals or rejections. A repeated proposal would be in
+            // the log twice. A repeated rejection can have the same effect, because each rejection
+            // allows another attempt.
             use mainstay_raft::Message::{Propose, ProposeRejected};
             let again =
                 |one: &&Envelope| !matches!(one.message, Propose { .. } | ProposeRejected { .. });
@@ -219,7 +226,8 @@ impl Consensus {
         self.transport.send(messages);
     }
 
-    /// Notes that the machine has applied the entries up to `last`, with these membership changes among them.
+    /// Notes that the machine has applied the entries up to `last`, with these membership changes
+    /// among them.
     pub(super) fn applied(&mut self, conf: &[(Index, Result<ConfChange, Rejection>)], last: Index) {
         let before = self.node.applied();
         assert!(before < last, "{last} is applied after {before}");
@@ -261,8 +269,8 @@ impl Consensus {
         self.node.step(Input::SnapshotSent { to, ok, at });
     }
 
-    /// Lets the log start again after a snapshot that has replaced this member's state. The node learns of it once that
-    /// is durable.
+    /// Lets the log start again after a snapshot that has replaced this member's state. The node
+    /// learns of it once that is durable.
     pub(super) fn restart_wal(&mut self, meta: SnapshotMeta) {
         let mark = Mark { position: meta.position, conf: Bytes::new(), installed: true };
         let before = self.installing.replace(meta);
@@ -270,13 +278,14 @@ impl Consensus {
         self.wal.submit(HandOver { mark: Some(mark), ..HandOver::default() });
     }
 
-    /// Notes that another member's state has replaced this member's own, while the log stays as it is.
+    /// Notes that another member's state has replaced this member's own, while the log stays as it
+    /// is.
     pub(super) fn state_replaced(&mut self, meta: SnapshotMeta) {
         self.node.step(Input::StateReplaced(meta));
     }
 
-    /// Deletes the log's entries up to `below`, which are in the store's file. If it is time, it trims the log in memory
-    /// too, and returns true.
+    /// Deletes the log's entries up to `below`, which are in the store's file. If it is time, it
+    /// trims the log in memory too, and returns true.
     pub(super) fn trim(&mut self, below: Index, applied: Index, settings: &Settings) -> bool {
         if buggify!("driver_trims_later") {
             return false;
@@ -295,14 +304,15 @@ impl Consensus {
         true
     }
 
-    /// Trims the log in memory as far as its pool demands, of which `other_bytes` are in other use. Returns whether it did.
+    /// Trims the log in memory as far as its pool demands, of which `other_bytes` are in other use.
+    /// Returns whether it did.
     pub(super) fn trim_excess(&mut self, other_bytes: usize) -> bool {
         let excess = self.memory.excess(&self.node, other_bytes);
         excess.map(|upto| self.node.step(Input::Trim(upto))).is_some()
     }
 
-    /// Returns the last index up to which a member's log is known to match this leader's log, and the commit
-    /// index.
+    /// Returns the last index up to which a member's log is known to match this leader's log, and
+    /// the commit index.
     pub(super) fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
         let status = self.node.status();
         if status.role != Role::Leader {
@@ -311,7 +321,8 @@ impl Consensus {
         Ok((status.peers.get(&of).map(|peer| peer.matched), status.commit))
     }
 
-    /// Reports heartbeats that this leader sends later than one interval after their time. The message is etcd's.
+    /// Reports heartbeats that this leader sends later than one interval after their time. The
+    /// message is etcd's.
     pub(super) fn note_late_heartbeats(&self, late: Duration, interval: Duration) {
         if late <= interval || self.node.role() != Role::Leader {
             return;
@@ -323,7 +334,8 @@ impl Consensus {
                 heartbeat_interval = ?interval,
                 expected_duration = ?(interval * 2),
                 exceeded_duration = ?(late - interval),
-                "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
+                "leader failed to send out heartbeat on time; took too long, leader is overloaded \
+                 likely from slow disk"
             );
         }
     }

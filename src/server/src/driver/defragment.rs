@@ -1,21 +1,25 @@
-//! Defragments the store while the member serves. `storage/defrag.rs` says why the copy is correct. This module decides
-//! when each piece is copied.
+//! Defragments the store while the member serves. `storage/defrag.rs` says why the copy is correct.
+//! This module decides when each piece is copied.
 //!
 //! ```text
 //!   Defragment → driver → task: free space? → piece, pause, piece, pause, … → switch → delete the old file
 //!                            └────────── jobs of the store's worker ─────────────┘
 //! ```
 //!
-//! No request waits for the store's worker, so none waits for a piece. The pause after each piece is as long as the
-//! piece took. So the log has the disk for itself half of the time, and the store's batches are written in between.
+//! No request waits for the store's worker, so none waits for a piece. The pause after each piece
+//! is as long as the piece took. So the log has the disk for itself half of the time, and the
+//! store's batches are written in between.
 //!
 //! Invariants:
-//! - There is one copy at a time. Requests that come meanwhile share one further run, which begins after the current
-//!   one. So each run shows the result of everything that was deleted before its requests.
-//! - The copy never takes the space that the log and the store keep in reserve. If the disk becomes short, the copy is
-//!   given up.
-//! - A client that gives up does not stop a run that has begun, as in etcd. A run that nobody waits for does not begin.
-//! - When the member stops, the run ends after the current piece. The next start deletes the incomplete copy.
+//! - There is one copy at a time. Requests that come meanwhile share one further run, which begins
+//!   after the current one. So each run shows the result of everything that was deleted before its
+//!   requests.
+//! - The copy never takes the space that the log and the store keep in reserve. If the disk becomes
+//!   short, the copy is given up.
+//! - A client that gives up does not stop a run that has begun, as in etcd. A run that nobody waits
+//!   for does not begin.
+//! - When the member stops, the run ends after the current piece. The next start deletes the
+//!   incomplete copy.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,11 +40,12 @@ use crate::common::disk_space::DiskSpace;
 use crate::common::error::ServeError;
 use crate::common::store_cleanup::remove_when_closed;
 
-/// The size of a piece. Writing and syncing it takes some ten milliseconds. With smaller pieces, the copy takes longer and disturbs
-/// the log more often.
+/// The size of a piece. Writing and syncing it takes some ten milliseconds. With smaller pieces,
+/// the copy takes longer and disturbs the log more often.
 const PIECE_BYTES: usize = 4 << 20;
 
-/// The longest pause between two pieces. The copy keeps the changes of a pause in memory, and they make the next piece longer.
+/// The longest pause between two pieces. The copy keeps the changes of a pause in memory, and they
+/// make the next piece longer.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// The pause before the next attempt to begin while a snapshot is being installed.
@@ -82,8 +87,8 @@ impl Defragmentation {
         self.begin(reader);
     }
 
-    /// Responds to the callers, and begins the next run if somebody waits for it. Returns an error if the run has left the
-    /// store in an unknown state.
+    /// Responds to the callers, and begins the next run if somebody waits for it. Returns an error
+    /// if the run has left the store in an unknown state.
     pub(super) fn ended(
         &mut self,
         result: &Result<(), ServeError>,
@@ -122,7 +127,8 @@ impl Defragmentation {
             let result = run.run().await;
             let took = run.parts.runtime.now() - began;
             run.log(&result, took);
-            // An error means that the driver has ended. Then it has dropped the callers' channels too.
+            // An error means that the driver has ended. Then it has dropped the callers' channels
+            // too.
             let _ = run.parts.events.send(Event::Defragmented { result, took });
         }));
     }
@@ -208,8 +214,8 @@ impl Run {
         }
     }
 
-    /// Copies everything and replaces the store. Returns `false` if an installed snapshot has replaced it meanwhile. Such
-    /// a store is compact.
+    /// Copies everything and replaces the store. Returns `false` if an installed snapshot has
+    /// replaced it meanwhile. Such a store is compact.
     async fn copy(&self) -> Result<bool, ServeError> {
         loop {
             if self.parts.disk_space.is_short() {

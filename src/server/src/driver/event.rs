@@ -17,7 +17,8 @@ use super::requests::Proposed;
 use super::wal_writer::{WalJob, WalReport};
 use crate::common::error::ServeError;
 
-/// The members after a change. `None` means that Raft did not accept the change, so it is in no log.
+/// The members after a change. `None` means that Raft did not accept the change, so it is in no
+/// log.
 pub(crate) type MembersResult = Result<Option<Vec<Member>>, ServeError>;
 
 /// The channel to the caller that waits for them.
@@ -49,10 +50,11 @@ pub(crate) enum Event {
         via: Option<(NodeId, Term)>,
         reply: super::leases::RenewReply,
     },
-    /// A client asks for the remaining milliseconds of a lease. The response is `None` if the lease does not exist.
+    /// A client asks for the remaining milliseconds of a lease. The response is `None` if the lease
+    /// does not exist.
     Remaining { id: LeaseId, reply: oneshot::Sender<Result<Option<u64>, ServeError>> },
-    /// A client asks for all leases. The leader's clock knows when each one ends. The response contains only the first
-    /// leases whose ids are greater than `after`.
+    /// A client asks for all leases. The leader's clock knows when each one ends. The response
+    /// contains only the first leases whose ids are greater than `after`.
     Deadlines {
         after: Option<LeaseId>,
         reply: oneshot::Sender<Result<Vec<(Duration, LeaseId)>, ServeError>>,
@@ -63,8 +65,8 @@ pub(crate) enum Event {
     Defragment { reply: super::defragment::Reply },
     /// A run of the defragmentation has ended.
     Defragmented { result: Result<(), ServeError>, took: Duration },
-    /// A caller asks for the index up to which a member's log matches the leader's log, and for the commit index.
-    /// Only the leader knows them.
+    /// A caller asks for the index up to which a member's log matches the leader's log, and for the
+    /// commit index. Only the leader knows them.
     Progress { of: NodeId, reply: oneshot::Sender<Result<(Option<Index>, Index), ServeError>> },
     /// An operator transfers leadership.
     Transfer { to: NodeId, reply: oneshot::Sender<Result<(), ServeError>> },
@@ -78,10 +80,11 @@ pub(crate) enum Event {
     Unreachable(NodeId),
     /// The connection to a peer broke.
     ConnectionLost(NodeId),
-    /// A peer reports that this member was removed. This member's log may not contain the removal, because the
-    /// other members stopped sending entries to it.
+    /// A peer reports that this member was removed. This member's log may not contain the removal,
+    /// because the other members stopped sending entries to it.
     ToldRemoved,
-    /// This member cannot follow the cluster, because it does not understand an entry or a snapshot. The message says which.
+    /// This member cannot follow the cluster, because it does not understand an entry or a
+    /// snapshot. The message says which.
     Unreadable(String),
     /// This member must not go on with its data, for this reason.
     Found(Finding, String),
@@ -107,7 +110,8 @@ pub(crate) enum Event {
     SnapshotArrived(Box<super::snapshots::Arrived>),
     /// The store directory was switched to the staged snapshot, or the switch failed.
     SnapshotOpened(Box<super::snapshots::Opened>),
-    /// This member is about to stop. See [`NodeStatus::is_draining`](crate::common::NodeStatus::is_draining).
+    /// This member is about to stop. See
+    /// [`NodeStatus::is_draining`](crate::common::NodeStatus::is_draining).
     Drain,
     /// This member has to stop. If it leads, it transfers leadership first.
     Stop { done: oneshot::Sender<()> },

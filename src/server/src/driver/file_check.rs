@@ -1,4 +1,5 @@
-//! Checks once a second that the member's files are still in their places, so that an idle member notices a loss too.
+//! Checks once a second that the member's files are still in their places, so that an idle member
+//! notices a loss too.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -1,9 +1,10 @@
 //! The first steps of members whose data was imported from etcd, until all of them use one state.
 //!
-//! When the members of a cluster leave etcd one after the other, each of them reads the state from another position
-//! of the log. If each member applied the remaining entries itself, their states could differ, because etcd applies
-//! some entries in another way. For example, etcd does not store which entry granted a lease. So all members use the
-//! state of one member, and the log names this member:
+//! When the members of a cluster leave etcd one after the other, each of them reads the state from
+//! another position of the log. If each member applied the remaining entries itself, their states
+//! could differ, because etcd applies some entries in another way. For example, etcd does not store
+//! which entry granted a lease. So all members use the state of one member, and the log names this
+//! member:
 //!
 //! ```text
 //!   log:  entries of etcd … │ StateOffer{B} │ entries of clients …
@@ -13,12 +14,14 @@
 //! ```
 //!
 //! Invariants:
-//! - An imported member applies no entry before the first committed `StateOffer`. If the offer names another member,
-//!   it applies no entry to its own state at all.
-//! - It keeps the committed entries in memory meanwhile ([`Imported::parked`]). Its log stays complete. So the cluster
-//!   can commit entries with its acknowledgements, and writes do not wait for the transfer.
+//! - An imported member applies no entry before the first committed `StateOffer`. If the offer
+//!   names another member, it applies no entry to its own state at all.
+//! - It keeps the committed entries in memory meanwhile ([`Imported::parked`]). Its log stays
+//!   complete. So the cluster can commit entries with its acknowledgements, and writes do not wait
+//!   for the transfer.
 //! - It serves no clients, because it cannot apply the entry that publishes it.
-//! - The first offer in the log counts. A leader that has not seen one makes one, so there can be several.
+//! - The first offer in the log counts. A leader that has not seen one makes one, so there can be
+//!   several.
 //! - A member that left etcd early lacks entries that no log has any more. An imported leader sends
 //!   it a *placeholder*: a snapshot without keys, which names the member that has them. So the
 //!   first write does not wait for a copy of the store. A placeholder is never chosen. The majority
@@ -150,7 +153,8 @@ impl Imported {
         self.arrived.replace(state)
     }
 
-    /// Returns the arrived state once the log has reached its position. The caller puts it in place of this member's own.
+    /// Returns the arrived state once the log has reached its position. The caller puts it in place
+    /// of this member's own.
     pub(super) fn take_state(&mut self) -> Option<Staged> {
         let last = self.parked.back()?.index;
         let state = self.arrived.take_if(|state| state.meta.position.index <= last)?;
@@ -158,7 +162,8 @@ impl Imported {
         Some(state)
     }
 
-    /// Handles a snapshot that has replaced the log too. Returns a state that is not needed any more.
+    /// Handles a snapshot that has replaced the log too. Returns a state that is not needed any
+    /// more.
     pub(super) fn into_arrived(self) -> Option<Staged> {
         self.arrived
     }

@@ -1,19 +1,27 @@
-//! The leader's part of leases. It owns the lease clock, because the state machine must not depend on time.
+//! The leader's part of leases. It owns the lease clock, because the state machine must not depend
+//! on time.
 //!
-//! [`lease::Clock`] makes the decisions. This module gives it the time, sends its proposals to Raft, and reports
-//! their results to it. It also keeps the callers whose renewal has to wait for an entry.
+//! [`lease::Clock`] makes the decisions. This module gives it the time, sends its proposals to
+//! Raft, and reports their results to it. It also keeps the callers whose renewal has to wait for
+//! an entry.
 //!
-//! A renewal does not wait for the machine, because any slow write would then end other clients' leases:
-//! 1. The clock decides when the renewal arrives. It knows the applied entries, and this module looks ahead at the
-//!    committed ones. Only an entry about the same lease with an unknown effect makes the renewal wait.
-//! 2. The response leaves when a quorum has confirmed that this member still leads. This needs no log entry.
+//! A renewal does not wait for the machine, because any slow write would then end other clients'
+//! leases:
+//! 1. The clock decides when the renewal arrives. It knows the applied entries, and this module
+//!    looks ahead at the committed ones. Only an entry about the same lease with an unknown effect
+//!    makes the renewal wait.
+//! 2. The response leaves when a quorum has confirmed that this member still leads. This needs no
+//!    log entry.
 //!
 //! Invariants:
-//! - This module sees each committed entry before any other member or client can learn of the commit.
+//! - This module sees each committed entry before any other member or client can learn of the
+//!   commit.
 //! - The clock runs only while this member leads and has applied the first entry of its own term.
-//! - Every waiting renewal is tried again when its lease changes, and at the latest when its lease expires.
-//! - Thousands of leases can exist and thousands of renewals can wait, for example after another member has become the
-//!   leader. So no entry and no request is handled with a loop over all of them.
+//! - Every waiting renewal is tried again when its lease changes, and at the latest when its lease
+//!   expires.
+//! - Thousands of leases can exist and thousands of renewals can wait, for example after another
+//!   member has become the leader. So no entry and no request is handled with a loop over all of
+//!   them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -34,7 +42,8 @@ use crate::common::error::ServeError;
 /// The minimum time between two polls of the clock. It lets many leases share one turn.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The time between two polls while more leases are due than one poll may propose. In between, other writes have their turn.
+/// The time between two polls while more leases are due than one poll may propose. In between,
+/// other writes have their turn.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of leases in one response to a request for all of them.
@@ -48,11 +57,13 @@ pub(crate) type RenewReply = Reply<i64>;
 struct Ahead {
     /// The last entry that was looked at.
     seen: Index,
-    /// The last entry that may create or end each lease, and whether the lease is certainly gone after it.
+    /// The last entry that may create or end each lease, and whether the lease is certainly gone
+    /// after it.
     leases: BTreeMap<LeaseId, (Index, bool)>,
     /// All such entries, oldest first.
     order: VecDeque<(Index, LeaseId)>,
-    /// The last entry that may change whether a lease can be ended: the alarm CORRUPT, or a change of permissions.
+    /// The last entry that may change whether a lease can be ended: the alarm CORRUPT, or a change
+    /// of permissions.
     rules: Index,
     /// The last entry that may fence the cluster, until it is applied.
     fence: Option<Index>,
@@ -128,7 +139,8 @@ impl LeaderLeases {
         }
     }
 
-    /// Looks at the entries that were committed since the last call. Those up to `applied` are applied.
+    /// Looks at the entries that were committed since the last call. Those up to `applied` are
+    /// applied.
     pub(crate) fn look_ahead(
         &mut self,
         reader: &Reader,
@@ -161,7 +173,8 @@ impl LeaderLeases {
             && self.ahead.fence.is_none()
             && !reader.has_alarm(alarms::CORRUPT);
         match command.op {
-            // The grant of a lease that exists has no effect, so it must not delay the renewals of its owner.
+            // The grant of a lease that exists has no effect, so it must not delay the renewals of
+            // its owner.
             Op::LeaseGrant { id, .. }
                 if self.ahead.leases.contains_key(&id) || reader.lease(id).is_none() =>
             {
@@ -215,7 +228,8 @@ impl LeaderLeases {
         }
     }
 
-    /// Tries the waiting renewals of a lease again. The clock remembers whether they arrived in time.
+    /// Tries the waiting renewals of a lease again. The clock remembers whether they arrived in
+    /// time.
     fn ask_again(&mut self, id: LeaseId, now: Instant) {
         for reply in self.waiting.remove(&id).unwrap_or_default() {
             self.renew(id, now, now, false, reply);
@@ -256,7 +270,8 @@ impl LeaderLeases {
         !self.decided.is_empty()
     }
 
-    /// Lets the responses so far wait for a request for a read index. The node must get the request afterwards.
+    /// Lets the responses so far wait for a request for a read index. The node must get the request
+    /// afterwards.
     pub(crate) fn quorum_asked(&mut self, id: ReadId) {
         if self.needs_quorum() {
             self.unconfirmed.insert(id, std::mem::take(&mut self.decided));
@@ -293,8 +308,8 @@ impl LeaderLeases {
         let _ = reply.send(result);
     }
 
-    /// Returns the end of up to [`LEASES_PER_PAGE`] leases whose ids are greater than `after`. The result is empty if this
-    /// member does not lead.
+    /// Returns the end of up to [`LEASES_PER_PAGE`] leases whose ids are greater than `after`. The
+    /// result is empty if this member does not lead.
     pub(crate) fn deadlines(&self, after: Option<LeaseId>) -> Vec<(Duration, LeaseId)> {
         self.clock.deadlines(after).take(LEASES_PER_PAGE).collect()
     }
@@ -354,7 +369,8 @@ impl LeaderLeases {
         self.in_flight.remove(&id);
     }
 
-    /// Asserts the invariants at the end of a turn. `leads` is the term that this member leads, if it does.
+    /// Asserts the invariants at the end of a turn. `leads` is the term that this member leads, if
+    /// it does.
     pub(crate) fn check(&self, leads: Option<Term>) {
         let clock = self.clock.leads();
         assert!(clock.is_none() || clock == leads, "the clock runs for {clock:?}, not {leads:?}");

@@ -1,16 +1,18 @@
 //! Keeps the Raft log in memory within [`Pool::Log`](mainstay_budget::Pool::Log).
 //!
-//! The node may drop applied entries at any time, so they only get the memory that the others leave. The others are limited by
-//! backpressure. A leader lets proposals wait, and a follower refuses appends.
+//! The node may drop applied entries at any time, so they only get the memory that the others
+//! leave. The others are limited by backpressure. A leader lets proposals wait, and a follower
+//! refuses appends.
 //!
 //! ```text
 //!   base ………………………… slowest follower …………… applied …………… last
 //!        trimmed when needed │      the backlog of a leader     │
 //! ```
 //!
-//! A leader's backlog includes the applied entries that a follower still needs. Otherwise, a burst of large writes would push
-//! them out of memory, and a healthy follower would need a snapshot. But a follower counts only while it is connected and less than
-//! [`LAG_ELECTIONS`] election timeouts behind. So a slow or dead one does not hold the cluster up.
+//! A leader's backlog includes the applied entries that a follower still needs. Otherwise, a burst
+//! of large writes would push them out of memory, and a healthy follower would need a snapshot. But
+//! a follower counts only while it is connected and less than [`LAG_ELECTIONS`] election timeouts
+//! behind. So a slow or dead one does not hold the cluster up.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -22,7 +24,8 @@ use super::requests::Lanes;
 /// The most bytes of applied entries that stay in memory, even if the pool is larger.
 const APPLIED_BYTES_MAX: usize = 64 << 20;
 
-/// The memory of an entry beyond what Raft counts: spare slots, the reference count and the allocator's rounding.
+/// The memory of an entry beyond what Raft counts: spare slots, the reference count and the
+/// allocator's rounding.
 const ENTRY_BYTES: u64 = 96;
 
 /// See the module docs.
@@ -68,8 +71,8 @@ impl LogMemory {
         self.absent.insert(peer);
     }
 
-    /// Tells for each lane whether the log has room for another proposal. A quarter is left for small ones, and another one for
-    /// those of the member itself.
+    /// Tells for each lane whether the log has room for another proposal. A quarter is left for
+    /// small ones, and another one for those of the member itself.
     pub(super) fn room(&self, node: &Node) -> Lanes<bool> {
         if node.role() != Role::Leader {
             return Lanes { small: true, large: true };
@@ -85,13 +88,15 @@ impl LogMemory {
 
     /// Tells whether a follower has to refuse further entries.
     ///
-    /// NB: It refuses only while it can shrink its backlog alone. Uncommitted entries may need a further entry to be committed.
+    /// NB: It refuses only while it can shrink its backlog alone. Uncommitted entries may need a
+    /// further entry to be committed.
     pub(super) fn is_full(&self, node: &Node) -> bool {
         let is_working = node.applied() < node.commit() || node.persisted() < node.last().index;
         is_working && bytes_after(node, done(node)) >= self.limit / 8 * 7
     }
 
-    /// Returns the index up to which the log has to be trimmed, if it is too large. `other_bytes` of the pool are in other use.
+    /// Returns the index up to which the log has to be trimmed, if it is too large. `other_bytes`
+    /// of the pool are in other use.
     pub(super) fn excess(&self, node: &Node, other_bytes: usize) -> Option<Index> {
         let (mut low, mut high) = (node.base().index, done(node));
         let most =

@@ -1,10 +1,11 @@
-//! The state of this member in its cluster: who leads, who the members are, and why this member has to end.
+//! The state of this member in its cluster: who leads, who the members are, and why this member has
+//! to end.
 //!
 //! The driver publishes a part of it after each turn ([`NodeStatus`]).
 //!
 //! Invariants:
-//! - After a failed write to the log or the store, the member stops, because only a restart can find out what is on
-//!   disk. The first failure is the reason that it reports.
+//! - After a failed write to the log or the store, the member stops, because only a restart can
+//!   find out what is on disk. The first failure is the reason that it reports.
 //! - A removed member keeps running for a while ([`REMOVED_LINGER`]).
 
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use crate::common::StopReason;
 use crate::common::disk_space::DiskSpace;
 use crate::common::status::NodeStatus;
 
-/// How long a removed member keeps running, so that it can tell the others what is committed. The value is etcd's.
+/// How long a removed member keeps running, so that it can tell the others what is committed. The
+/// value is etcd's.
 const REMOVED_LINGER: Duration = Duration::from_secs(1);
 
 /// See the module docs.
@@ -128,9 +130,9 @@ impl MemberState {
 
     /// Remembers the removal of this member, which runs for [`REMOVED_LINGER`] after `from`.
     ///
-    /// NB: If a leader removes itself, it may be the only member that knows that the removal is committed. The
-    /// other member of a cluster of two cannot find this out alone. So the leader must not stop before it has told
-    /// the others.
+    /// NB: If a leader removes itself, it may be the only member that knows that the removal is
+    /// committed. The other member of a cluster of two cannot find this out alone. So the leader
+    /// must not stop before it has told the others.
     pub(super) fn removed(&mut self, from: Instant) {
         if self.removed.is_none() {
             info!("this member was removed from the cluster");
@@ -150,7 +152,8 @@ impl MemberState {
 
     /// Stops this member, because a write or a check of its data has failed.
     pub(super) fn fail(&mut self, reason: &str, disk_space: &DiskSpace) {
-        // If the disk is full, LMDB may report only an I/O error. So the message mentions the free space.
+        // If the disk is full, LMDB may report only an I/O error. So the message mentions the free
+        // space.
         let free = disk_space.free_bytes().filter(|_| disk_space.is_short());
         let reason = match free {
             Some(free) => format!("{reason} (the disk is full, or nearly: {free} bytes are free)"),
@@ -230,7 +233,8 @@ impl MemberState {
         self.status.send_modify(|status| status.stopped = Some(reason.clone()));
     }
 
-    /// Asserts that this state follows the machine. `reader` must not be ahead of the last finished entry.
+    /// Asserts that this state follows the machine. `reader` must not be ahead of the last finished
+    /// entry.
     pub(super) fn check(&self, reader: &Reader) {
         assert!(self.status.borrow().stopped.is_none(), "a stopped member takes another turn");
         assert_eq!(self.members, reader.members(), "a change of the members was missed");

@@ -1,22 +1,22 @@
 //! Membership changes that were requested at this member and wait to be applied.
 //!
-//! The entry has etcd's format. The machine adds the request id to the entry's context, and this id leads to the
-//! waiter.
+//! The entry has etcd's format. The machine adds the request id to the entry's context, and this id
+//! leads to the waiter.
 //!
 //! Invariant: every waiter gets exactly one response. The possible responses are:
 //! - the members after the change
 //! - the machine's rejection
-//! - the information that the change will never be applied, because Raft rejected it or lost it with a leader (see
-//!   [`proposals`](super::proposals))
+//! - the information that the change will never be applied, because Raft rejected it or lost it
+//!   with a leader (see [`proposals`](super::proposals))
 //! - a timeout, after which the change may still be applied
 //!
-//! This module never repeats a proposal. The caller decides that (`ClusterLink::change_members`), because it knows
-//! whether the change is still wanted and still safe.
+//! This module never repeats a proposal. The caller decides that (`ClusterLink::change_members`),
+//! because it knows whether the change is still wanted and still safe.
 //!
-//! A leader that removed itself may be the only member that knows that the removal is committed. After a success
-//! message, an operator may delete its disk. In a cluster of two, the other member would then wait for its vote
-//! for ever. So the success message is held back until another member leads, or for a limited time
-//! ([`MembershipChanges::release`]).
+//! A leader that removed itself may be the only member that knows that the removal is committed.
+//! After a success message, an operator may delete its disk. In a cluster of two, the other member
+//! would then wait for its vote for ever. So the success message is held back until another member
+//! leads, or for a limited time ([`MembershipChanges::release`]).
 
 use mainstay_raft::{Payload, Proposal, Rejection as RaftRejection};
 use mainstay_runtime::Instant;
@@ -36,7 +36,8 @@ struct Waiter {
     deadline: Instant,
     /// Whether the change removes this member.
     is_leaving: bool,
-    /// The term in which Raft accepted the change. `None` if a snapshot was installed since, which may contain the change.
+    /// The term in which Raft accepted the change. `None` if a snapshot was installed since, which
+    /// may contain the change.
     taken: Option<Term>,
 }
 
@@ -82,7 +83,8 @@ impl MembershipChanges {
         true
     }
 
-    /// Handles the first applied entry of a new term. The changes of earlier terms that still wait are lost.
+    /// Handles the first applied entry of a new term. The changes of earlier terms that still wait
+    /// are lost.
     pub(crate) fn term_began(&mut self, term: Term) {
         let is_lost = |waiter: &mut Waiter| waiter.taken.is_some_and(|taken| taken < term);
         for waiter in self.waiting.extract_if(.., is_lost) {
@@ -95,7 +97,8 @@ impl MembershipChanges {
         self.waiting.iter_mut().for_each(|waiter| waiter.taken = None);
     }
 
-    /// Responds to the waiter of an applied entry, if it has one here. With `hold`, the response is held back.
+    /// Responds to the waiter of an applied entry, if it has one here. With `hold`, the response is
+    /// held back.
     pub(crate) fn applied(
         &mut self,
         id: RequestId,

@@ -1,7 +1,7 @@
 //! Logs changes of the membership and of the cluster's version, with etcd's messages and fields.
 //!
-//! Changes arrive in log entries or in a snapshot, which may contain many of them. So this module compares the states
-//! before and after.
+//! Changes arrive in log entries or in a snapshot, which may contain many of them. So this module
+//! compares the states before and after.
 
 use mainstay_store::cluster::{Membership, Version};
 use mainstay_types::NodeId;

@@ -1,5 +1,5 @@
-//! The driver is one loop that passes inputs to the parts of a member and carries out the Raft node's requests. One
-//! iteration of the loop is called a turn.
+//! The driver is one loop that passes inputs to the parts of a member and carries out the Raft
+//! node's requests. One iteration of the loop is called a turn.
 //!
 //! ```text
 //!            Event                     Input                 Ready
@@ -19,21 +19,26 @@
 //! Invariants:
 //! - The driver processes the fields of a [`raft::Ready`] in their order.
 //! - The node never counts an entry as applied before the machine has applied it.
-//! - While the machine applies entries, every linearizable read asks the driver ([`NodeStatus::barrier_is_open`]).
-//! - The driver publishes the member's status before it responds. So a client's next request sees at least that status.
+//! - While the machine applies entries, every linearizable read asks the driver
+//!   ([`NodeStatus::barrier_is_open`]).
+//! - The driver publishes the member's status before it responds. So a client's next request sees
+//!   at least that status.
 //! - After a failure, the driver carries out nothing more, and ends after the turn.
 //! - After an orderly stop, the store's file has everything that was applied.
 //!
 //! # Parts
 //!
-//! - [`consensus`] steps the Raft node. [`wal_writer`] has the queue in front of the write-ahead log.
+//! - [`consensus`] steps the Raft node. [`wal_writer`] has the queue in front of the write-ahead
+//!   log.
 //! - [`requests`] lets proposals wait until [`log_memory`] finds room for them.
-//! - [`applying`] applies entries and publishes events. [`store_writer`] writes the changes to the store's file.
+//! - [`applying`] applies entries and publishes events. [`store_writer`] writes the changes to the
+//!   store's file.
 //! - [`pending_requests`] keeps the callers that wait. [`replies`] delivers their responses.
 //! - [`retention`] decides which entries stay on disk for lagging peers.
 //! - [`transfer`] hands leadership over. [`member_state`] knows why a member ends.
 //! - [`stalls`] lets a leader give way if it applies nothing.
-//! - [`snapshots`] transfers snapshots between members. [`defragment`] replaces the store with a compact copy.
+//! - [`snapshots`] transfers snapshots between members. [`defragment`] replaces the store with a
+//!   compact copy.
 //! - [`compaction_turn`] keeps those transfers from filling the store.
 //! - [`imported`] brings members that were taken over from etcd to one state.
 
@@ -113,13 +118,15 @@ use crate::common::timeout_cause::TimeoutCause;
 use crate::common::{CHOOSE_HISTORY, StopReason};
 use crate::transport::Transport;
 
-/// The maximum number of events in one turn. It limits how long the first of them waits for the node's reaction.
+/// The maximum number of events in one turn. It limits how long the first of them waits for the
+/// node's reaction.
 const EVENTS_PER_TURN_MAX: usize = 1024;
 
 /// The maximum number of clients' requests that the driver sorts into their queues in one turn.
 const REQUESTS_PER_TURN: usize = 4096;
 
-/// The maximum number of entries that are applied before the driver checks the time. They take a few milliseconds.
+/// The maximum number of entries that are applied before the driver checks the time. They take a
+/// few milliseconds.
 pub(super) const ENTRIES_PER_PAGE_MAX: usize = 512;
 
 /// Queued messages wait while the driver applies entries. If there are more entries than this, the
@@ -235,7 +242,8 @@ impl Driver {
         self.pending_requests.ids()
     }
 
-    /// Runs until this member is stopped, fails, or is removed from the cluster. Returns the reason.
+    /// Runs until this member is stopped, fails, or is removed from the cluster. Returns the
+    /// reason.
     pub(crate) async fn run(mut self) -> StopReason {
         self.alarms_changed();
         self.end_if_removed();
@@ -328,8 +336,8 @@ impl Driver {
         }
     }
 
-    /// Writes everything that this member has applied to the store's file. So the tools that read the directory of a
-    /// stopped member see its last write. The log has these entries in any case.
+    /// Writes everything that this member has applied to the store's file. So the tools that read
+    /// the directory of a stopped member see its last write. The log has these entries in any case.
     async fn store_everything(&mut self) {
         let runtime = self.runtime.clone();
         let store = async {
@@ -389,14 +397,14 @@ impl Driver {
         others.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
 
-    /// Returns the latest time for the responses that are held back because this member was removed. `None` if there
-    /// are none.
+    /// Returns the latest time for the responses that are held back because this member was
+    /// removed. `None` if there are none.
     fn release_at(&self) -> Option<Instant> {
         self.member.release_at().filter(|_| self.pending_requests.holds_responses())
     }
 
-    /// Does everything that is due by time, and carries out the node's requests. Returns whether all of them were
-    /// carried out.
+    /// Does everything that is due by time, and carries out the node's requests. Returns whether
+    /// all of them were carried out.
     fn turn(&mut self) -> bool {
         let now = self.runtime.now();
         if now >= self.next_tick {
@@ -435,7 +443,8 @@ impl Driver {
         is_done
     }
 
-    /// Lets the store's file follow. Returns whether the log was trimmed, so that the node may have new requests.
+    /// Lets the store's file follow. Returns whether the log was trimmed, so that the node may have
+    /// new requests.
     fn write_store(&mut self, now: Instant) -> bool {
         let below = self.applier.write_store(now, self.consensus.node().persisted());
         let trimmed = below.is_some_and(|below| {
@@ -452,8 +461,8 @@ impl Driver {
     fn tick(&mut self, now: Instant) {
         let interval = self.settings.heartbeat_interval;
         self.consensus.note_late_heartbeats(now - self.next_tick, interval);
-        // After a pause, the node gets only one tick. With more ticks, a member that was suspended would
-        // immediately believe that all other members had been silent.
+        // After a pause, the node gets only one tick. With more ticks, a member that was suspended
+        // would immediately believe that all other members had been silent.
         let late = buggify!("driver_ticks_late", 2, 1);
         self.next_tick = now + interval * late;
         self.consensus.tick(now);
@@ -520,7 +529,8 @@ impl Driver {
         );
     }
 
-    /// Handles the requests of clients that have arrived, and passes some of the waiting proposals on.
+    /// Handles the requests of clients that have arrived, and passes some of the waiting proposals
+    /// on.
     fn serve_clients(&mut self) {
         let mut left = buggify!("driver_one_request_a_turn", 1, REQUESTS_PER_TURN);
         while left > 0
@@ -546,7 +556,8 @@ impl Driver {
         Load { room, proposed: self.pending_requests.proposals().proposed() }
     }
 
-    /// Passes messages from other members to the node, as far as the log has room for their entries.
+    /// Passes messages from other members to the node, as far as the log has room for their
+    /// entries.
     fn receive(&mut self, messages: Vec<Envelope>) {
         for Envelope { from, to, term, message } in messages {
             // An imported member may need further entries before it can apply any.
@@ -726,8 +737,8 @@ impl Driver {
         }
     }
 
-    /// Carries out the node's requests. If there are many, the driver handles events and ticks before the rest. Returns
-    /// whether all of them were carried out.
+    /// Carries out the node's requests. If there are many, the driver handles events and ticks
+    /// before the rest. Returns whether all of them were carried out.
     fn pump(&mut self) -> bool {
         let clock = self.runtime.clone();
         let until = clock.now() + PUMP_TIME;
@@ -737,8 +748,8 @@ impl Driver {
         self.pump_until(enough) && !self.has_parked_work() && !self.applier.has_work()
     }
 
-    /// Carries out the node's requests until `enough` returns true. The argument of `enough` tells whether the
-    /// last page of entries was full. Returns whether all requests were carried out.
+    /// Carries out the node's requests until `enough` returns true. The argument of `enough` tells
+    /// whether the last page of entries was full. Returns whether all requests were carried out.
     fn pump_until(&mut self, enough: impl Fn(bool) -> bool) -> bool {
         let mut done = false;
         while self.member.failure().is_none() {
@@ -976,8 +987,8 @@ impl Driver {
         self.snapshots.discard_staged();
     }
 
-    /// Continues after the switch to another member's state on disk: replaces the machine's store, and then lets the log
-    /// start again.
+    /// Continues after the switch to another member's state on disk: replaces the machine's store,
+    /// and then lets the log start again.
     fn install(&mut self, opened: Opened) {
         let Opened { state: Staged { meta, storage }, keeps_log, switched } = opened;
         if let Err(error) = switched {
@@ -1008,7 +1019,8 @@ impl Driver {
             self.alarms_changed();
             return;
         }
-        // The parked entries are part of the snapshot. If its state is imported, the log after it contains the offer.
+        // The parked entries are part of the snapshot. If its state is imported, the log after it
+        // contains the offer.
         let before = std::mem::replace(&mut self.imported, Imported::of(self.applier.machine()));
         if let Some(useless) = before.and_then(Imported::into_arrived) {
             self.snapshots.remove(useless.storage);
@@ -1076,8 +1088,8 @@ impl Driver {
 
     /// Keeps an arrived state if this member needs it beside its log. Returns it otherwise.
     ///
-    /// If the log lacks the position of the state, the core replaces the log too, as for every member that is far
-    /// behind.
+    /// If the log lacks the position of the state, the core replaces the log too, as for every
+    /// member that is far behind.
     fn keep_state(&mut self, state: Staged) -> Option<Staged> {
         let node = self.consensus.node();
         let replaces_log =

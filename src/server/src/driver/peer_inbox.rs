@@ -18,7 +18,8 @@ use crate::transport::{Hello, Inbox, OTHER_STORE, REMOVED};
 /// The message with which a member of another cluster is rejected.
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
-/// How often the log says that this member rejects a peer. The peer may try again many times per second.
+/// How often the log says that this member rejects a peer. The peer may try again many times per
+/// second.
 const REJECTION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The driver's inbox. It also decides which peers may connect to this member.
@@ -104,7 +105,8 @@ impl Inbox for PeerInbox {
     }
 
     fn messages(&self, messages: Vec<Envelope>) {
-        // An error means that the driver has ended, so nobody reads the event. The same holds below.
+        // An error means that the driver has ended, so nobody reads the event. The same holds
+        // below.
         let _ = self.events.send(Event::Messages(messages));
     }
 

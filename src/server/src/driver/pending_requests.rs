@@ -1,14 +1,15 @@
-//! Everybody who waits for a response that needs the consensus: clients with proposals and reads, operators who change the
-//! members, and the leader's lease clock.
+//! Everybody who waits for a response that needs the consensus: clients with proposals and reads,
+//! operators who change the members, and the leader's lease clock.
 //!
-//! [`RequestIds`] lead from an applied entry back to its caller. Each kind of caller has a module of its own:
-//! [`requests`](super::requests), [`proposals`](super::proposals), [`reads`](super::reads),
-//! [`membership_changes`](super::membership_changes) and [`leases`](super::leases).
+//! [`RequestIds`] lead from an applied entry back to its caller. Each kind of caller has a module
+//! of its own: [`requests`](super::requests), [`proposals`](super::proposals),
+//! [`reads`](super::reads), [`membership_changes`](super::membership_changes) and
+//! [`leases`](super::leases).
 //!
 //! Invariants:
 //! - Every caller gets one response, or learns from its closed channel that the member has stopped.
-//! - A caller gets its response after the events of its entry are published. So when a client knows the revision of its
-//!   write, the watch hub has reached that revision too.
+//! - A caller gets its response after the events of its entry are published. So when a client knows
+//!   the revision of its write, the watch hub has reached that revision too.
 //! - No response waits longer than until the end of the driver's turn.
 
 use std::sync::Arc;
@@ -100,7 +101,8 @@ impl PendingRequests {
         &mut self.leases
     }
 
-    /// Returns a client's proposal for the node, which must get it in `term`. Returns `None` if the caller has given up.
+    /// Returns a client's proposal for the node, which must get it in `term`. Returns `None` if the
+    /// caller has given up.
     pub(super) fn propose(
         &mut self,
         proposed: Proposed,
@@ -108,7 +110,8 @@ impl PendingRequests {
         term: Term,
     ) -> Option<Proposal> {
         if proposed.reply.is_closed() {
-            // The caller gave up while this member was busy. It may already have reported an error to its client.
+            // The caller gave up while this member was busy. It may already have reported an error
+            // to its client.
             return None;
         }
         if buggify!("driver_is_overloaded") {
@@ -158,7 +161,8 @@ impl PendingRequests {
         self.proposals.rejected(id);
     }
 
-    /// Returns the request for a read index that all new read barriers and renewals share, if there are any.
+    /// Returns the request for a read index that all new read barriers and renewals share, if there
+    /// are any.
     pub(super) fn ask_for_read(&mut self, now: Instant) -> Option<ReadId> {
         let id = self
             .reads
@@ -168,7 +172,8 @@ impl PendingRequests {
         Some(id)
     }
 
-    /// Handles the node's responses to requests for a read index. Only the entries up to `applied` are applied.
+    /// Handles the node's responses to requests for a read index. Only the entries up to `applied`
+    /// are applied.
     pub(super) fn on_read_indexes(&mut self, ready: &Ready, applied: Index, now: Instant) {
         for read in &ready.reads {
             self.leases.quorum_confirmed(read.id, &mut self.replies);
@@ -218,7 +223,8 @@ impl PendingRequests {
         self.reads.applied(applied, &mut self.replies);
     }
 
-    /// Handles the first applied entry of a new term. Proposals of earlier terms that still wait are lost.
+    /// Handles the first applied entry of a new term. Proposals of earlier terms that still wait
+    /// are lost.
     pub(super) fn term_began(&mut self, term: Term) {
         self.proposals.term_began(term);
         self.membership_changes.term_began(term);
@@ -235,7 +241,8 @@ impl PendingRequests {
         self.membership_changes.told_removed(reader);
     }
 
-    /// Tells whether responses about membership changes are held back, because this leader was removed.
+    /// Tells whether responses about membership changes are held back, because this leader was
+    /// removed.
     pub(super) fn holds_responses(&self) -> bool {
         self.membership_changes.holds()
     }
@@ -255,7 +262,8 @@ impl PendingRequests {
         self.reads.wake_at().into_iter().chain(self.leases.wake_at()).min()
     }
 
-    /// Responds to the callers whose time is over. `seen` returns what this member knows about the probable reason.
+    /// Responds to the callers whose time is over. `seen` returns what this member knows about the
+    /// probable reason.
     pub(super) fn expire(&mut self, now: Instant, seen: impl Fn() -> TimeoutCause) {
         let mut timeout_cause = None;
         let late = self.proposals.expire(now, |deadline| {

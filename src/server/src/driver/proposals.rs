@@ -1,24 +1,25 @@
 //! The callers that wait for the outcome of a proposal.
 //!
-//! The log contains the [`RequestId`] of each command. When an entry is applied, its id leads to the waiter. The
-//! id names this member and this start of it. So an entry of another member or a replayed entry responds to no caller
-//! here.
+//! The log contains the [`RequestId`] of each command. When an entry is applied, its id leads to
+//! the waiter. The id names this member and this start of it. So an entry of another member or a
+//! replayed entry responds to no caller here.
 //!
 //! Invariants:
-//! - Every waiter gets exactly one response: the outcome, an error at its deadline, or an error when the member
-//!   stops.
-//! - A proposal is repeated only if it will *certainly* never be applied: Raft has rejected it, or its term has ended without
-//!   it.
-//! - A proposal is repeated only while its caller waits. A caller that got an error or gave up may have sent
-//!   another request since.
+//! - Every waiter gets exactly one response: the outcome, an error at its deadline, or an error
+//!   when the member stops.
+//! - A proposal is repeated only if it will *certainly* never be applied: Raft has rejected it, or
+//!   its term has ended without it.
+//! - A proposal is repeated only while its caller waits. A caller that got an error or gave up may
+//!   have sent another request since.
 //! - The deadlines are sorted by arrival, so only the oldest ones have to be checked.
 //!
 //! # When a term has ended
 //!
-//! A leader may lose its leadership before it has replicated a proposal, and messages to it may get lost. Nobody reports that.
-//! But a proposal of one term can only become an entry of the same term, and terms never decrease along the log. So no
-//! proposal of an earlier term can follow the first entry of a later one. When this member applies that entry, all earlier
-//! proposals without an outcome are lost. The member proposes them again, and their callers notice only a short delay.
+//! A leader may lose its leadership before it has replicated a proposal, and messages to it may get
+//! lost. Nobody reports that. But a proposal of one term can only become an entry of the same term,
+//! and terms never decrease along the log. So no proposal of an earlier term can follow the first
+//! entry of a later one. When this member applies that entry, all earlier proposals without an
+//! outcome are lost. The member proposes them again, and their callers notice only a short delay.
 //!
 //! A snapshot is the exception. It may contain entries that this member never sees.
 
@@ -55,7 +56,8 @@ struct Waiter {
 enum Fate {
     /// Raft accepted it in this term. It may be applied.
     Taken(Term),
-    /// Raft accepted it before a snapshot was installed. It may be applied, or part of the snapshot.
+    /// Raft accepted it before a snapshot was installed. It may be applied, or part of the
+    /// snapshot.
     InDoubt,
     /// It will never be applied. It can be proposed again.
     Lost,
@@ -64,7 +66,8 @@ enum Fate {
 /// The waiters of one member.
 #[derive(Default)]
 pub(crate) struct Proposals {
-    /// The waiters by the sequence number of their request id. The rest of the id is the same for all.
+    /// The waiters by the sequence number of their request id. The rest of the id is the same for
+    /// all.
     waiting: BTreeMap<u64, Waiter>,
     /// The bytes of the waiters that count in the current window, and its number.
     proposed: Lanes<usize>,
@@ -85,8 +88,8 @@ impl Proposals {
         self.proposed
     }
 
-    /// Stops counting the current waiters in the window. They may never get an outcome, and must not block others until their
-    /// deadline.
+    /// Stops counting the current waiters in the window. They may never get an outcome, and must
+    /// not block others until their deadline.
     pub(crate) fn open_window(&mut self) {
         self.proposed = Lanes::default();
         self.window += 1;
@@ -129,7 +132,8 @@ impl Proposals {
         }
     }
 
-    /// Handles the first applied entry of a new term. The proposals of earlier terms that still wait are lost.
+    /// Handles the first applied entry of a new term. The proposals of earlier terms that still
+    /// wait are lost.
     pub(crate) fn term_began(&mut self, term: Term) {
         for (id, waiter) in &mut self.waiting {
             if matches!(waiter.fate, Fate::Taken(taken) if taken < term) {
@@ -146,7 +150,8 @@ impl Proposals {
         self.open_window();
     }
 
-    /// Returns the proposals to repeat, and deletes those whose callers have given up. The node must get them in `term`.
+    /// Returns the proposals to repeat, and deletes those whose callers have given up. The node
+    /// must get them in `term`.
     pub(crate) fn retry(&mut self, term: Term) -> Vec<Proposal> {
         let mut proposals = Vec::new();
         let mut again = std::mem::take(&mut self.again);
@@ -170,8 +175,8 @@ impl Proposals {
         proposals
     }
 
-    /// Responds to the waiters whose deadline has passed. Returns their number. `late` returns the error for a proposal
-    /// that Raft has accepted, from its deadline.
+    /// Responds to the waiters whose deadline has passed. Returns their number. `late` returns the
+    /// error for a proposal that Raft has accepted, from its deadline.
     pub(crate) fn expire(
         &mut self,
         now: Instant,

@@ -1,10 +1,12 @@
-//! Read barriers. A linearizable read waits until this member has applied everything that was committed when the
-//! read arrived.
+//! Read barriers. A linearizable read waits until this member has applied everything that was
+//! committed when the read arrived.
 //!
-//! All reads that arrive in one turn of the driver share one request to Raft ([`ReadId`]). Raft responds with an
-//! index. The reads continue once the machine has applied that index (Ongaro 2014, §6.4).
+//! All reads that arrive in one turn of the driver share one request to Raft ([`ReadId`]). Raft
+//! responds with an index. The reads continue once the machine has applied that index (Ongaro 2014,
+//! §6.4).
 //!
-//! If the leader changes meanwhile, this member asks again, as soon as it knows a leader. etcd returns an error then.
+//! If the leader changes meanwhile, this member asks again, as soon as it knows a leader. etcd
+//! returns an error then.
 //!
 //! Invariants:
 //! - A barrier opens only with the response to a request that was sent *after* the barrier was set.
@@ -106,15 +108,16 @@ impl Reads {
         }
     }
 
-    /// Responds to the waiters whose deadline has passed. Returns the number of requests to Raft that got no response in
-    /// time.
+    /// Responds to the waiters whose deadline has passed. Returns the number of requests to Raft
+    /// that got no response in time.
     pub(crate) fn expire(&mut self, now: Instant) -> usize {
         let mut timed_out = 0;
         for waiters in self.asked.values_mut() {
             let late = waiters.extract_if(.., |waiter| waiter.deadline <= now);
             timed_out += usize::from(reject(late, &ServeError::Timeout));
         }
-        // Raft has responded to these, but this member has not applied the entries before the response.
+        // Raft has responded to these, but this member has not applied the entries before the
+        // response.
         for waiters in self.confirmed.values_mut() {
             let late = waiters.extract_if(.., |waiter| waiter.deadline <= now);
             reject(late, &ServeError::TimeoutNotApplied);

@@ -1,15 +1,16 @@
 //! Delivers the driver's responses to the waiting callers, all responses of a turn together.
 //!
-//! Each caller is a task on a serving thread. Waking that thread from the driver's thread costs a system call.
-//! If it wakes for each response, it also writes each response to a socket separately. So the driver collects the
-//! responses for each thread during a turn and sends them together. A task on that thread delivers all of them before any
-//! connection is polled, so each connection writes only once.
+//! Each caller is a task on a serving thread. Waking that thread from the driver's thread costs a
+//! system call. If it wakes for each response, it also writes each response to a socket separately.
+//! So the driver collects the responses for each thread during a turn and sends them together. A
+//! task on that thread delivers all of them before any connection is polled, so each connection
+//! writes only once.
 //!
-//! A measurement with 1,000 concurrent puts showed the effect: system calls per put fell from 2.3 to 0.3, and
-//! CPU time per put fell by a third.
+//! A measurement with 1,000 concurrent puts showed the effect: system calls per put fell from 2.3
+//! to 0.3, and CPU time per put fell by a third.
 //!
-//! Only frequent responses are collected: outcomes of commands, opened read barriers, and renewals. The driver sends all other
-//! responses immediately.
+//! Only frequent responses are collected: outcomes of commands, opened read barriers, and renewals.
+//! The driver sends all other responses immediately.
 //!
 //! Invariants:
 //! - Each response is delivered once, in the order in which the driver collected them.

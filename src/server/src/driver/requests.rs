@@ -6,12 +6,14 @@
 //!   followers ─→ queue of forwarded proposals ────┘
 //! ```
 //!
-//! The *window* limits the bytes that this member has proposed and not applied yet. So a slow disk, link or store slows the clients
-//! down, and their proposals wait here, where their own claims pay for them. Small and large proposals have separate *lanes*, each with
-//! its queues and its window. So a small write never waits here for a large one. Within a lane, connections are served
+//! The *window* limits the bytes that this member has proposed and not applied yet. So a slow disk,
+//! link or store slows the clients down, and their proposals wait here, where their own claims pay
+//! for them. Small and large proposals have separate *lanes*, each with its queues and its window.
+//! So a small write never waits here for a large one. Within a lane, connections are served
 //! round-robin, and they alternate with the followers.
 //!
-//! The driver takes only some proposals in each of its turns, so heartbeats do not wait for clients.
+//! The driver takes only some proposals in each of its turns, so heartbeats do not wait for
+//! clients.
 //!
 //! Invariants:
 //! - The proposals of one connection in one lane stay in their order.
@@ -31,7 +33,8 @@ use super::proposals::Reply;
 use crate::common::error::ServeError;
 use crate::common::fair_queue::FairQueue;
 
-/// The maximum number of clients' proposals in one turn of the driver. They take a few milliseconds.
+/// The maximum number of clients' proposals in one turn of the driver. They take a few
+/// milliseconds.
 const PROPOSALS_PER_TURN: usize = 512;
 
 /// A heavier proposal belongs to the large lane.
@@ -71,7 +74,8 @@ pub(crate) struct Proposed {
     pub(crate) id: RequestId,
     /// The encoded command.
     pub(crate) data: Bytes,
-    /// The cost of applying it. This keeps the caller's claim open until the command is applied or dropped, even if it gives up earlier.
+    /// The cost of applying it. This keeps the caller's claim open until the command is applied or
+    /// dropped, even if it gives up earlier.
     pub(crate) charge: Charge,
     /// Whether the proposal helps against overload.
     pub(crate) urgent: bool,
@@ -81,7 +85,8 @@ pub(crate) struct Proposed {
 }
 
 impl Proposed {
-    /// Returns the bytes that decide its lane and count in the window. A small command that changes much weighs much.
+    /// Returns the bytes that decide its lane and count in the window. A small command that changes
+    /// much weighs much.
     pub(super) fn weight(&self) -> usize {
         self.data.len() + self.charge.bytes()
     }
@@ -147,9 +152,11 @@ impl Requests {
         self.forwarded_bytes
     }
 
-    /// Returns a proposal that the node gets at once. Otherwise, the proposal waits in the queue of its connection.
+    /// Returns a proposal that the node gets at once. Otherwise, the proposal waits in the queue of
+    /// its connection.
     ///
-    /// With the feature gate `PriorityRequest`, an urgent proposal overtakes the others, up to twice the window.
+    /// With the feature gate `PriorityRequest`, an urgent proposal overtakes the others, up to
+    /// twice the window.
     pub(super) fn enqueue(
         &mut self,
         of: Origin,
@@ -175,7 +182,8 @@ impl Requests {
         None
     }
 
-    /// Tells whether no further forwarded proposal may wait. The windows of the followers usually prevent that.
+    /// Tells whether no further forwarded proposal may wait. The windows of the followers usually
+    /// prevent that.
     pub(super) fn is_crowded(&self) -> bool {
         self.forwarded_bytes >= self.log_bytes / 2
     }
@@ -231,7 +239,8 @@ impl Requests {
         over.into_iter().map(|proposed| proposed.reply.send(Err(ServeError::Deadline))).count()
     }
 
-    /// Forgets all proposals, because the member stops. The callers learn it from their closed channels.
+    /// Forgets all proposals, because the member stops. The callers learn it from their closed
+    /// channels.
     pub(super) fn stop(&mut self) {
         *self = Self::new(self.log_bytes, self.priority_requests);
     }

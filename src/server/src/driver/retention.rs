@@ -1,11 +1,12 @@
 //! Decides which entries a leader keeps in the WAL for its peers.
 //!
-//! The log in memory is short, and a snapshot may take hours. Without the entries that were written meanwhile, the peer would
-//! need another snapshot again and again. That can happen in etcd. So the leader keeps them on disk and sends them from there.
-//! It does the same for a connected peer that falls behind.
+//! The log in memory is short, and a snapshot may take hours. Without the entries that were written
+//! meanwhile, the peer would need another snapshot again and again. That can happen in etcd. So the
+//! leader keeps them on disk and sends them from there. It does the same for a connected peer that
+//! falls behind.
 //!
-//! The leader gives a peer up if it has made no progress for [`STALL_MAX`], or if the entries take too much of the disk. The
-//! peer then gets a snapshot.
+//! The leader gives a peer up if it has made no progress for [`STALL_MAX`], or if the entries take
+//! too much of the disk. The peer then gets a snapshot.
 
 use std::collections::BTreeMap;
 

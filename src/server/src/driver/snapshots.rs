@@ -1,6 +1,6 @@
-//! Snapshots between members. A leader sends one if a peer needs entries that the log no longer has. The peer
-//! first stages the snapshot, and then installs it in place of its own state. `raft/node/snapshot.rs` shows the
-//! handshake with the core.
+//! Snapshots between members. A leader sends one if a peer needs entries that the log no longer
+//! has. The peer first stages the snapshot, and then installs it in place of its own state.
+//! `raft/node/snapshot.rs` shows the handshake with the core.
 //!
 //! ```text
 //!  arrive (worker: a new generation's directory) → stage → the core requests the installation
@@ -10,17 +10,21 @@
 //!
 //! Invariants:
 //! - A snapshot is complete, checked and durable before the core learns of it.
-//! - At most one snapshot is staged. A newer one replaces it. A snapshot that the core does not want is deleted.
-//! - After a crash at any point, the disk has either the old state or the new one, because one rename switches the
-//!   generation. If the log is then behind its store, it starts again at the store's position (`bootstrap`).
-//! - A copy of the old store never replaces the snapshot. So the installation first ends a defragmentation.
+//! - At most one snapshot is staged. A newer one replaces it. A snapshot that the core does not
+//!   want is deleted.
+//! - After a crash at any point, the disk has either the old state or the new one, because one
+//!   rename switches the generation. If the log is then behind its store, it starts again at the
+//!   store's position (`bootstrap`).
+//! - A copy of the old store never replaces the snapshot. So the installation first ends a
+//!   defragmentation.
 //! - A replaced store is deleted when its last reader is done. Nothing else waits for that.
 //! - An arriving snapshot does not take the disk space that the log needs.
-//! - Each peer gets one transfer at a time. It ends when it stalls, or when this member does not lead any more.
+//! - Each peer gets one transfer at a time. It ends when it stalls, or when this member does not
+//!   lead any more.
 //! - Each peer gets one copy at a time. No transfer or copy runs during a [`CompactionTurn`].
 //!
-//! [`consensus`](super::consensus) keeps the entries after a sent snapshot, and lets the log start again after an installed
-//! one.
+//! [`consensus`](super::consensus) keeps the entries after a sent snapshot, and lets the log start
+//! again after an installed one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -77,7 +81,8 @@ pub(super) struct Snapshots {
     runtime: Runtime,
     /// The directory with the generations of the store.
     stores: PathBuf,
-    /// The worker that reads the store for sending, and deletes stores. The store's own worker does the writing.
+    /// The worker that reads the store for sending, and deletes stores. The store's own worker does
+    /// the writing.
     reading: Worker,
     events: mpsc::UnboundedSender<Event>,
     metrics: Arc<Metrics>,
@@ -250,7 +255,8 @@ impl Snapshots {
         }
     }
 
-    /// Deletes a store that is not in use, once its last reader is done. Another snapshot may arrive meanwhile.
+    /// Deletes a store that is not in use, once its last reader is done. Another snapshot may
+    /// arrive meanwhile.
     pub(super) fn remove(&self, storage: Storage) {
         let dir = storage.dir();
         remove_when_closed(&self.runtime, &self.reading, Some(storage.close()), dir);
@@ -261,13 +267,15 @@ impl Snapshots {
         self.staged.take().filter(|staged| staged.meta == *meta)
     }
 
-    /// Asserts that no snapshot is left from this turn. The core decides at once whether to install it.
+    /// Asserts that no snapshot is left from this turn. The core decides at once whether to install
+    /// it.
     pub(super) fn check(&self) {
         let staged = self.staged.as_ref().map(|staged| &staged.meta);
         assert!(staged.is_none(), "{staged:?} is staged, and nobody installs or deletes it");
     }
 
-    /// Makes a staged store the current one on disk. Afterwards, the driver gets [`Event::SnapshotOpened`].
+    /// Makes a staged store the current one on disk. Afterwards, the driver gets
+    /// [`Event::SnapshotOpened`].
     pub(super) fn switch_store(&self, state: Staged, keeps_log: bool, applier: &mut Applier) {
         info!(index = state.meta.position.index.0, "installing a snapshot");
         self.metrics.snapshot_install.set(1);
@@ -286,7 +294,8 @@ impl Snapshots {
     }
 }
 
-/// The most memory for decoded pieces that wait for the disk. It keeps the decoder busy during one commit.
+/// The most memory for decoded pieces that wait for the disk. It keeps the decoder busy during one
+/// commit.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 
 /// Where an arriving store goes.
@@ -304,8 +313,9 @@ pub(crate) struct Destination {
 /// An unfinished store, with the checkpoints of a repair.
 type Unfinished = (Receiver, Option<Checkpoints>);
 
-/// Receives a snapshot piece by piece, on a worker of its own. If the transfer does not complete, nothing stays on
-/// disk, because repeated failures would fill it. The exception is a repair with [`Checkpoints`].
+/// Receives a snapshot piece by piece, on a worker of its own. If the transfer does not complete,
+/// nothing stays on disk, because repeated failures would fill it. The exception is a repair with
+/// [`Checkpoints`].
 pub(crate) struct Incoming {
     worker: Worker,
     /// Decodes the next pieces while `worker` writes earlier ones.
@@ -331,8 +341,8 @@ impl Drop for Incoming {
     }
 }
 
-/// The directory of an unfinished store. Dropping this value deletes the directory, so everything that has it open
-/// must be dropped before. A directory with a label stays while the repair lasts.
+/// The directory of an unfinished store. Dropping this value deletes the directory, so everything
+/// that has it open must be dropped before. A directory with a label stays while the repair lasts.
 #[derive(Default)]
 struct Directory(Option<Box<dyn FnOnce() + Send>>);
 
@@ -440,7 +450,8 @@ impl Incoming {
         let runtime = to.runtime.clone();
         let worker = runtime.worker("receive snapshot");
         let (same_disk, above) = (runtime.disk(), to.stores.clone());
-        // The snapshot may replace a larger store. So it may use a part of the reserve, and the log gets the rest.
+        // The snapshot may replace a larger store. So it may use a part of the reserve, and the log
+        // gets the rest.
         let kept = to.reserve_bytes / 2;
         let check_space = Arc::new(move |bytes: u64| match same_disk.free_bytes(&above)? {
             free if free < bytes.saturating_add(kept) => Err(IncomingError::NoSpace(free)),
@@ -466,7 +477,8 @@ impl Incoming {
         })
     }
 
-    /// Waits until the queue has at most this many bytes. Returns the first error of a written piece.
+    /// Waits until the queue has at most this many bytes. Returns the first error of a written
+    /// piece.
     async fn drain_to(&mut self, bytes_max: usize) -> Result<(), IncomingError> {
         let mut bytes: usize = self.queue.iter().map(|(bytes, _)| bytes).sum();
         while let Some((own_bytes, written)) = self.queue.front_mut()
@@ -491,7 +503,8 @@ impl Incoming {
         let slot = self.receiver.clone();
         self.worker.run(move || {
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
-            // The rest of an abandoned transfer is not written, because that would delay its deletion.
+            // The rest of an abandoned transfer is not written, because that would delay its
+            // deletion.
             let unfinished = slot.take().filter(|_| !done.is_closed());
             let Some((mut receiver, mut checkpoints)) = unfinished else { return };
             let taken = check_space(bytes).and_then(|()| {

@@ -1,20 +1,23 @@
-//! Writes applied changes to the store's file, and deletes compacted revisions from it. A request waits for
-//! this only if the disk cannot keep up.
+//! Writes applied changes to the store's file, and deletes compacted revisions from it. A request
+//! waits for this only if the disk cannot keep up.
 //!
-//! A batch is closed after [`Settings::flush_interval`](super::Settings), or when the changes in memory reach
-//! [`FLUSH_BYTES`]. The `store` worker writes the batch in one transaction, together with the applied index. The
-//! same worker runs physical compaction in steps of [`Settings::compaction_rows`](super::Settings), with a
-//! pause between them.
+//! A batch is closed after [`Settings::flush_interval`](super::Settings), or when the changes in
+//! memory reach [`FLUSH_BYTES`]. The `store` worker writes the batch in one transaction, together
+//! with the applied index. The same worker runs physical compaction in steps of
+//! [`Settings::compaction_rows`](super::Settings), with a pause between them.
 //!
-//! The changes in memory and the dirty pages of their transaction share [`Pool::Store`]. A batch is also closed when it needs half
-//! of that. While the pool is full, the driver applies no entries, which slows the clients down.
+//! The changes in memory and the dirty pages of their transaction share [`Pool::Store`]. A batch is
+//! also closed when it needs half of that. While the pool is full, the driver applies no entries,
+//! which slows the clients down.
 //!
 //! Invariants:
-//! - The worker runs one batch or compaction step at a time. All write transactions run on the worker.
-//! - A batch is written only when its entries are durable in this member's log. So the store is never ahead of the log.
+//! - The worker runs one batch or compaction step at a time. All write transactions run on the
+//!   worker.
+//! - A batch is written only when its entries are durable in this member's log. So the store is
+//!   never ahead of the log.
 //! - A compaction step only deletes rows that are already in the file, so flushing comes first.
-//! - While the disk is full, nothing is written, because a failed write would stop the member. Only if too much is in
-//!   memory does the member try nevertheless.
+//! - While the disk is full, nothing is written, because a failed write would stop the member. Only
+//!   if too much is in memory does the member try nevertheless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,14 +35,16 @@ use tracing::warn;
 use super::Settings;
 use super::event::Event;
 
-/// The default for the longest time before an applied entry reaches the store's file. etcd's default is 100 ms.
-/// Here, no request waits for the file. With a longer interval, fewer pages are written twice.
+/// The default for the longest time before an applied entry reaches the store's file. etcd's
+/// default is 100 ms. Here, no request waits for the file. With a longer interval, fewer pages are
+/// written twice.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The same for a packed store. Its commits are rarer, because each one copies the change buffer.
 const PACKED_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A batch is closed when its entries or its changes have this size, even if the pool has room. That keeps commits and replays short.
+/// A batch is closed when its entries or its changes have this size, even if the pool has room.
+/// That keeps commits and replays short.
 const FLUSH_BYTES: usize = 8 << 20;
 
 /// The time before the next attempt on a full disk.
@@ -51,7 +56,8 @@ pub(crate) struct StoreWriter {
     events: mpsc::UnboundedSender<Event>,
     /// Tells whether the disk is too full for a batch of this size. Only the worker may call it.
     is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
-    /// Tells a store how much space it has, and returns whether the disk is nearly full. Only the worker may call it.
+    /// Tells a store how much space it has, and returns whether the disk is nearly full. Only the
+    /// worker may call it.
     fit_space: Arc<dyn Fn(&Storage) -> bool + Send + Sync>,
     /// Whether the conversion waited for space in the last step.
     is_waiting: bool,
@@ -76,15 +82,18 @@ pub(crate) struct StoreWriter {
     /// When a compaction step last made progress.
     compaction_moved: Instant,
     trim: Option<Index>,
-    /// Whether the last job was a batch. Then a due compaction step comes next, so that constant writes cannot starve it.
+    /// Whether the last job was a batch. Then a due compaction step comes next, so that constant
+    /// writes cannot starve it.
     has_flushed: bool,
-    /// The compact revision after the last applied entry, and whether it is newer than the last closed batch.
+    /// The compact revision after the last applied entry, and whether it is newer than the last
+    /// closed batch.
     compact_revision: Option<Revision>,
     awaits_compaction: bool,
     budget: Budget,
     /// The memory of the changes after the last applied entry or written batch.
     unwritten: Unwritten,
-    /// The size of the entries that are applied and not in a closed batch. A start would have to read them.
+    /// The size of the entries that are applied and not in a closed batch. A start would have to
+    /// read them.
     entry_bytes: u64,
 }
 
@@ -113,7 +122,8 @@ fn compaction_outcome(
     }
 }
 
-/// Tells whether there are rows to delete or to convert. Each step of a compaction also converts some.
+/// Tells whether there are rows to delete or to convert. Each step of a compaction also converts
+/// some.
 fn has_steps(reader: &Reader) -> bool {
     let store = reader.store();
     store.storage().damage().is_none()
@@ -138,7 +148,8 @@ impl StoreWriter {
         let (quota_bytes, disk_space, lacks) =
             (settings.quota_bytes, settings.disk_space.clone(), is_full.clone());
         let fit_space = Arc::new(move |storage: &Storage| {
-            // A batch needs twice its size. So this is a quarter more than the reserve, and a conversion stops before clients must.
+            // A batch needs twice its size. So this is a quarter more than the reserve, and a
+            // conversion stops before clients must.
             let is_disk_tight = lacks(disk_space.reserve_bytes() as usize / 8 * 5);
             storage.fit_space(Space { quota_bytes, is_disk_tight });
             is_disk_tight
@@ -172,7 +183,8 @@ impl StoreWriter {
         }
     }
 
-    /// Tells whether the changes in memory fill their pool, so that applying has to wait for a batch.
+    /// Tells whether the changes in memory fill their pool, so that applying has to wait for a
+    /// batch.
     pub(crate) fn is_behind(&self) -> bool {
         self.unwritten.total >= self.budget.limit(Pool::Store)
             || self.unwritten.deferred > self.budget.bytes() / 8
@@ -216,7 +228,8 @@ impl StoreWriter {
         }
     }
 
-    /// Notes that a snapshot replaced the store. The snapshot's file is complete, so there is nothing to flush.
+    /// Notes that a snapshot replaced the store. The snapshot's file is complete, so there is
+    /// nothing to flush.
     pub(crate) fn replaced(&mut self) {
         self.measure(Unwritten::default());
         self.kept = None;
@@ -239,7 +252,8 @@ impl StoreWriter {
         self.busy = false;
     }
 
-    /// Notes that the disk is full, so that the worker did nothing. It gets the same work again later.
+    /// Notes that the disk is full, so that the worker did nothing. It gets the same work again
+    /// later.
     pub(crate) fn disk_full(&mut self, batch: Option<FlushJob>, now: Instant) {
         self.end_job();
         self.resume_at = now + FULL_PAUSE;
@@ -399,7 +413,8 @@ impl StoreWriter {
         self.worker.clone()
     }
 
-    /// Runs `job` on the store's worker, after the batches and compaction steps that are already queued.
+    /// Runs `job` on the store's worker, after the batches and compaction steps that are already
+    /// queued.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
         self.worker.run(job);
     }

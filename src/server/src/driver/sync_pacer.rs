@@ -1,17 +1,19 @@
 //! Spaces the syncs of the log on a disk that limits its operations, as cloud volumes do.
 //!
-//! Such a disk is fast until it has spent its allowance, and then it stalls. A log that syncs at once spends the allowance on small
-//! batches, and all writers wait for the next one. So the pacer turns the time of the stalls into short pauses between syncs, in which
-//! the batches grow.
+//! Such a disk is fast until it has spent its allowance, and then it stalls. A log that syncs at
+//! once spends the allowance on small batches, and all writers wait for the next one. So the pacer
+//! turns the time of the stalls into short pauses between syncs, in which the batches grow.
 //!
 //! - A disk without stalls causes no pauses, even if it is slow.
-//! - A pause ends when all recent writers have an entry in the batch. So a single writer never waits.
+//! - A pause ends when all recent writers have an entry in the batch. So a single writer never
+//!   waits.
 
 use std::time::Duration;
 
 use mainstay_runtime::Instant;
 
-/// A sync has stalled if it takes this many times as long as usual, and longer than the longest pause.
+/// A sync has stalled if it takes this many times as long as usual, and longer than the longest
+/// pause.
 const STALL_FACTOR: u32 = 8;
 
 const PAUSE_MAX: Duration = Duration::from_millis(8);
@@ -37,7 +39,8 @@ pub(super) struct SyncPacer {
 }
 
 impl SyncPacer {
-    /// Notes a sync. `writers` counts the entries of its batch, and those that have arrived meanwhile.
+    /// Notes a sync. `writers` counts the entries of its batch, and those that have arrived
+    /// meanwhile.
     pub(super) fn synced(&mut self, now: Instant, took: Duration, writers: usize) {
         let usual = *self.usual.get_or_insert(took);
         let step = usual / 16 + Duration::from_micros(1);
@@ -63,8 +66,9 @@ mod tests {
 
     const MILLISECOND: Duration = Duration::from_millis(1);
 
-    /// Returns the writes of closed-loop clients in ten seconds, and their total pause. Each client needs 40 µs of a shared CPU
-    /// between two writes. `sync` returns the end of a sync that begins at some time.
+    /// Returns the writes of closed-loop clients in ten seconds, and their total pause. Each client
+    /// needs 40 µs of a shared CPU between two writes. `sync` returns the end of a sync that begins
+    /// at some time.
     fn run(
         clients: usize,
         is_paced: bool,

@@ -1,10 +1,10 @@
 //! Transfers of leadership: when an operator wants one, and before a leader stops.
 //!
-//! The core does the work (`raft/node/transfer.rs`). This module decides when a transfer begins and how long somebody waits
-//! for it. Its log lines have etcd's messages and fields.
+//! The core does the work (`raft/node/transfer.rs`). This module decides when a transfer begins and
+//! how long somebody waits for it. Its log lines have etcd's messages and fields.
 //!
-//! Invariant: a leader that stops waits until it knows the next leader, unless that takes too long. The next leader may need
-//! its vote.
+//! Invariant: a leader that stops waits until it knows the next leader, unless that takes too long.
+//! The next leader may need its vote.
 
 use std::time::Duration;
 
@@ -82,8 +82,8 @@ impl Transfers {
         }
     }
 
-    /// Begins to stop. Returns the connected voter with the most entries if this member leads. The caller first transfers leadership
-    /// to it.
+    /// Begins to stop. Returns the connected voter with the most entries if this member leads. The
+    /// caller first transfers leadership to it.
     pub(super) fn start_stop(
         &mut self,
         done: oneshot::Sender<()>,
@@ -143,7 +143,8 @@ impl Transfers {
         now >= deadline
     }
 
-    /// Continues the current transfers after this member has lost leadership, or learned who leads instead.
+    /// Continues the current transfers after this member has lost leadership, or learned who leads
+    /// instead.
     pub(super) fn lost_leadership_to(
         &mut self,
         leader: Option<NodeId>,

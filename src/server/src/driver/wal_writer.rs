@@ -1,14 +1,14 @@
 //! Group commit: the queue in front of the Raft log.
 //!
-//! The driver queues the writes that Raft requests, and continues. Each queued set of writes is called a
-//! hand-over. During a sync, more hand-overs arrive. The next job writes all of them and syncs once. It waits for
-//! a batch to fill only after the disk has stalled (`sync_pacer.rs`).
+//! The driver queues the writes that Raft requests, and continues. Each queued set of writes is
+//! called a hand-over. During a sync, more hand-overs arrive. The next job writes all of them and
+//! syncs once. It waits for a batch to fill only after the disk has stalled (`sync_pacer.rs`).
 //!
 //! Invariants:
 //! - Hand-overs are written in the order in which they were queued.
 //! - A ticket is reported as durable only after a sync that covers it and everything before it.
-//! - After a failed write or sync, nothing more is written or reported as durable. The WAL rejects all writes, and
-//!   the driver stops the member.
+//! - After a failed write or sync, nothing more is written or reported as durable. The WAL rejects
+//!   all writes, and the driver stops the member.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -120,8 +120,9 @@ impl WalWriter {
         schedule(&self.shared, &self.worker, queue);
     }
 
-    /// Deletes the WAL's entries up to `index`. They must be durable in the store. Those from `retained` onwards stay
-    /// readable, as long as the WAL takes less than half of the space that is available to it.
+    /// Deletes the WAL's entries up to `index`. They must be durable in the store. Those from
+    /// `retained` onwards stay readable, as long as the WAL takes less than half of the space that
+    /// is available to it.
     pub(crate) fn trim(&self, index: Index, retained: Option<Index>) {
         if buggify!("wal_trims_later") {
             return;
@@ -149,7 +150,8 @@ impl WalWriter {
         let shared = self.shared.clone();
         self.worker.run(move || {
             let job = lock(&shared.wal).read_job(read.from);
-            // NB: The job must not keep the WAL, because its lock file has to be free when the member has stopped.
+            // NB: The job must not keep the WAL, because its lock file has to be free when the
+            // member has stopped.
             let report = shared.report.clone();
             reading.run(move || {
                 let entries = job.run().into_iter().map_while(|record| records::entry(record).ok());
@@ -183,8 +185,9 @@ impl WalWriter {
         });
     }
 
-    /// If no hand-over is waiting, writes a seal after the last batch. The seal proves that the batch was durable.
-    /// So a later start can distinguish damage to the batch from an interrupted write.
+    /// If no hand-over is waiting, writes a seal after the last batch. The seal proves that the
+    /// batch was durable. So a later start can distinguish damage to the batch from an interrupted
+    /// write.
     fn seal_if_idle(shared: &Arc<QueuedWal>) {
         if lock(&shared.queue).waiting.is_empty() && !buggify!("wal_is_not_sealed") {
             let sealed = lock(&shared.wal).seal();
@@ -201,7 +204,8 @@ impl WalWriter {
         }
         if let Some(job) = lock(&shared.wal).preallocate_job() {
             shared.preallocator.run(move || {
-                // If this fails, the WAL creates the segment itself when it needs one, and reports any error then.
+                // If this fails, the WAL creates the segment itself when it needs one, and reports
+                // any error then.
                 match job.run() {
                     Ok(true) => {}
                     Ok(false) => tracing::debug!("no room to prepare a log segment"),
@@ -237,7 +241,8 @@ fn write_queue(shared: &Arc<QueuedWal>, worker: Worker) {
         // A trim must not overtake a mark.
         if let Some(pause) = pause.filter(|_| queue.waiting.iter().all(|it| it.mark.is_none())) {
             if !std::mem::replace(&mut queue.has_timer, true) {
-                // NB: The timer must not keep the WAL, because its lock file has to be free when the member has stopped.
+                // NB: The timer must not keep the WAL, because its lock file has to be free when
+                // the member has stopped.
                 let (weak, runtime) = (Arc::downgrade(shared), shared.runtime.clone());
                 shared.runtime.spawn(Executor::Engine, "pace the log", async move {
                     runtime.sleep(pause).await;
@@ -264,7 +269,8 @@ fn write_batch(shared: &Arc<QueuedWal>, batch: &[HandOver]) {
         return;
     }
     shared.runtime.crash_point("log_before_write");
-    // NB: The lock guard must be dropped before the match arms run, because they take the lock again.
+    // NB: The lock guard must be dropped before the match arms run, because they take the lock
+    // again.
     let written = write_all(shared, batch);
     match written {
         Ok(bytes) => {

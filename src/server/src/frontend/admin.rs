@@ -1,10 +1,11 @@
 //! The operations for administrators.
 //!
-//! Invariant: only [`Handle::admin`](super::Handle::admin) gives a service an [`Admin`], and it checks the caller. If
-//! authentication is off, every caller is an administrator.
+//! Invariant: only [`Handle::admin`](super::Handle::admin) gives a service an [`Admin`], and it
+//! checks the caller. If authentication is off, every caller is an administrator.
 //!
-//! Each operation is also authorised in log order, because this member may lag. The machine checks a replicated operation when
-//! it applies the entry. A local operation is checked behind a read barrier (`Handle::permit_local_admin`).
+//! Each operation is also authorised in log order, because this member may lag. The machine checks
+//! a replicated operation when it applies the entry. A local operation is checked behind a read
+//! barrier (`Handle::permit_local_admin`).
 
 use mainstay_store::auth::{Auth, Principal};
 use mainstay_store::cluster::{self, Change, DowngradeError, Member, Membership, Version};
@@ -159,13 +160,14 @@ impl<'a> Admin<'a> {
     /// As for [`Admin::member_add`], and when the learner is not in sync with the leader.
     pub async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
         self.local.cluster().promote(id, &self.by).await?;
-        // The response lists the members that this member knows. The barrier makes sure that it knows the change.
+        // The response lists the members that this member knows. The barrier makes sure that it
+        // knows the change.
         self.local.read_barrier().await?;
         Ok(self.local.reader().members().members().cloned().collect())
     }
 
-    /// Returns the version of the cluster after checking that it can be lowered to `target`. With `start`, also lowers
-    /// it.
+    /// Returns the version of the cluster after checking that it can be lowered to `target`. With
+    /// `start`, also lowers it.
     ///
     /// # Errors
     /// When the target is wrong, a downgrade was already started, or no leader responds in time.
@@ -181,10 +183,12 @@ impl<'a> Admin<'a> {
         members.version().ok_or(ServeError::DowngradeError(DowngradeError::NoVersion))
     }
 
-    /// Raises the cluster to the highest format level that its members support. Returns the levels before and after.
+    /// Raises the cluster to the highest format level that its members support. Returns the levels
+    /// before and after.
     ///
     /// # Errors
-    /// When a member does not respond or does not support that level, or no leader responds in time.
+    /// When a member does not respond or does not support that level, or no leader responds in
+    /// time.
     pub async fn finalize_upgrade(&self) -> Result<(FormatLevel, FormatLevel), ServeError> {
         // A member that lags may not know all members.
         self.local.read_barrier().await?;

@@ -1,7 +1,8 @@
 //! Threads for long work that clients request, so that this work does not delay other requests.
 //!
-//! A serving thread handles a request itself only if that takes far less than a millisecond. These threads do
-//! everything that may take longer: reading long ranges, hashing the keyspace, encoding large responses.
+//! A serving thread handles a request itself only if that takes far less than a millisecond. These
+//! threads do everything that may take longer: reading long ranges, hashing the keyspace, encoding
+//! large responses.
 //!
 //! ```text
 //!   request → serving thread ── first batch of a read ──→ done: served at once
@@ -11,12 +12,13 @@
 //! ```
 //!
 //! Invariants:
-//! - Client connections are served round-robin ([`WorkerPool`]), and long reads do one chunk per round. So neither a long read
-//!   nor a client with many requests holds up the others.
-//! - Work does not start if its caller has given up. If the caller of a long read gives up, the read ends after
-//!   its current chunk.
-//! - The threads have the normal priority, because a client waits for them. With a lower one, they would hardly run while
-//!   other programs of the machine are busy. There are fewer of them than CPUs, so they leave time to the other threads.
+//! - Client connections are served round-robin ([`WorkerPool`]), and long reads do one chunk per
+//!   round. So neither a long read nor a client with many requests holds up the others.
+//! - Work does not start if its caller has given up. If the caller of a long read gives up, the
+//!   read ends after its current chunk.
+//! - The threads have the normal priority, because a client waits for them. With a lower one, they
+//!   would hardly run while other programs of the machine are busy. There are fewer of them than
+//!   CPUs, so they leave time to the other threads.
 
 use mainstay_runtime::Runtime;
 use mainstay_types::Origin;

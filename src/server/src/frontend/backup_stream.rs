@@ -11,11 +11,11 @@ use super::compaction_backlog::PAUSE_MAX;
 use super::local_member::LocalMember;
 use crate::common::error::ServeError;
 
-/// A backup that is being sent. A background thread reads the store. If there are several backups, they alternate
-/// on that thread.
+/// A backup that is being sent. A background thread reads the store. If there are several backups,
+/// they alternate on that thread.
 ///
-/// NB: While this value exists, the store keeps rows that compaction would delete. Drop it if the client is too
-/// slow.
+/// NB: While this value exists, the store keeps rows that compaction would delete. Drop it if the
+/// client is too slow.
 pub struct BackupStream {
     local: LocalMember,
     backup: Chunked<Backup>,
@@ -74,7 +74,8 @@ impl BackupStream {
         StallCheck(self.local.clone())
     }
 
-    /// Returns the version of the cluster, or an empty string if the cluster has not decided on one.
+    /// Returns the version of the cluster, or an empty string if the cluster has not decided on
+    /// one.
     pub fn version(&self) -> String {
         let version = self.local.reader().members().backup_version();
         version.map(|version| version.to_string()).unwrap_or_default()
@@ -90,8 +91,8 @@ impl BackupStream {
 pub struct StallCheck(LocalMember);
 
 impl StallCheck {
-    /// Completes if the client has read nothing for a while, and the store cannot wait for it any longer. Begin this anew
-    /// with each message.
+    /// Completes if the client has read nothing for a while, and the store cannot wait for it any
+    /// longer. Begin this anew with each message.
     pub async fn must_end(&self) {
         loop {
             self.0.runtime().sleep(PAUSE_MAX).await;

@@ -10,7 +10,8 @@ pub struct Chunked<T> {
     local: LocalMember,
     /// The connection of the client.
     of: Origin,
-    /// `None` while the other thread has it, and for good if the work failed or its caller did not wait.
+    /// `None` while the other thread has it, and for good if the work failed or its caller did not
+    /// wait.
     task: Option<T>,
 }
 

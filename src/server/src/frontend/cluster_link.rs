@@ -1,8 +1,9 @@
-//! The requests that involve other members. Lease renewals and membership changes go to the leader, which may be this member.
+//! The requests that involve other members. Lease renewals and membership changes go to the leader,
+//! which may be this member.
 //!
-//! Invariant: nothing is proposed for a caller that has given up. If Raft did not accept a request, the request is
-//! proposed again only while its caller waits. If Raft accepted it and the caller leaves, the request may still be
-//! applied.
+//! Invariant: nothing is proposed for a caller that has given up. If Raft did not accept a request,
+//! the request is proposed again only while its caller waits. If Raft accepted it and the caller
+//! leaves, the request may still be applied.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -61,13 +62,15 @@ pub type Renewal = (LeaseId, oneshot::Sender<Result<i64, ServeError>>);
 
 /// The calls that a member makes to other members.
 pub trait PeerCalls: Send + Sync {
-    /// Renews leases at the leader, with one call in a task. `via` is this member, and a term that it had
-    /// after all renewals had arrived.
+    /// Renews leases at the leader, with one call in a task. `via` is this member, and a term that
+    /// it had after all renewals had arrived.
     fn renew_leases(&self, leader: NodeId, via: (NodeId, Term), renewals: Vec<Renewal>);
-    /// Passes [`Hub::push_progress`](mainstay_store::watch::Hub::push_progress) on to all peers, in tasks on `runtime`. It may get lost.
+    /// Passes [`Hub::push_progress`](mainstay_store::watch::Hub::push_progress) on to all peers, in
+    /// tasks on `runtime`. It may get lost.
     fn push_progress(&self, runtime: &Runtime, key: &Bytes, revision: Revision);
 
-    /// Asks the leader for the remaining milliseconds of a lease. Returns `None` if there is no such lease.
+    /// Asks the leader for the remaining milliseconds of a lease. Returns `None` if there is no
+    /// such lease.
     fn lease_remaining(
         &self,
         leader: NodeId,
@@ -117,12 +120,14 @@ impl ClusterLink {
         self.peers.connected()
     }
 
-    /// Lets the other members report a revision to the watchers below a key. It does not wait for them.
+    /// Lets the other members report a revision to the watchers below a key. It does not wait for
+    /// them.
     pub(super) fn push_progress(&self, key: &Bytes, revision: Revision) {
         self.peers.push_progress(&self.runtime, key, revision);
     }
 
-    /// Renews a lease through the leader. Returns its TTL in seconds, or 0 if there is no such lease.
+    /// Renews a lease through the leader. Returns its TTL in seconds, or 0 if there is no such
+    /// lease.
     pub(crate) async fn lease_renew(&self, id: LeaseId) -> Result<i64, ServeError> {
         self.on_leader(
             |leader| self.forward_renewal(leader, id),
@@ -178,7 +183,8 @@ impl ClusterLink {
         renewed
     }
 
-    /// Asks the leader for the remaining milliseconds of a lease. Returns `None` if there is no such lease.
+    /// Asks the leader for the remaining milliseconds of a lease. Returns `None` if there is no
+    /// such lease.
     pub(crate) async fn lease_remaining(&self, id: LeaseId) -> Result<Option<u64>, ServeError> {
         self.on_leader(
             |leader| self.peers.lease_remaining(leader, id),
@@ -196,7 +202,8 @@ impl ClusterLink {
         self.driver.ask(|reply| Event::Remaining { id, reply }).await
     }
 
-    /// Runs `here` if this member leads, and `there` otherwise. Repeats that until one works or the time is up.
+    /// Runs `here` if this member leads, and `there` otherwise. Repeats that until one works or the
+    /// time is up.
     async fn on_leader<T, F>(
         &self,
         there: impl Fn(NodeId) -> BoxFuture<'static, Result<T, ServeError>>,
@@ -277,9 +284,10 @@ impl ClusterLink {
 
     /// Proposes a membership change. Returns all members afterwards.
     ///
-    /// Raft does not accept a change while there is no leader or while another change is pending. This method
-    /// proposes the change again as long as the caller waits. Each time, `check` decides about the change again, because
-    /// members may have left or lost their connections meanwhile.
+    /// Raft does not accept a change while there is no leader or while another change is pending.
+    /// This method proposes the change again as long as the caller waits. Each time, `check`
+    /// decides about the change again, because members may have left or lost their connections
+    /// meanwhile.
     ///
     /// `by` is the client that asks. Without one, the change is the member's own.
     pub(crate) async fn change_members(
@@ -306,8 +314,8 @@ impl ClusterLink {
         }
     }
 
-    /// Promotes a learner to a voter. Asks the leader, because only the leader knows how much of the log the learner
-    /// has.
+    /// Promotes a learner to a voter. Asks the leader, because only the leader knows how much of
+    /// the log the learner has.
     pub(super) async fn promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
         let there = |leader| self.peers.promote(leader, id, by.clone());
         self.on_leader(there, || self.promote_here(id, by)).await
@@ -328,10 +336,10 @@ impl ClusterLink {
     async fn try_promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
         let (matched, commit) = self.driver.progress(id).await?;
         let check = |members: &Membership| {
-            // A learner that was added a moment ago may be in the membership but not yet among the leader's peers.
-            // Such a learner is not in sync, but it is not an unknown member either (scenario
-            // `promoted-too-soon`). The leader is not among its own peers. It has the whole log, and the change is
-            // rejected because the leader is a voter.
+            // A learner that was added a moment ago may be in the membership but not yet among the
+            // leader's peers. Such a learner is not in sync, but it is not an unknown member either
+            // (scenario `promoted-too-soon`). The leader is not among its own peers. It has the
+            // whole log, and the change is rejected because the leader is a voter.
             let member = members.members().find(|member| member.id == id);
             let absent = member.map(|member| if member.learner { Index(0) } else { commit });
             let strict = self.facts.limits.strict_reconfig;

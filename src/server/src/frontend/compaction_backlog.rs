@@ -1,12 +1,13 @@
 //! Limits how long backups defer the deletion of compacted rows.
 //!
-//! A compaction does not delete rows while a backup reads the store. A client that reads its backup too slowly loses it
-//! (`api/send_timeout.rs`), but the next one may begin before that. So without another limit, the deletion might never have
-//! its turn, and the store would only grow.
+//! A compaction does not delete rows while a backup reads the store. A client that reads its backup
+//! too slowly loses it (`api/send_timeout.rs`), but the next one may begin before that. So without
+//! another limit, the deletion might never have its turn, and the store would only grow.
 //!
-//! A deletion that has waited for [`BACKLOG_MAX`] is *overdue*. Then a client that reads nothing for [`PAUSE_MAX`] loses its
-//! backup, and new backups wait. A client that reads its backup without pauses keeps it. When nobody reads, the deletion has
-//! [`TURN_MAX`]. If that is not enough, for example because the disk is full, backups go on.
+//! A deletion that has waited for [`BACKLOG_MAX`] is *overdue*. Then a client that reads nothing
+//! for [`PAUSE_MAX`] loses its backup, and new backups wait. A client that reads its backup without
+//! pauses keeps it. When nobody reads, the deletion has [`TURN_MAX`]. If that is not enough, for
+//! example because the disk is full, backups go on.
 //!
 //! Left out: snapshots for other members. `driver/compaction_turn.rs` has their limits.
 
@@ -20,7 +21,8 @@ use mainstay_types::Revision;
 /// How long deletions wait for backups before they are overdue.
 const BACKLOG_MAX: Duration = Duration::from_secs(600);
 
-/// How long a client may read nothing while a deletion is overdue. New backups look as often whether it is their turn.
+/// How long a client may read nothing while a deletion is overdue. New backups look as often
+/// whether it is their turn.
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// How long new backups wait when no other one is left.
@@ -45,7 +47,8 @@ impl CompactionBacklog {
         self.update(held, store.finished_compaction(), now)
     }
 
-    /// `held` is the newest compaction, if somebody keeps rows of a compaction. `done` is the last complete one.
+    /// `held` is the newest compaction, if somebody keeps rows of a compaction. `done` is the last
+    /// complete one.
     fn update(&self, held: Option<Revision>, done: Option<Revision>, now: Instant) -> bool {
         let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         waiting.take_if(|it| done >= Some(it.compaction));

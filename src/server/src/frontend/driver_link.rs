@@ -1,5 +1,5 @@
-//! The link from one serving thread to the driver. It sends events, such as proposals and read barriers, and waits for the
-//! replies.
+//! The link from one serving thread to the driver. It sends events, such as proposals and read
+//! barriers, and waits for the replies.
 
 use std::sync::Arc;
 
@@ -106,7 +106,8 @@ impl DriverLink {
         self.submit(Origin::Internal, &command, command.encode(), Charge::default()).await
     }
 
-    /// Proposes a command without checking the quota and the disk space. `data` is its encoding, for which `charge` pays.
+    /// Proposes a command without checking the quota and the disk space. `data` is its encoding,
+    /// for which `charge` pays.
     pub(super) async fn submit(
         &self,
         of: Origin,
@@ -145,7 +146,8 @@ impl DriverLink {
         self.ask(|reply| Event::Read { reply: self.reply(reply) }).await
     }
 
-    /// Like [`DriverLink::read_barrier`], for a read of a client. In a cluster of one, it usually need not ask the driver.
+    /// Like [`DriverLink::read_barrier`], for a read of a client. In a cluster of one, it usually
+    /// need not ask the driver.
     pub(super) async fn read_barrier_for_client(&self) -> Result<(), ServeError> {
         if self.facts.status.borrow().barrier_is_open {
             return Ok(());

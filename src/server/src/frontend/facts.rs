@@ -1,4 +1,5 @@
-//! The member's data that the frontend reads: identity, limits, state and metrics. Nothing here waits.
+//! The member's data that the frontend reads: identity, limits, state and metrics. Nothing here
+//! waits.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! The interface for the services that clients call. A `Handle` is not generic, and cloning it is cheap.
+//! The interface for the services that clients call. A `Handle` is not generic, and cloning it is
+//! cheap.
 //!
-//! Invariant: a method that reads or changes data needs a [`Caller`], and only [`Handle::admit`] creates one. So a
-//! service that forgets the checks before a request does not compile. The services have no other way to the store,
-//! the watch hub and the machine.
+//! Invariant: a method that reads or changes data needs a [`Caller`], and only [`Handle::admit`]
+//! creates one. So a service that forgets the checks before a request does not compile. The
+//! services have no other way to the store, the watch hub and the machine.
 
 use std::sync::Arc;
 
@@ -48,7 +49,8 @@ const LEASE_KEYS_MAX: usize = 100;
 /// The keys of a lease are read on another thread if they need more memory than this.
 const INLINE_LEASE_BYTES: usize = 32 << 10;
 
-/// From this number of alarms on, clients may raise only the known kinds for the cluster's members. Each status lists all alarms.
+/// From this number of alarms on, clients may raise only the known kinds for the cluster's members.
+/// Each status lists all alarms.
 const ALARMS_MAX: usize = 32;
 
 /// Checks that a user may do something with all keys of a lease.
@@ -56,8 +58,8 @@ type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Rej
 
 /// The sender of a request that passed [`Handle::admit`].
 ///
-/// A caller has credentials instead of an identity. A stream may stay open for a long time, so each of its requests is
-/// checked against the user's current permissions.
+/// A caller has credentials instead of an identity. A stream may stay open for a long time, so each
+/// of its requests is checked against the user's current permissions.
 #[derive(Clone, Debug)]
 pub struct Caller {
     credentials: Credentials,
@@ -121,7 +123,8 @@ impl Handle {
         let is_new = authentication.made_at(credentials).is_some_and(|at| at > finished())
             || authentication.is_ahead(credentials, || auth().revision());
         if is_new && auth().is_enabled() {
-            // Another member issued this token a moment ago, and the driver here has not caught up yet.
+            // Another member issued this token a moment ago, and the driver here has not caught up
+            // yet.
             self.local.read_barrier().await?;
         }
         Ok(Caller {
@@ -131,10 +134,12 @@ impl Handle {
         })
     }
 
-    /// Waits for a new leader, until one election timeout has passed since this member lost the last one.
+    /// Waits for a new leader, until one election timeout has passed since this member lost the
+    /// last one.
     ///
-    /// NB: A leader that stops sends its clients away just before it transfers leadership. So they arrive at the other members
-    /// during that election. If its watch is rejected, kube-apiserver drops its cache and ends the watches of all its clients.
+    /// NB: A leader that stops sends its clients away just before it transfers leadership. So they
+    /// arrive at the other members during that election. If its watch is rejected, kube-apiserver
+    /// drops its cache and ends the watches of all its clients.
     async fn election_succeeds(&self) -> bool {
         let mut status = self.watch_status();
         let Some(lost) = status.borrow().leader_lost else { return false };
@@ -157,8 +162,8 @@ impl Handle {
         authentication.identify(&caller.credentials, auth, self.local.runtime())
     }
 
-    /// Returns a caller that remains the same user for the rest of a long call about a range. A token may expire while the
-    /// call waits. The user's permissions still apply to each operation.
+    /// Returns a caller that remains the same user for the rest of a long call about a range. A
+    /// token may expire while the call waits. The user's permissions still apply to each operation.
     ///
     /// # Errors
     /// When the caller's token is not valid, or the caller may not read the range.
@@ -172,8 +177,8 @@ impl Handle {
         Ok(Caller { credentials, ..caller.clone() })
     }
 
-    /// Rejects a caller without permission. Returns the users and roles that the decision is based on, for
-    /// [`Handle::still_permit`].
+    /// Rejects a caller without permission. Returns the users and roles that the decision is based
+    /// on, for [`Handle::still_permit`].
     fn permit(
         &self,
         caller: &Caller,
@@ -185,9 +190,9 @@ impl Handle {
         Ok(auth)
     }
 
-    /// Checks the caller again after a read if users or roles have changed since the first check. The read may have
-    /// returned data that was written after the change. A caller who has the permission now could read the same data
-    /// again, so the read need not be repeated.
+    /// Checks the caller again after a read if users or roles have changed since the first check.
+    /// The read may have returned data that was written after the change. A caller who has the
+    /// permission now could read the same data again, so the read need not be repeated.
     fn still_permit(
         &self,
         caller: &Caller,
@@ -223,8 +228,8 @@ impl Handle {
         if is_corrupt { Err(ServeError::CorruptMember) } else { Ok(()) }
     }
 
-    /// Returns the operations for administrators. This check uses the users that this member knows, which may be outdated. So
-    /// each operation is authorised again in log order.
+    /// Returns the operations for administrators. This check uses the users that this member knows,
+    /// which may be outdated. So each operation is authorised again in log order.
     ///
     /// # Errors
     /// When the caller is not an administrator.
@@ -245,11 +250,13 @@ impl Handle {
         Ok(auth.principal(who.user))
     }
 
-    /// Authorises an administrator's operation that does not go through the log. The result is that of [`Handle::permit`].
+    /// Authorises an administrator's operation that does not go through the log. The result is that
+    /// of [`Handle::permit`].
     ///
-    /// The read barrier makes the check see every acknowledged change of users. But an operator must be able to examine and
-    /// back up a cluster that has lost its quorum. So a member with authentication off continues if no leader responds. Until
-    /// that member learns of a change, anybody can read its keys with a serializable request anyway.
+    /// The read barrier makes the check see every acknowledged change of users. But an operator
+    /// must be able to examine and back up a cluster that has lost its quorum. So a member with
+    /// authentication off continues if no leader responds. Until that member learns of a change,
+    /// anybody can read its keys with a serializable request anyway.
     pub(super) async fn permit_local_admin(
         &self,
         caller: &Caller,
@@ -286,7 +293,8 @@ impl Handle {
         auth.user(&who.user).map(|_| who.user)
     }
 
-    /// Rejects a caller who has not authenticated, before costly work. This member may lag, so it catches up before it rejects.
+    /// Rejects a caller who has not authenticated, before costly work. This member may lag, so it
+    /// catches up before it rejects.
     ///
     /// # Errors
     /// When authentication is on and the caller has not authenticated.
@@ -342,7 +350,8 @@ impl Handle {
         self.local.runtime()
     }
 
-    /// Returns a receiver that is notified of another leader, another role, and the end of this member.
+    /// Returns a receiver that is notified of another leader, another role, and the end of this
+    /// member.
     pub fn watch_status(&self) -> latest::Receiver<NodeStatus> {
         self.local.watch_status()
     }
@@ -382,11 +391,12 @@ impl Handle {
         })
     }
 
-    /// Reads a range. A linearizable read first waits until this member has applied everything that was committed
-    /// when the read came in.
+    /// Reads a range. A linearizable read first waits until this member has applied everything that
+    /// was committed when the read came in.
     ///
-    /// The size of a result is unknown before it is read. So if its first batch does not fit into the budget, that is dropped, and
-    /// read again when there is room. The charge covers the result, or the first chunk of a long one.
+    /// The size of a result is unknown before it is read. So if its first batch does not fit into
+    /// the budget, that is dropped, and read again when there is room. The charge covers the
+    /// result, or the first chunk of a long one.
     ///
     /// # Errors
     /// When the store rejects the range, or when the wait fails.
@@ -433,10 +443,12 @@ impl Handle {
         }
     }
 
-    /// Recognises the read with which Kubernetes learns the current revision, and reports this revision to the watcher that will be
-    /// awaited next. That watcher may be on any member, because clients spread their calls over all endpoints.
+    /// Recognises the read with which Kubernetes learns the current revision, and reports this
+    /// revision to the watcher that will be awaited next. That watcher may be on any member,
+    /// because clients spread their calls over all endpoints.
     ///
-    /// The read asks for one missing key with a limit of 1. Other clients set no limit for one key, so their reads cost nothing extra.
+    /// The read asks for one missing key with a limit of 1. Other clients set no limit for one key,
+    /// so their reads cost nothing extra.
     fn push_progress(&self, range: &Range, outcome: &RangeOutcome) {
         const KEY_BYTES_MAX: usize = 512;
         if let Range { range: KeyRange::One(key), limit: 1, revision: ..=0, .. } = range
@@ -448,8 +460,8 @@ impl Handle {
         }
     }
 
-    /// Reads one piece of a longer response. It does not wait for a read barrier, and metrics do not count it as a
-    /// request.
+    /// Reads one piece of a longer response. It does not wait for a read barrier, and metrics do
+    /// not count it as a request.
     ///
     /// # Errors
     /// When the store rejects the range, or the caller may not read it.
@@ -472,7 +484,8 @@ impl Handle {
         Ok(page)
     }
 
-    /// Runs a few milliseconds of work on a background thread. It may be one piece of a longer task.
+    /// Runs a few milliseconds of work on a background thread. It may be one piece of a longer
+    /// task.
     ///
     /// # Errors
     /// When the member stops, or the work failed.
@@ -509,8 +522,8 @@ impl Handle {
         self.local.resources().background().job(caller.origin, work).await
     }
 
-    /// Carries out a transaction. A transaction that only reads uses this member's store and does not go through
-    /// the log.
+    /// Carries out a transaction. A transaction that only reads uses this member's store and does
+    /// not go through the log.
     ///
     /// # Errors
     /// As for [`Handle::propose`] and [`Handle::range`].
@@ -580,9 +593,10 @@ impl Handle {
 
     /// Proposes a command and returns its outcome. The machine checks the caller's permissions.
     ///
-    /// Users or roles may change before the command is applied. Then the machine rejects it, because the identity in it
-    /// is outdated. A rejected command has no effect. So if the caller's credentials are still valid, the member proposes the
-    /// command again with the new identity. A signed token keeps its identity, so its user has to authenticate again.
+    /// Users or roles may change before the command is applied. Then the machine rejects it,
+    /// because the identity in it is outdated. A rejected command has no effect. So if the caller's
+    /// credentials are still valid, the member proposes the command again with the new identity. A
+    /// signed token keeps its identity, so its user has to authenticate again.
     ///
     /// # Errors
     /// As for [`LocalMember::propose`], and when the caller has no permission.
@@ -600,7 +614,8 @@ impl Handle {
         }
         let (mut credential, mut who) = identify(&auth)?;
         loop {
-            // A member of an earlier release would take such a command without a user for that of a member.
+            // A member of an earlier release would take such a command without a user for that of a
+            // member.
             auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
             let (of, sender) = (caller.origin, Sender::Client { credential });
             let driver = self.local.driver();
@@ -642,7 +657,8 @@ impl Handle {
     /// Authenticates a user and returns a token.
     ///
     /// # Errors
-    /// When authentication is off, when user or password is wrong, or when no leader responds in time.
+    /// When authentication is off, when user or password is wrong, or when no leader responds in
+    /// time.
     pub async fn authenticate(
         &self,
         caller: &Caller,
@@ -732,7 +748,8 @@ impl Handle {
     /// Starts a backup of the newest state that this member has.
     ///
     /// # Errors
-    /// When the store is damaged, when the member stops, or when the caller is not an administrator.
+    /// When the store is damaged, when the member stops, or when the caller is not an
+    /// administrator.
     pub async fn backup(&self, caller: &Caller) -> Result<BackupStream, ServeError> {
         self.check_not_corrupt()?;
         let auth = self.permit_local_admin(caller).await?;
@@ -748,7 +765,8 @@ impl Handle {
 
     /// Ends a lease and deletes its keys.
     ///
-    /// Renewals of the lease wait until the entry is applied. So a caller without permission must not get it into the log.
+    /// Renewals of the lease wait until the entry is applied. So a caller without permission must
+    /// not get it into the log.
     ///
     /// # Errors
     /// As for [`Handle::propose`].
@@ -763,7 +781,8 @@ impl Handle {
         self.propose(caller, Op::LeaseRevoke { id }).await
     }
 
-    /// Renews a lease and returns its TTL in seconds, or 0 if there is no such lease. The leader decides.
+    /// Renews a lease and returns its TTL in seconds, or 0 if there is no such lease. The leader
+    /// decides.
     ///
     /// # Errors
     /// When no leader responds in time, or the caller may not write the lease's keys.
@@ -772,10 +791,11 @@ impl Handle {
         self.local.cluster().lease_renew(id).await
     }
 
-    /// Rejects a caller without permission for all keys of some leases. The result is that of [`Handle::permit`].
+    /// Rejects a caller without permission for all keys of some leases. The result is that of
+    /// [`Handle::permit`].
     ///
-    /// The check of a lease reads one key for each permission of the user. If these are many keys, another thread reads them
-    /// in chunks.
+    /// The check of a lease reads one key for each permission of the user. If these are many keys,
+    /// another thread reads them in chunks.
     async fn permit_leases(
         &self,
         caller: &Caller,
@@ -817,16 +837,16 @@ impl Handle {
     ) -> Result<Option<(LeaseInfo, u64)>, ServeError> {
         self.anybody(caller)?;
         let left = self.local.cluster().lease_remaining(id).await?;
-        // The remaining time came from the leader's clock. This member reads the lease itself, so its state must
-        // be at least as new.
+        // The remaining time came from the leader's clock. This member reads the lease itself, so
+        // its state must be at least as new.
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
         self.check_not_fenced()?;
         Ok(left.and_then(|millis| Some((self.local.reader().lease(id)?, millis))))
     }
 
-    /// Returns the keys that are attached to a lease, in byte order, and the charge for a response with them. Returns `None` if
-    /// the lease has ended meanwhile.
+    /// Returns the keys that are attached to a lease, in byte order, and the charge for a response
+    /// with them. Returns `None` if the lease has ended meanwhile.
     ///
     /// # Errors
     /// When the caller may not read them, or gets no memory for them.
@@ -865,10 +885,12 @@ impl Handle {
         Ok(self.local.reader().lease(id).filter(|now| now.mark == lease.mark).map(|_| found))
     }
 
-    /// Returns the ids of all leases. The one that ends first comes first, as far as this member knows.
+    /// Returns the ids of all leases. The one that ends first comes first, as far as this member
+    /// knows.
     ///
     /// # Errors
-    /// When no leader responds in time, or the caller may not read all keys that are attached to leases.
+    /// When no leader responds in time, or the caller may not read all keys that are attached to
+    /// leases.
     pub async fn leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, ServeError> {
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
@@ -893,8 +915,8 @@ impl Handle {
 
 /// Checks the permission again before each message of a long response.
 ///
-/// The response outlives the expiry of its token and changes to other users. It ends when its user is deleted, gets another
-/// password, or loses the permission.
+/// The response outlives the expiry of its token and changes to other users. It ends when its user
+/// is deleted, gets another password, or loses the permission.
 pub struct StreamGuard {
     handle: Handle,
     caller: Caller,
@@ -914,7 +936,8 @@ impl StreamGuard {
         if auth.verify(&self.user).and_then(|who| check(&auth, &who)).is_ok() {
             return Ok(());
         }
-        // A certificate may still identify the caller, for example if authentication was off at the start.
+        // A certificate may still identify the caller, for example if authentication was off at the
+        // start.
         self.handle.permit(&self.caller, check).map(drop)
     }
 }

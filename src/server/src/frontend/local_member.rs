@@ -1,5 +1,6 @@
-//! The interface for the member's own tasks: the start, the disk space check, probes, metrics and calls from other members.
-//! The services for clients use a [`Handle`](super::Handle), which checks the caller.
+//! The interface for the member's own tasks: the start, the disk space check, probes, metrics and
+//! calls from other members. The services for clients use a [`Handle`](super::Handle), which checks
+//! the caller.
 //!
 //! A [`LocalMember`] connects four parts:
 //! - [`Facts`] has what can be read without waiting.
@@ -33,13 +34,14 @@ use crate::driver::leases::LEASES_PER_PAGE;
 /// The time between two checks whether compacted rows are gone.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);
 
-/// How long a physical compaction waits for others that read its rows. Short reads end in this time.
+/// How long a physical compaction waits for others that read its rows. Short reads end in this
+/// time.
 const COMPACTION_HELD_MAX: Duration = Duration::from_secs(1);
 
 /// A running member, as one serving thread uses it.
 ///
-/// NB: Each request clones this pointer. If all threads cloned the same one, they would contend for its reference count. So
-/// each thread has a pointer of its own.
+/// NB: Each request clones this pointer. If all threads cloned the same one, they would contend for
+/// its reference count. So each thread has a pointer of its own.
 #[derive(Clone)]
 pub struct LocalMember(Arc<Parts>);
 
@@ -64,7 +66,8 @@ impl WeakMember {
 }
 
 impl LocalMember {
-    /// Returns the interface for each thread that serves clients. The member's own tasks use the first one.
+    /// Returns the interface for each thread that serves clients. The member's own tasks use the
+    /// first one.
     pub(crate) fn for_threads(
         runtime: &Runtime,
         facts: &Arc<Facts>,
@@ -172,7 +175,8 @@ impl LocalMember {
         self.facts().status.borrow().clone()
     }
 
-    /// Returns a receiver that is notified of another leader, another role, and the end of this member.
+    /// Returns a receiver that is notified of another leader, another role, and the end of this
+    /// member.
     pub fn watch_status(&self) -> latest::Receiver<NodeStatus> {
         self.facts().status.clone()
     }
@@ -188,9 +192,9 @@ impl LocalMember {
     /// Proposes a command of the member itself, which needs no permission. Returns its outcome.
     ///
     /// # Errors
-    /// [`ServeError::TooLarge`] comes before anything is proposed. After [`ServeError::Timeout`] and
-    /// [`ServeError::Stopped`], the command may still be applied. A write is rejected when the store has reached
-    /// its quota or the disk is nearly full.
+    /// [`ServeError::TooLarge`] comes before anything is proposed. After [`ServeError::Timeout`]
+    /// and [`ServeError::Stopped`], the command may still be applied. A write is rejected when the
+    /// store has reached its quota or the disk is nearly full.
     pub async fn propose(&self, op: Op) -> Result<Outcome, ServeError> {
         self.driver().check_space(&op).await?;
         self.driver().submit_own(op).await
@@ -209,8 +213,9 @@ impl LocalMember {
         self.driver().defragment().await
     }
 
-    /// Waits until the rows of every compaction so far are gone from this member's store. If somebody still reads them, they go
-    /// later. The caller does not wait for that, because the reader may be a client that has stalled.
+    /// Waits until the rows of every compaction so far are gone from this member's store. If
+    /// somebody still reads them, they go later. The caller does not wait for that, because the
+    /// reader may be a client that has stalled.
     ///
     /// # Errors
     /// When the member stops.
@@ -226,7 +231,8 @@ impl LocalMember {
             }
             if held >= COMPACTION_HELD_MAX {
                 info!(
-                    "compacted rows are deleted later, because a backup or another reader needs them"
+                    "compacted rows are deleted later, because a backup or another reader needs \
+                     them"
                 );
                 break;
             }
@@ -237,7 +243,8 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Returns the ids of all leases. The one that ends first comes first, as far as this member knows.
+    /// Returns the ids of all leases. The one that ends first comes first, as far as this member
+    /// knows.
     ///
     /// # Errors
     /// When the member stops.
@@ -260,8 +267,8 @@ impl LocalMember {
     }
 }
 
-/// Returns the remaining time of each lease according to the table, by id. It reads a few leases at a time, because no entry
-/// can be applied meanwhile.
+/// Returns the remaining time of each lease according to the table, by id. It reads a few leases at
+/// a time, because no entry can be applied meanwhile.
 fn lives(reader: &Reader) -> Vec<(LeaseId, Duration)> {
     let mut lives: Vec<(LeaseId, Duration)> = Vec::new();
     loop {

@@ -1,7 +1,9 @@
-//! The interfaces through which the rest of the server uses a member. They run on the threads that serve clients.
+//! The interfaces through which the rest of the server uses a member. They run on the threads that
+//! serve clients.
 //!
-//! The services for clients use a [`Handle`], which checks the caller. [`Admin`] has the operations for administrators. The
-//! member's own tasks use [`LocalMember`]. This module does not use protobuf or sockets.
+//! The services for clients use a [`Handle`], which checks the caller. [`Admin`] has the operations
+//! for administrators. The member's own tasks use [`LocalMember`]. This module does not use
+//! protobuf or sockets.
 
 mod admin;
 mod background;

@@ -1,7 +1,7 @@
 //! Decides whether the member can afford a command, and encodes it at its caller's expense.
 //!
-//! Nothing local may influence an entry's outcome. So every limit that depends on this member's memory applies here, before the command
-//! is proposed.
+//! Nothing local may influence an entry's outcome. So every limit that depends on this member's
+//! memory applies here, before the command is proposed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -22,7 +22,8 @@ use crate::common::ServeError;
 /// A transaction with more operations and compares is examined and encoded on another thread.
 const INLINE_OPS_MAX: usize = 128;
 
-/// A command of at most this size needs no charge. Its request pays for more, and the driver drops it at its next tick if that ends.
+/// A command of at most this size needs no charge. Its request pays for more, and the driver drops
+/// it at its next tick if that ends.
 const FREE_BYTES: usize = 512;
 /// Reading this many bytes takes about as long as writing one.
 const READ_BYTES_PER_WRITTEN: usize = 8;
@@ -33,7 +34,8 @@ const LEASE_SAMPLES: usize = 64;
 /// A lease counts as full for this long before it is weighed again.
 const FULL_LEASE_TIME: Duration = Duration::from_secs(1);
 
-/// An identity may have one of the [`LastLeases`] for each this many bytes of the pool. That is a sixteenth of them.
+/// An identity may have one of the [`LastLeases`] for each this many bytes of the pool. That is a
+/// sixteenth of them.
 const LAST_LEASE_BYTES: usize = 32 << 10;
 /// Each grant checks whether this many of the [`LastLeases`] have ended.
 const LAST_LEASES_CHECKED: usize = 64;
@@ -42,8 +44,9 @@ const GRANT_TIME: Duration = Duration::from_secs(5);
 
 /// Returns the encoded command, and the charge for applying it.
 ///
-/// The claim has paid for the encoding together with the request's message, and the charge keeps the claim open. NB: Do not reserve
-/// it here. Requests that hold the whole pool would wait for each other.
+/// The claim has paid for the encoding together with the request's message, and the charge keeps
+/// the claim open. NB: Do not reserve it here. Requests that hold the whole pool would wait for
+/// each other.
 pub(super) async fn encode(
     local: &LocalMember,
     caller: &Caller,
@@ -71,8 +74,8 @@ pub(super) async fn encode(
     if data.len() + cost <= FREE_BYTES {
         return Ok((data, Charge::default()));
     }
-    // A large entry borrows memory from outside the budget. The charge keeps a client from having many of them, and the
-    // driver weighs the proposal by it.
+    // A large entry borrows memory from outside the budget. The charge keeps a client from having
+    // many of them, and the driver weighs the proposal by it.
     let cost = if cost == 0 { 0 } else { cost.min(local.budget().request_bytes_max() / 4) };
     Ok((data, caller.claim.reserve(cost).await?))
 }
@@ -107,8 +110,9 @@ pub(super) async fn afford(
     }
 }
 
-/// Rejects a command that would add to the tables in memory while they fill their pool. Each table may have an eighth of the pool in
-/// any case. So a flood of leases does not keep users from logging in.
+/// Rejects a command that would add to the tables in memory while they fill their pool. Each table
+/// may have an eighth of the pool in any case. So a flood of leases does not keep users from
+/// logging in.
 pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Result<(), ServeError> {
     let (kind, name) = match op {
         Op::LeaseGrant { .. } => (0, "leases"),
@@ -146,17 +150,19 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
 
 /// The leases that this member has granted from the last eighth of the pool for tables.
 ///
-/// A lease has no owner, so nobody knows who has filled the rest. But each identity gets only a part of the last eighth. So a flood of
-/// grants leaves room for other clients.
+/// A lease has no owner, so nobody knows who has filled the rest. But each identity gets only a
+/// part of the last eighth. So a flood of grants leaves room for other clients.
 #[derive(Default)]
 pub(super) struct LastLeases {
-    /// Each lease with its identity and the time of its proposal. The front is the next one to look at.
+    /// Each lease with its identity and the time of its proposal. The front is the next one to look
+    /// at.
     leases: VecDeque<(LeaseId, Arc<str>, Instant)>,
     counts: BTreeMap<Arc<str>, usize>,
 }
 
 impl LastLeases {
-    /// Notes a lease, unless its identity has `most` of them. It first forgets some that have ended.
+    /// Notes a lease, unless its identity has `most` of them. It first forgets some that have
+    /// ended.
     fn admit(&mut self, local: &LocalMember, identity: Arc<str>, id: LeaseId, most: usize) -> bool {
         let now = local.runtime().now();
         for _ in 0..self.leases.len().min(LAST_LEASES_CHECKED) {
@@ -180,14 +186,16 @@ impl LastLeases {
 
 /// The leases that take no further keys, each with the time at which that was found.
 ///
-/// One entry deletes all keys of a lease, and nobody can reject an expiry. So a lease must not grow beyond what one entry may cost.
+/// One entry deletes all keys of a lease, and nobody can reject an expiry. So a lease must not grow
+/// beyond what one entry may cost.
 #[derive(Default)]
 pub(super) struct FullLeases(Mutex<BTreeMap<LeaseId, Instant>>);
 
 impl FullLeases {
     /// Rejects a write that makes the end of a full lease cost `added` more bytes.
     ///
-    /// Weighing a lease passes all its keys. So only random writes do it, about [`LEASE_SAMPLES`] while a lease fills.
+    /// Weighing a lease passes all its keys. So only random writes do it, about [`LEASE_SAMPLES`]
+    /// while a lease fills.
     async fn check(
         &self,
         local: &LocalMember,

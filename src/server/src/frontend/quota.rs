@@ -1,4 +1,5 @@
-//! Rejects writes that the store's quota or the disk has no space for. `common/disk_space.rs` has the rules.
+//! Rejects writes that the store's quota or the disk has no space for. `common/disk_space.rs` has
+//! the rules.
 
 use mainstay_store::cluster::alarms::NOSPACE;
 use mainstay_store::command::{AlarmAction, Op, Put, Rejection, Txn, TxnOp};
@@ -7,13 +8,15 @@ use tracing::warn;
 use super::{DriverLink, Facts};
 use crate::common::ServeError;
 
-/// Returns the size at which the store accepts no further data: its quota, or the end of its address space.
+/// Returns the size at which the store accepts no further data: its quota, or the end of its
+/// address space.
 pub(crate) fn quota(facts: &Facts) -> u64 {
     let most = facts.reader.store().storage().bytes_max();
     facts.limits.quota_bytes.map_or(most, |quota| quota.min(most))
 }
 
-/// The bytes that a put counts against the quota in addition to its key and value. The number is etcd's.
+/// The bytes that a put counts against the quota in addition to its key and value. The number is
+/// etcd's.
 const PUT_OVERHEAD_BYTES: u64 = 256;
 
 /// The bytes that a new lease counts against the quota. The number is etcd's.
@@ -47,8 +50,8 @@ fn txn_cost(txn: &Txn) -> u64 {
     branch(&txn.success).max(branch(&txn.failure))
 }
 
-/// Rejects a write that would exceed the store's quota, or that this member's disk has no space for. In both
-/// cases, it also raises the alarm, so that every member rejects writes.
+/// Rejects a write that would exceed the store's quota, or that this member's disk has no space
+/// for. In both cases, it also raises the alarm, so that every member rejects writes.
 pub(super) async fn check_write(
     facts: &Facts,
     driver: &DriverLink,

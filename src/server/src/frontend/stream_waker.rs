@@ -32,8 +32,8 @@ impl Wake for StreamWaker {
     }
 }
 
-/// Wakes streams, a few at a time. One write can concern thousands of streams. If all of them were woken at once, every
-/// request on the same thread would wait until all of them are served.
+/// Wakes streams, a few at a time. One write can concern thousands of streams. If all of them were
+/// woken at once, every request on the same thread would wait until all of them are served.
 pub(crate) async fn wake_round_robin(mut due: Due) {
     let mut streams = Vec::with_capacity(WOKEN_TOGETHER);
     while due.recv_many(&mut streams, WOKEN_TOGETHER).await > 0 {

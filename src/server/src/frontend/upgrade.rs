@@ -1,7 +1,9 @@
-//! Asks the members for their format levels, and decides whether the cluster may be raised ([`level`]).
+//! Asks the members for their format levels, and decides whether the cluster may be raised
+//! ([`level`]).
 //!
-//! No supported level is stored, because a member may come back with another release at any time. So each decision asks all
-//! members again. A member that goes back just after its response stops at the entry, and loses nothing.
+//! No supported level is stored, because a member may come back with another release at any time.
+//! So each decision asks all members again. A member that goes back just after its response stops
+//! at the entry, and loses nothing.
 
 use futures_util::future::join_all;
 use mainstay_store::cluster::level;
@@ -60,7 +62,8 @@ impl UpgradeStatus {
         Self { members: join_all(asked).await, level: membership.level() }
     }
 
-    /// Returns the level to which the cluster can be raised. It is the current one if no member supports more.
+    /// Returns the level to which the cluster can be raised. It is the current one if no member
+    /// supports more.
     ///
     /// # Errors
     /// If some members support a higher level, and others do not or have not responded.

@@ -28,9 +28,9 @@ pub enum WatchError {
 
 /// One stream of watchers. Its watchers end when it is dropped.
 ///
-/// Invariant: the stream delivers an event only if its user may read it at that moment. A change of permissions is
-/// applied before any later event is published. So the stream checks the permissions after it has taken events,
-/// and drops the events of a watcher that has lost its permission.
+/// Invariant: the stream delivers an event only if its user may read it at that moment. A change of
+/// permissions is applied before any later event is published. So the stream checks the permissions
+/// after it has taken events, and drops the events of a watcher that has lost its permission.
 ///
 /// The stream holds no lock between two calls.
 pub struct WatchStream {
@@ -45,13 +45,15 @@ pub struct WatchStream {
 
 /// A task that waits for the memory of the next events. It ends when this is dropped.
 ///
-/// NB: The stream's own task cannot do that. While its client does not read, it would block all who wait behind it.
+/// NB: The stream's own task cannot do that. While its client does not read, it would block all who
+/// wait behind it.
 struct Wait {
     need: Need,
     granted: oneshot::Receiver<Result<Charge, Shortage>>,
 }
 
-/// Waits for memory, however long it takes. Fails only if the bytes do not fit beside those that the stream keeps.
+/// Waits for memory, however long it takes. Fails only if the bytes do not fit beside those that
+/// the stream keeps.
 async fn reserve_patiently(
     clock: &Runtime,
     claim: &Claim,
@@ -73,7 +75,8 @@ async fn reserve_patiently(
 /// The basis of the last check of the stream's permissions.
 #[derive(Default)]
 struct AuthState {
-    /// The user, if one has authenticated. It is stored because a token may expire before the watchers end.
+    /// The user, if one has authenticated. It is stored because a token may expire before the
+    /// watchers end.
     user: Option<Known>,
     /// Whether authentication was on, and the auth revision.
     by: (bool, u64),
@@ -98,7 +101,8 @@ impl WatchStream {
         self.handle.local.resources().hub()
     }
 
-    /// Locks the hub for a request of the client. The response will not be older than anything that the client has read here.
+    /// Locks the hub for a request of the client. The response will not be older than anything that
+    /// the client has read here.
     fn hub_for_request(&self) -> MutexGuard<'_, Hub> {
         let stored = self.handle.local.reader().revision();
         let mut hub = self.hub();
@@ -146,7 +150,8 @@ impl WatchStream {
         self.auth_state.lock().expect("a panic with this lock held ends the process")
     }
 
-    /// Ends a watcher, and returns the member's revision. Returns `None` if there is no such watcher.
+    /// Ends a watcher, and returns the member's revision. Returns `None` if there is no such
+    /// watcher.
     pub fn cancel(&self, watch_id: i64) -> Option<Revision> {
         let mut hub = self.hub_for_request();
         hub.cancel(self.id, watch_id).then(|| hub.newest())
@@ -165,10 +170,12 @@ impl WatchStream {
         reserve_patiently(self.handle.runtime(), self.claim(), bytes).await
     }
 
-    /// Takes up to about `bytes_max` bytes of due events and reports. Also returns the watchers that have just
-    /// ended, because their user may not read their range any more, or because a revision is too large for the budget.
+    /// Takes up to about `bytes_max` bytes of due events and reports. Also returns the watchers
+    /// that have just ended, because their user may not read their range any more, or because a
+    /// revision is too large for the budget.
     ///
-    /// If memory is short, the stream is woken when there is some. It loses events if this future is dropped.
+    /// If memory is short, the stream is woken when there is some. It loses events if this future
+    /// is dropped.
     pub async fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, ServeError)>) {
         let (mut taken, too_large, unreadable) = self.take_with_memory(bytes_max);
         let mut ended = self.recheck_permissions().await;
@@ -230,7 +237,8 @@ impl WatchStream {
         Wait { need, granted }
     }
 
-    /// Ends the watchers that have lost their permission, if permissions have changed. Their ids are ascending.
+    /// Ends the watchers that have lost their permission, if permissions have changed. Their ids
+    /// are ascending.
     async fn recheck_permissions(&self) -> Vec<(i64, ServeError)> {
         let auth = self.handle.local.reader().auth();
         let who = {

@@ -1,13 +1,15 @@
 //! Decides which web pages may use a client port.
 //!
-//! A browser lets a page read the responses of another server only if that server allows it (CORS, `--cors`). The
-//! owner of a page can evade this rule with DNS rebinding. The page has a host name of its own, and its owner
-//! changes the address of that name to the address of this server. The browser still sends that name, so
-//! `--host-whitelist` can reject it. With TLS, the certificate prevents this attack.
+//! A browser lets a page read the responses of another server only if that server allows it (CORS,
+//! `--cors`). The owner of a page can evade this rule with DNS rebinding. The page has a host name
+//! of its own, and its owner changes the address of that name to the address of this server. The
+//! browser still sends that name, so `--host-whitelist` can reject it. With TLS, the certificate
+//! prevents this attack.
 //!
 //! gRPC requests are not checked, because a browser cannot send them.
 //!
-//! [`reject_names`] rejects calls of the JSON gateway whose client expects that its certificate signs it in.
+//! [`reject_names`] rejects calls of the JSON gateway whose client expects that its certificate
+//! signs it in.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,8 +45,8 @@ pub fn restrict(routes: Router, origins: &BTreeSet<String>, hosts: &BTreeSet<Str
 /// The paths of the JSON gateway.
 const GATEWAY: [&str; 2] = ["/v3/", "/v3beta/"];
 
-/// Rejects calls of the JSON gateway with a certificate that has a common name, while authentication is on. The gateway
-/// does not use that name, so the call would have no user.
+/// Rejects calls of the JSON gateway with a certificate that has a common name, while
+/// authentication is on. The gateway does not use that name, so the call would have no user.
 pub fn reject_names(routes: Router, local: LocalMember) -> Router {
     routes.layer(from_fn(move |request: Request, next: Next| {
         let named = request.extensions().get::<PeerIdentity>();
@@ -55,7 +57,8 @@ pub fn reject_names(routes: Router, local: LocalMember) -> Router {
             if !rejected {
                 return next.run(request).await;
             }
-            let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
+            let text = "CommonName of client sending a request against gateway will be ignored \
+                        and not used as expected\n";
             let headers = [(header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
             (StatusCode::BAD_REQUEST, headers, text).into_response()
         }
@@ -88,8 +91,8 @@ impl Access {
         response
     }
 
-    /// Returns the value of the header that allows the page to read the response, or `None` if the page may not
-    /// read it.
+    /// Returns the value of the header that allows the page to read the response, or `None` if the
+    /// page may not read it.
     fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if self.origins.contains(ALL) {
             return Some(HeaderValue::from_static(ALL));
@@ -117,8 +120,9 @@ fn host(request: &Request) -> &str {
 
 fn misdirected(host: &str) -> Response {
     let text = format!(
-        "This server does not accept requests for the host {host:?}, because another site may use that name to reach it \
-         (DNS rebinding, CVE-2018-5702).\n\nEither use TLS, or start the server with --host-whitelist={host}\n"
+        "This server does not accept requests for the host {host:?}, because another site may use \
+         that name to reach it (DNS rebinding, CVE-2018-5702).\n\nEither use TLS, or start the \
+         server with --host-whitelist={host}\n"
     );
     (StatusCode::MISDIRECTED_REQUEST, [(header::X_CONTENT_TYPE_OPTIONS, "nosniff")], text)
         .into_response()

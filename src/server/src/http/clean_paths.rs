@@ -1,7 +1,8 @@
 //! Redirects requests whose path has superfluous slashes or dots, as etcd does.
 //!
-//! Programs often add a path such as `/health` to a URL that already ends with a slash. Then they ask for `//health`. The
-//! status 307 tells the client to send the same request again, with its method and body, to the right path.
+//! Programs often add a path such as `/health` to a URL that already ends with a slash. Then they
+//! ask for `//health`. The status 307 tells the client to send the same request again, with its
+//! method and body, to the right path.
 
 use std::fmt::Write;
 

@@ -1,11 +1,13 @@
-//! `/debug`: data about the process for a person who looks for a problem. Only client ports have these pages.
+//! `/debug`: data about the process for a person who looks for a problem. Only client ports have
+//! these pages.
 //!
 //! - `/debug/vars` has the names and the form of Go's `expvar`.
-//! - `/debug/requests` lists the gRPC methods with the numbers of their running and finished calls. It exists only
-//!   with `--log-level=debug`, as in etcd.
-//! - `/debug/pprof/` exists with `--enable-pprof` or `--log-level=debug`. The profiles of etcd come from the Go runtime,
-//!   which this program does not have. Instead, `/debug/pprof/threads?seconds=N` shows how much CPU time each
-//!   thread uses. The text of `/debug/pprof/profile` names the tool for a complete profile.
+//! - `/debug/requests` lists the gRPC methods with the numbers of their running and finished calls.
+//!   It exists only with `--log-level=debug`, as in etcd.
+//! - `/debug/pprof/` exists with `--enable-pprof` or `--log-level=debug`. The profiles of etcd come
+//!   from the Go runtime, which this program does not have. Instead,
+//!   `/debug/pprof/threads?seconds=N` shows how much CPU time each thread uses. The text of
+//!   `/debug/pprof/profile` names the tool for a complete profile.
 //!
 //! NB: These pages contain no keys, no values and no secrets from the command line.
 

@@ -12,7 +12,8 @@ use super::only_get;
 use crate::api::status;
 use crate::frontend::LocalMember;
 
-/// Finds all values of a query parameter. It does not decode percent signs, because probes only send plain words.
+/// Finds all values of a query parameter. It does not decode percent signs, because probes only
+/// send plain words.
 fn values<'q>(query: Option<&'q str>, name: &str) -> Vec<&'q str> {
     query
         .unwrap_or_default()

@@ -1,11 +1,13 @@
 //! `/metrics`: the state of a member in the text format of Prometheus.
 //!
-//! [`Metrics`] stores counters and histograms. All other values are read when a client requests the page.
+//! [`Metrics`] stores counters and histograms. All other values are read when a client requests the
+//! page.
 //!
-//! Names, types, labels and buckets are the same as in etcd. This includes oddities, for example gauges whose
-//! names end with `_total`.
+//! Names, types, labels and buckets are the same as in etcd. This includes oddities, for example
+//! gauges whose names end with `_total`.
 //!
-//! Some of etcd's metrics have no equivalent in Mainstay. They are absent, because a zero would suppress an alert:
+//! Some of etcd's metrics have no equivalent in Mainstay. They are absent, because a zero would
+//! suppress an alert:
 //! - the metrics of the Go runtime
 //! - etcd's old store and its proxy
 //! - the phases of a bbolt commit
@@ -95,7 +97,8 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
         recent,
     );
     let members = local.reader().members();
-    // A member that joins knows only a part of the membership, until it has applied its own addition.
+    // A member that joins knows only a part of the membership, until it has applied its own
+    // addition.
     let ever =
         members.member(local.id()).map(|_| members.members().count() + members.removed().count());
     page.gauge(
@@ -122,7 +125,8 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
     page.gauge("mainstay_disk_wait_seconds", help, seconds(waited));
     page.gauge(
         "mainstay_backup_last_timestamp_seconds",
-        "When the last backup was complete, since the Unix epoch. 0 if there was none since the start.",
+        "When the last backup was complete, since the Unix epoch. 0 if there was none since the \
+         start.",
         metrics.last_backup.get(),
     );
     let certificates = metrics.certificates.all();
@@ -239,7 +243,8 @@ fn requests(page: &mut Page, metrics: &Metrics) {
     page.histograms(
         (
             "etcd_server_apply_duration_seconds",
-            "How long it took to apply a command. Commands applied together share their time equally.",
+            "How long it took to apply a command. Commands applied together share their time \
+             equally.",
         ),
         metrics.applied.read().map(|(kind, ok, took)| {
             // etcd writes this one in lower case here, and only here.
@@ -479,7 +484,8 @@ fn compactions(page: &mut Page, metrics: &Metrics) {
     );
     page.gauge(
         "etcd_debugging_mvcc_db_compaction_last",
-        "When the last compaction ended, since the Unix epoch. 0 if there was none since the start.",
+        "When the last compaction ended, since the Unix epoch. 0 if there was none since the \
+         start.",
         compactions.last.get(),
     );
 }

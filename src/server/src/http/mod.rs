@@ -1,12 +1,14 @@
 //! The HTTP side of a port: health, version, metrics. gRPC requests do not reach this module.
 //!
-//! Kubelets and load balancers use `/health`, `/livez`, `/readyz`, `/version` and `/metrics`, so paths and messages
-//! are the same as in etcd. [`gateway`] serves the gRPC API as JSON, and [`access`] decides which web pages may
-//! use a client port. [`short_bodies`] makes sure that a client sees a response that comes early. [`clean_paths`]
-//! corrects paths such as `//health`. [`status`] is a page for people. [`stranded_etcd`] stops an etcd that has lost its quorum to Mainstay.
+//! Kubelets and load balancers use `/health`, `/livez`, `/readyz`, `/version` and `/metrics`, so
+//! paths and messages are the same as in etcd. [`gateway`] serves the gRPC API as JSON, and
+//! [`access`] decides which web pages may use a client port. [`short_bodies`] makes sure that a
+//! client sees a response that comes early. [`clean_paths`] corrects paths such as `//health`.
+//! [`status`] is a page for people. [`stranded_etcd`] stops an etcd that has lost its quorum to
+//! Mainstay.
 //!
-//! Invariant: a probe runs the same code as a client's request, with a real range and a real read barrier. So a
-//! member that cannot serve clients never reports that it is healthy.
+//! Invariant: a probe runs the same code as a client's request, with a real range and a real read
+//! barrier. So a member that cannot serve clients never reports that it is healthy.
 
 pub mod access;
 pub mod clean_paths;

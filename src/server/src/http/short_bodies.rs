@@ -1,7 +1,8 @@
 //! Reads the short body of a request before a route may respond to it.
 //!
-//! Some routes respond without the body, for example if they reject the request. HTTP/2 then resets the stream, and
-//! HTTP/1.1 closes the connection. Some clients (curl 7.88) lose the response if the reset arrives together with it.
+//! Some routes respond without the body, for example if they reject the request. HTTP/2 then resets
+//! the stream, and HTTP/1.1 closes the connection. Some clients (curl 7.88) lose the response if
+//! the reset arrives together with it.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -11,7 +12,8 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use mainstay_budget::Claim;
 
-/// The longest body that counts as short. The client of a longer one may still lose an early response.
+/// The longest body that counts as short. The client of a longer one may still lose an early
+/// response.
 const SHORT_BYTES: usize = 64 << 10;
 
 /// Lets these routes respond to a request only after its body has arrived, if that is short.
@@ -20,7 +22,8 @@ pub fn read_first(routes: Router) -> Router {
 }
 
 async fn respond(request: Request, next: Next) -> Response {
-    // NB: A body without a length can be a stream that waits for responses, for example one of the JSON gateway.
+    // NB: A body without a length can be a stream that waits for responses, for example one of the
+    // JSON gateway.
     let length = request.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|it| it.to_str().ok()?.parse::<usize>().ok());
     if !length.is_some_and(|length| (1..=SHORT_BYTES).contains(&length)) {

@@ -1,11 +1,13 @@
 //! Stops the members of etcd that a replacement has left behind.
 //!
-//! Once a majority runs Mainstay, the remaining members of etcd can never have a quorum again. They still accept
-//! connections, so their clients wait for ever instead of using a member that serves. Such an etcd keeps asking its peers
-//! for a Raft stream, and it exits if a peer responds with "410 Gone". It writes nothing about that to its data directory.
+//! Once a majority runs Mainstay, the remaining members of etcd can never have a quorum again. They
+//! still accept connections, so their clients wait for ever instead of using a member that serves.
+//! Such an etcd keeps asking its peers for a Raft stream, and it exits if a peer responds with "410
+//! Gone". It writes nothing about that to its data directory.
 //!
-//! Invariant: an etcd gets this response only after Mainstay has confirmed a quorum of the cluster that this etcd is a
-//! member of. So a member that waits stops nobody, and neither does one that was made a cluster of its own.
+//! Invariant: an etcd gets this response only after Mainstay has confirmed a quorum of the cluster
+//! that this etcd is a member of. So a member that waits stops nobody, and neither does one that
+//! was made a cluster of its own.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -19,8 +21,8 @@ use crate::frontend::LocalMember;
 /// Responds to etcd's request for a Raft stream.
 pub(super) async fn stream(State(local): State<LocalMember>, headers: HeaderMap) -> Response {
     let id = |name: &str| u64::from_str_radix(headers.get(name)?.to_str().ok()?, 16).ok();
-    // NB: After --force-new-cluster, a member can lead before it has applied the removal of the others. So the members
-    // are read behind the barrier.
+    // NB: After --force-new-cluster, a member can lead before it has applied the removal of the
+    // others. So the members are read behind the barrier.
     if let Some(from) = id("x-server-from")
         && id("x-etcd-cluster-id") == Some(local.cluster_id().0)
         && local.status().leader.is_some()

@@ -1,13 +1,14 @@
 //! Automatic compaction: the leader removes old history without a request from a client.
 //!
-//! Every member runs this task, but only the leader proposes compactions. Each one is an ordinary compaction that
-//! goes through the log. So a member that becomes the leader continues where the last leader stopped.
+//! Every member runs this task, but only the leader proposes compactions. Each one is an ordinary
+//! compaction that goes through the log. So a member that becomes the leader continues where the
+//! last leader stopped.
 //!
 //! There are two modes, and both follow etcd's schedule:
-//! - [`Retention::Period`] keeps the history of a duration. The member records its revision ten times in that
-//!   duration, or ten times an hour if the duration is longer. The first compaction comes after the whole
-//!   duration. Later ones come at most once an hour. Each one goes to the oldest recorded revision. A failed
-//!   compaction is repeated after the next record.
+//! - [`Retention::Period`] keeps the history of a duration. The member records its revision ten
+//!   times in that duration, or ten times an hour if the duration is longer. The first compaction
+//!   comes after the whole duration. Later ones come at most once an hour. Each one goes to the
+//!   oldest recorded revision. A failed compaction is repeated after the next record.
 //! - [`Retention::Revisions`] keeps a number of revisions. It compacts every five minutes.
 
 use std::collections::VecDeque;
@@ -139,8 +140,8 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// Runs a schedule with one new revision a minute, and returns the minutes and revisions of its compactions. Those
-    /// before the minute `failing` fail.
+    /// Runs a schedule with one new revision a minute, and returns the minutes and revisions of its
+    /// compactions. Those before the minute `failing` fail.
     fn compactions(retention: Retention, minutes: i64, failing: i64) -> Vec<(i64, i64)> {
         let start = Instant::default();
         let mut schedule = Schedule::new(retention, start);

@@ -1,10 +1,12 @@
 //! Automatic defragmentation: a member gives the free pages of its store back to the file system.
 //!
-//! The store reuses free pages, and the quota does not count them. So a copy is only worth its cost if the store will not need
-//! them again soon. The member makes one when more than half of the file has been free for half an hour. The pages that
-//! regular compactions free are in use again before that.
+//! The store reuses free pages, and the quota does not count them. So a copy is only worth its cost
+//! if the store will not need them again soon. The member makes one when more than half of the file
+//! has been free for half an hour. The pages that regular compactions free are in use again before
+//! that.
 //!
-//! Each member waits up to a quarter of an hour longer, by chance. So the disks of a quorum are rarely busy together.
+//! Each member waits up to a quarter of an hour longer, by chance. So the disks of a quorum are
+//! rarely busy together.
 
 use std::time::Duration;
 

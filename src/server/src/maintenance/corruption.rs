@@ -1,28 +1,31 @@
-//! Finds members whose keys differ from those of the others, although they have applied the same log.
+//! Finds members whose keys differ from those of the others, although they have applied the same
+//! log.
 //!
-//! Such a difference comes from a defect in the program or in the machine underneath. A damaged row usually does
-//! not get this far, because each row has a checksum.
+//! Such a difference comes from a defect in the program or in the machine underneath. A damaged row
+//! usually does not get this far, because each row has a checksum.
 //!
 //! There are two checks. Every member runs both tasks, but only the leader does anything:
-//! - [`Check::Keys`] hashes all keys at the newest revision (`--corrupt-check-time`). It is on by default. The members
-//!   hash in chunks that share a fair queue with client requests, and a large store is hashed less often ([`pause`]).
-//! - [`Check::Compactions`] compares the hashes that each member computes during a compaction (`CompactHashCheck`).
-//!   It costs almost nothing.
+//! - [`Check::Keys`] hashes all keys at the newest revision (`--corrupt-check-time`). It is on by
+//!   default. The members hash in chunks that share a fair queue with client requests, and a large
+//!   store is hashed less often ([`pause`]).
+//! - [`Check::Compactions`] compares the hashes that each member computes during a compaction
+//!   (`CompactHashCheck`). It costs almost nothing.
 //!
-//! Members with equal keys have equal hashes only at the same revision *and* the same compact revision. So an
-//! response with another compact revision is never compared. If there was a compaction during a round, the leader
-//! repeats the round.
+//! Members with equal keys have equal hashes only at the same revision *and* the same compact
+//! revision. So an response with another compact revision is never compared. If there was a
+//! compaction during a round, the leader repeats the round.
 //!
 //! The majority of the voters is right. Each member outside it gets the alarm CORRUPT, which names
 //! the member. Without a majority, the alarm names member 0, as in etcd. etcd's check of all keys
 //! always believes the leader.
 //!
-//! The status page cannot wait for the leader's next check. So a member with that page also compares the keys itself ([`observe`]),
-//! but it raises no alarm.
+//! The status page cannot wait for the leader's next check. So a member with that page also
+//! compares the keys itself ([`observe`]), but it raises no alarm.
 //!
 //! # The effects of the alarm
 //!
-//! The alarm is in the log. All members reject writes until it is cleared, as in etcd. In addition, the named member
+//! The alarm is in the log. All members reject writes until it is cleared, as in etcd. In addition,
+//! the named member
 //! - rejects reads and watches, and clients use another member;
 //! - gives leadership to another member;
 //! - sends its state to nobody.
@@ -56,7 +59,8 @@ const ROUNDS_MAX: usize = 3;
 /// The pause before a member that may not lead tries to give leadership away again.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
 
-/// The pause after a comparison is at least this many times as long as the leader needed for its hash.
+/// The pause after a comparison is at least this many times as long as the leader needed for its
+/// hash.
 const PAUSE_PER_HASH: u32 = 50;
 
 /// How often [`observe`] looks for new connections.
@@ -75,7 +79,8 @@ pub(crate) enum Check {
 }
 
 impl LocalMember {
-    /// Computes a hash for a connection. It does this in chunks, so that other long work can run in between.
+    /// Computes a hash for a connection. It does this in chunks, so that other long work can run in
+    /// between.
     ///
     /// # Errors
     /// When the member stops, or the store is damaged.
@@ -105,15 +110,16 @@ impl LocalMember {
         Some(copied).filter(|copied| *copied > self.repairs().record().confirmed)
     }
 
-    /// Hashes this member's keys for another member. Returns `None` if this member cannot compute that hash any more,
-    /// or not yet.
+    /// Hashes this member's keys for another member. Returns `None` if this member cannot compute
+    /// that hash any more, or not yet.
     ///
     /// # Errors
     /// When the member stops, when there is no leader, or when the store is damaged.
     pub async fn hash_for_peer(&self, of: HashOf) -> Result<Option<PeerHash>, ServeError> {
         let (HashOf::Revision(revision) | HashOf::Compaction(revision)) = of;
         if revision > self.reader().revision().0 {
-            // The other member has applied more of the log. After the barrier, this member has applied as much.
+            // The other member has applied more of the log. After the barrier, this member has
+            // applied as much.
             self.read_barrier().await?;
         }
         let store = self.reader().store();
@@ -178,10 +184,11 @@ pub(crate) async fn run(runtime: Runtime, local: LocalMember, check: Check, inte
     }
 }
 
-/// Publishes whether all voters have the same keys, or `None` while that is not known. A member that reconnects may have come
-/// back with other data, so it causes a new comparison.
+/// Publishes whether all voters have the same keys, or `None` while that is not known. A member
+/// that reconnects may have come back with other data, so it causes a new comparison.
 pub(crate) async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdict>)) {
-    // The connections at the last verdict, when that verdict ends, and when the member may hash again.
+    // The connections at the last verdict, when that verdict ends, and when the member may hash
+    // again.
     let start = member.runtime().now();
     let (mut compared, mut ends, mut rested) = (None, start, start);
     while let Some(local) = member.after(LOOK_INTERVAL).await {
@@ -213,7 +220,8 @@ pub(crate) async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdic
     }
 }
 
-/// Returns the time until the next comparison. It limits the share of CPU and disk time, however large the store is.
+/// Returns the time until the next comparison. It limits the share of CPU and disk time, however
+/// large the store is.
 pub(super) fn pause(interval: Duration, hashing: Duration) -> Duration {
     interval.max(hashing.saturating_mul(PAUSE_PER_HASH))
 }
@@ -345,8 +353,8 @@ async fn compare_keys(local: &LocalMember, hashing: &mut Duration) -> Result<(),
     Ok(())
 }
 
-/// Gets the hashes of all members at the newest revision, unless compactions prevent it. Adds the time for this member's hashes
-/// to `hashing`.
+/// Gets the hashes of all members at the newest revision, unless compactions prevent it. Adds the
+/// time for this member's hashes to `hashing`.
 pub(super) async fn hash_keys(
     local: &LocalMember,
     hashing: &mut Duration,
@@ -364,7 +372,8 @@ pub(super) async fn hash_keys(
         if !responses.are_complete() && compact != own.compact_revision {
             continue;
         }
-        // NB: If this member lacks the last writes of an idle cluster, all hashes at its revision are equal.
+        // NB: If this member lacks the last writes of an idle cluster, all hashes at its revision
+        // are equal.
         let is_idle = || local.reader().revision().0 == own.hash_revision;
         if responses.asked > 0 && responses.verdict() == Verdict::Equal && is_idle() {
             let mut next =
@@ -382,8 +391,8 @@ pub(super) async fn hash_keys(
     Ok(None)
 }
 
-/// Compares the hashes of the compactions after `verified`, newest first. A complete agreement about one compaction
-/// includes the older ones.
+/// Compares the hashes of the compactions after `verified`, newest first. A complete agreement
+/// about one compaction includes the older ones.
 async fn compare_compactions(local: &LocalMember, verified: &mut i64) -> Result<(), ServeError> {
     let mut checked = 0;
     for own in local.reader().store().compaction_hashes() {

@@ -1,4 +1,5 @@
-//! Checks the free disk space, and raises and clears the NOSPACE alarm. `common/disk_space.rs` has the rules.
+//! Checks the free disk space, and raises and clears the NOSPACE alarm. `common/disk_space.rs` has
+//! the rules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use crate::frontend::{LocalMember, WeakMember};
 /// The time between two checks of the disk.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The alarm is cleared when the store is below the quota by this part of the quota, or by this many bytes if that
-/// is less.
+/// The alarm is cleared when the store is below the quota by this part of the quota, or by this
+/// many bytes if that is less.
 const QUOTA_MARGIN_PART: u64 = 10;
 const QUOTA_MARGIN_BYTES: u64 = 64 << 20;
 
@@ -103,13 +104,15 @@ impl Watched {
             warn!(
                 bytes,
                 quota,
-                "a backup is larger than the quota; etcd would need a higher --quota-backend-bytes to restore it"
+                "a backup is larger than the quota; etcd would need a higher \
+                 --quota-backend-bytes to restore it"
             );
         }
         is_larger
     }
 
-    /// Raises or clears alarms, depending on the free space. Returns `None` once the member is gone.
+    /// Raises or clears alarms, depending on the free space. Returns `None` once the member is
+    /// gone.
     async fn act(&self, disk_space: &DiskSpace, turned: bool) -> Option<()> {
         let local = self.member.upgrade()?;
         let own = local.id();
@@ -124,7 +127,8 @@ impl Watched {
             }
             (true, true) => error!(
                 free,
-                "the disk is nearly full; the cluster goes on, and without this member once it is full"
+                "the disk is nearly full; the cluster goes on, and without this member once it is \
+                 full"
             ),
             (true, false) => info!(free, "there is room on the disk again"),
             (false, _) => {}
@@ -137,7 +141,8 @@ impl Watched {
             set(&local, AlarmAction::ActivateAutomatic, own.0).await;
         } else if !rejects && self.clears && is_automatic() {
             let used = local.reader().store().storage().quota_bytes();
-            // After a restart, the entries that are not applied yet may contain an operator's alarm.
+            // After a restart, the entries that are not applied yet may contain an operator's
+            // alarm.
             if used < clear_below(quota(local.facts()))
                 && local.read_barrier().await.is_ok()
                 && is_automatic()
@@ -163,9 +168,9 @@ async fn set(local: &LocalMember, action: AlarmAction, member: u64) -> bool {
     local.propose(Op::Alarm { action, member, alarm: NOSPACE }).await.is_ok()
 }
 
-/// Tells whether the cluster needs this member for its quorum. The result becomes true as soon as connections
-/// break. It becomes false only after the others have been connected for a while. So a short interruption does not
-/// change it back and forth.
+/// Tells whether the cluster needs this member for its quorum. The result becomes true as soon as
+/// connections break. It becomes false only after the others have been connected for a while. So a
+/// short interruption does not change it back and forth.
 fn needed(local: &LocalMember, was: bool) -> bool {
     let (members, reachable) = (local.reader().members(), local.cluster().reachable());
     if !members.voters().any(|id| id == local.id()) {

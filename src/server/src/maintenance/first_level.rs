@@ -1,8 +1,9 @@
 //! Raises a new cluster to the format level of its first stores.
 //!
-//! A new cluster creates its stores at the newest level, so that a large restore needs no conversion. Its log must still
-//! begin at the first level, because the initial members may run different releases. If most members have such a store, the
-//! cluster cannot go back to an older release anyway. So they propose its level as soon as all members support it.
+//! A new cluster creates its stores at the newest level, so that a large restore needs no
+//! conversion. Its log must still begin at the first level, because the initial members may run
+//! different releases. If most members have such a store, the cluster cannot go back to an older
+//! release anyway. So they propose its level as soon as all members support it.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ pub(crate) async fn run(mut member: Periodic) {
     while let Some(local) = member.after(pause).await
         && due(&local).is_some()
     {
-        // One entry is enough, so the leader comes first. But its store may have come from a snapshot.
+        // One entry is enough, so the leader comes first. But its store may have come from a
+        // snapshot.
         if local.status().leader == Some(local.id()) || pause == PAUSE.1 {
             // `upgrade status` shows what is in the way.
             let _ = attempt(&local, None).await;
@@ -46,7 +48,8 @@ pub(crate) async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result
     Ok(())
 }
 
-/// Tells whether most stores are ahead of the cluster. One may belong to a founder that came late to an older cluster.
+/// Tells whether most stores are ahead of the cluster. One may belong to a founder that came late
+/// to an older cluster.
 fn is_new(status: &UpgradeStatus, level: FormatLevel) -> bool {
     let ahead =
         status.members.iter().filter(|it| it.levels.as_ref().is_ok_and(|it| it.store >= level));

@@ -1,11 +1,13 @@
 //! Logs why this member cannot do its work.
 //!
-//! Some problems are events, such as a refused connection. The code that meets them logs them through a
-//! [`LogLimit`](mainstay_runtime::LogLimit). Other problems are states in which nothing happens: no leader is known, or a sync
-//! does not return. This module looks for such states once a second.
+//! Some problems are events, such as a refused connection. The code that meets them logs them
+//! through a [`LogLimit`](mainstay_runtime::LogLimit). Other problems are states in which nothing
+//! happens: no leader is known, or a sync does not return. This module looks for such states once a
+//! second.
 //!
-//! A problem gets a warning at its beginning, at each new reason, and after each [`REPEAT_INTERVAL`]. Every warning names the
-//! problem, the reason and the beginning. One line at the level `info` reports the end.
+//! A problem gets a warning at its beginning, at each new reason, and after each
+//! [`REPEAT_INTERVAL`]. Every warning names the problem, the reason and the beginning. One line at
+//! the level `info` reports the end.
 //!
 //! The same task notes which changes of the leader are no longer recent, for the metrics.
 
@@ -28,7 +30,8 @@ pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// The time between two looks at the member.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A batch of the store is slow if it takes longer. No request waits for it, but the changes collect in memory meanwhile.
+/// A batch of the store is slow if it takes longer. No request waits for it, but the changes
+/// collect in memory meanwhile.
 const STORE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A problem that one look has found.
@@ -94,7 +97,9 @@ fn no_leader(local: &LocalMember) -> Option<Found> {
         let missing = names(local, &missing);
         format!("no quorum: {reached} of {all} voters are connected, without {missing}")
     } else {
-        "a quorum seems connected, but no election succeeds; a disk, a process or the network may hang".to_owned()
+        "a quorum seems connected, but no election succeeds; a disk, a process or the network may \
+         hang"
+            .to_owned()
     };
     // An ordinary election takes up to two timeouts.
     let grace = local.limits().election_timeout * 2;

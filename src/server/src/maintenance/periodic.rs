@@ -7,7 +7,8 @@ use mainstay_runtime::{Runtime, latest};
 use crate::common::NodeStatus;
 use crate::frontend::{LocalMember, WeakMember};
 
-/// A task's access to the member. It keeps no part of the member alive, so a stopped member can close its store.
+/// A task's access to the member. It keeps no part of the member alive, so a stopped member can
+/// close its store.
 pub(crate) struct Periodic {
     runtime: Runtime,
     member: WeakMember,

@@ -8,15 +8,15 @@ use mainstay_config::Config;
 use mainstay_runtime::{Instant, Runtime};
 use tracing::{info, warn};
 
-/// The time limit for all lookups together, as in etcd. In Kubernetes, the name of a member can appear in DNS only
-/// after the member has started.
+/// The time limit for all lookups together, as in etcd. In Kubernetes, the name of a member can
+/// appear in DNS only after the member has started.
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pause after a failed lookup.
 const LOOKUP_RETRY: Duration = Duration::from_secs(1);
 
-/// Replaces the default advertised URLs if the member listens on all addresses. The default is `localhost`, which
-/// other machines cannot use.
+/// Replaces the default advertised URLs if the member listens on all addresses. The default is
+/// `localhost`, which other machines cannot use.
 pub(super) fn use_default_host(config: &mut Config, runtime: &Runtime) {
     if !config.needs_default_host() {
         return;

@@ -1,4 +1,5 @@
-//! Connects the parts of a member: store, log, Raft, watch hub, transport and the frontend for the services.
+//! Connects the parts of a member: store, log, Raft, watch hub, transport and the frontend for the
+//! services.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -31,8 +32,8 @@ use crate::transport::{Hello, Inbox, Transport};
 /// Each entry carries the boot number, so more bits would make the log larger.
 const BOOT_RANDOM_BITS: u32 = 24;
 
-/// A synced watcher that falls behind has at least this long to catch up before a compaction cancels it, and at most twice as
-/// long.
+/// A synced watcher that falls behind has at least this long to catch up before a compaction
+/// cancels it, and at most twice as long.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
 
 /// The parts that [`assemble`] makes, except the driver.
@@ -215,8 +216,8 @@ pub(super) fn silence(config: &Config) -> Silence {
     Silence { respond_within: config.peer_timeout(), ..Silence::default() }
 }
 
-/// Starts a task that sends old events to unsynced watchers. A worker reads them, because a revision may have
-/// many events.
+/// Starts a task that sends old events to unsynced watchers. A worker reads them, because a
+/// revision may have many events.
 fn start_catching_up(
     runtime: &Runtime,
     hub: &Arc<Mutex<Hub>>,

@@ -1,7 +1,8 @@
-//! The TLS settings of each side of a member: the client ports, the peer ports, and its own calls to peers.
+//! The TLS settings of each side of a member: the client ports, the peer ports, and its own calls
+//! to peers.
 //!
-//! A side gets TLS if one of its URLs begins with `https`. Its certificate comes from files, or this member signs
-//! one itself when the configuration asks for that.
+//! A side gets TLS if one of its URLs begins with `https`. Its certificate comes from files, or
+//! this member signs one itself when the configuration asks for that.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,7 +30,8 @@ impl Certificates {
         Self::load_for(config, runtime, None)
     }
 
-    /// Also demands that the certificates of all other members are valid for `domain`, and not for the names of their hosts.
+    /// Also demands that the certificates of all other members are valid for `domain`, and not for
+    /// the names of their hosts.
     pub(super) fn load_for(
         config: &Config,
         runtime: &Runtime,
@@ -38,7 +40,8 @@ impl Certificates {
         let platform = Platform::of(runtime);
         let wall = runtime.wall();
         let fixtures = config.data_dir.join("fixtures");
-        // The metrics ports use the certificate of the client ports, even if the client ports have no TLS.
+        // The metrics ports use the certificate of the client ports, even if the client ports have
+        // no TLS.
         let client_urls = [
             &config.listen_client_urls[..],
             &config.listen_client_http_urls[..],
@@ -108,7 +111,8 @@ impl Certificates {
     }
 }
 
-/// Returns whose certificates are accepted. As in etcd, this holds for connections in both directions.
+/// Returns whose certificates are accepted. As in etcd, this holds for connections in both
+/// directions.
 fn allowed(settings: &TlsSettings) -> Allowed {
     Allowed {
         crl_file: settings.crl_file.clone(),

@@ -1,8 +1,10 @@
-//! The ports for clients. This module determines which traffic each port serves, and whether it uses TLS.
+//! The ports for clients. This module determines which traffic each port serves, and whether it
+//! uses TLS.
 //!
-//! Normally, a port serves gRPC and HTTP. With `--listen-client-http-urls`, HTTP has separate ports, and the other
-//! ports serve only gRPC. Two URLs can have the same address, one with `http` and one with `https`. Then one port
-//! serves both, and it recognises TLS by the first byte of a connection.
+//! Normally, a port serves gRPC and HTTP. With `--listen-client-http-urls`, HTTP has separate
+//! ports, and the other ports serve only gRPC. Two URLs can have the same address, one with `http`
+//! and one with `https`. Then one port serves both, and it recognises TLS by the first byte of a
+//! connection.
 
 use std::collections::BTreeMap;
 

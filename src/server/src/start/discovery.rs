@@ -1,14 +1,16 @@
-//! Finds the first members of a cluster with another cluster that is already running (`--discovery-endpoints`).
+//! Finds the first members of a cluster with another cluster that is already running
+//! (`--discovery-endpoints`).
 //!
-//! An operator writes the number of members to the key `/_etcd/registry/TOKEN/_config/size`. Each member writes its name
-//! and its peer URLs to `/_etcd/registry/TOKEN/members/ID`, and waits until there are enough members. The keys with the
-//! lowest creation revisions count, so all members find the same ones. The keys are those of etcd, so members of etcd
-//! could read them.
+//! An operator writes the number of members to the key `/_etcd/registry/TOKEN/_config/size`. Each
+//! member writes its name and its peer URLs to `/_etcd/registry/TOKEN/members/ID`, and waits until
+//! there are enough members. The keys with the lowest creation revisions count, so all members find
+//! the same ones. The keys are those of etcd, so members of etcd could read them.
 //!
-//! Several members may have the same name, because the default is the same for all. So the URLs tell them apart, and each
-//! member publishes its name later.
+//! Several members may have the same name, because the default is the same for all. So the URLs
+//! tell them apart, and each member publishes its name later.
 //!
-//! A request that fails is repeated for ever, with growing pauses. A wrong or missing size and a full cluster end the start.
+//! A request that fails is repeated for ever, with growing pauses. A wrong or missing size and a
+//! full cluster end the start.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,8 +36,8 @@ struct Entry {
     created: i64,
 }
 
-/// Writes this member to the registry, and waits for the others. `own` has the form `name=url,name=url`. Returns the
-/// sorted peer URLs of each member.
+/// Writes this member to the registry, and waits for the others. `own` has the form
+/// `name=url,name=url`. Returns the sorted peer URLs of each member.
 pub(super) async fn join(
     runtime: &Runtime,
     discovery: &Discovery,
@@ -139,7 +141,8 @@ impl Registry {
         self.repeated("cluster status check", read).await
     }
 
-    /// Waits for a change of the members after a revision. If the watch fails, it returns after a pause.
+    /// Waits for a change of the members after a revision. If the watch fails, it returns after a
+    /// pause.
     async fn changed(&self, revision: i64) {
         let mut watcher = self.client.watch(WatchSpec {
             key: self.members_key.clone().into(),

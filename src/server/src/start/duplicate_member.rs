@@ -1,16 +1,18 @@
 //! Refuses to start a copy of a data directory while the original runs.
 //!
-//! Both processes would vote in the name of one member, so the cluster could lose acknowledged writes. The lock of the
-//! data directory does not prevent that, because each copy has its own lock.
+//! Both processes would vote in the name of one member, so the cluster could lose acknowledged
+//! writes. The lock of the data directory does not prevent that, because each copy has its own
+//! lock.
 //!
-//! So a restarted member asks at all its peer URLs whether somebody responds there in its name. Its own ports do not
-//! respond yet, so a response comes from another process. Such URLs are those in the flags and those in the data. The
-//! latter lead to the original if the copy has other flags.
+//! So a restarted member asks at all its peer URLs whether somebody responds there in its name. Its
+//! own ports do not respond yet, so a response comes from another process. Such URLs are those in
+//! the flags and those in the data. The latter lead to the original if the copy has other flags.
 //!
 //! Separate clusters with the same peer URLs have the same ids, for example two single members with
 //! the default URL on one host. So only a process with the same store id counts.
 //!
-//! Not covered: an original that does not respond, because it is frozen or cannot be reached at these URLs.
+//! Not covered: an original that does not respond, because it is frozen or cannot be reached at
+//! these URLs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,7 +26,8 @@ use mainstay_types::NodeId;
 use super::{Certificates, StartError};
 use crate::transport::grpc::describe;
 
-/// How long to wait for a response at one URL. A member that has moved to another address waits for this time.
+/// How long to wait for a response at one URL. A member that has moved to another address waits for
+/// this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns an error if another process runs as the member `own`.

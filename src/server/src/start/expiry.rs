@@ -1,6 +1,8 @@
-//! Reports certificates of this member that are lost or near their end, in the log and in the metrics.
+//! Reports certificates of this member that are lost or near their end, in the log and in the
+//! metrics.
 //!
-//! Open connections outlive their certificates. Without this check, such a member would seem well until the next handshake.
+//! Open connections outlive their certificates. Without this check, such a member would seem well
+//! until the next handshake.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,13 +21,15 @@ use crate::maintenance::Periodic;
 /// The time between two reads of the files.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often the log repeats a warning about a certificate. The first one comes weeks before the end.
+/// How often the log repeats a warning about a certificate. The first one comes weeks before the
+/// end.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
 
 enum Source {
     /// A certificate and its key. Each handshake reads these files again.
     Files(PathBuf, PathBuf),
-    /// The CA file of a listener. The check also reloads it, so a broken file is reported without a handshake.
+    /// The CA file of a listener. The check also reloads it, so a broken file is reported without a
+    /// handshake.
     Cas(Arc<ServerTls>),
 }
 

@@ -1,15 +1,15 @@
 //! Starts a member from a configuration and a runtime.
 //!
-//! The production binary and the simulator both call [`start`]. They use the same type of configuration and the
-//! same LMDB, and they send the same bytes.
+//! The production binary and the simulator both call [`start`]. They use the same type of
+//! configuration and the same LMDB, and they send the same bytes.
 //!
 //! The order is the same as in etcd:
 //! - Listen on all ports. If a port is in use, the start fails before it touches the disk.
 //! - Read the disk, and [`import`] or repair it if necessary ([`recovery`]).
 //! - Serve peers.
 //! - Publish this member through the log.
-//! - Serve clients. By then, the member has applied everything that a quorum had committed before. So a restarted
-//!   member never serves old data.
+//! - Serve clients. By then, the member has applied everything that a quorum had committed before.
+//!   So a restarted member never serves old data.
 //!
 //! NB: This module is above `server`, because it also uses the services.
 
@@ -105,7 +105,8 @@ pub enum StartError {
         /// The reason.
         error: String,
     },
-    /// The discovery service does not let this member into the new cluster. The log says so already.
+    /// The discovery service does not let this member into the new cluster. The log says so
+    /// already.
     #[error("failed to join discovery cluster ({0})")]
     Discovery(String),
     /// The certificates cannot be used.
@@ -128,8 +129,9 @@ pub enum StartError {
     OnEtcdData(Box<Self>, &'static str),
     /// The directory is blank, and a cluster knows that this member has run before.
     #[error(
-        "member {0:x} has already been bootstrapped, and has no data. Check --data-dir. Only if you \
-         want to discard all data of the cluster, stop all members and delete their directories"
+        "member {0:x} has already been bootstrapped, and has no data. Check --data-dir. Only if \
+         you want to discard all data of the cluster, stop all members and delete their \
+         directories"
     )]
     Known(u64),
     /// An earlier finding or a request keeps the member from using a part of its directory.
@@ -148,14 +150,16 @@ pub enum StartError {
     },
     /// The member of this data directory was removed from the cluster.
     #[error(
-        "server is stopping: member {0:x} has been permanently removed from the cluster; \
-         the data directory must be removed"
+        "server is stopping: member {0:x} has been permanently removed from the cluster; the data \
+         directory must be removed"
     )]
     Removed(u64),
     /// Another process runs as this member.
     #[error(
-        "member {id:x} is already running: another process responds at {url}. Is {} a copy of its data directory? Two processes \
-         must not be one member. To look into a copy, start it alone with --force-new-cluster", data_dir.display()
+        "member {id:x} is already running: another process responds at {url}. Is {} a copy of its \
+         data directory? Two processes \
+         must not be one member. To look into a copy, start it alone with \
+         --force-new-cluster", data_dir.display()
     )]
     DuplicateMember {
         /// The id of the member.
@@ -187,8 +191,8 @@ impl StartError {
         Self::Recorded(Loss::Promises, text.to_owned())
     }
 
-    /// Returns the message of the log line that reports this error. `None` means that the log already
-    /// contains the error.
+    /// Returns the message of the log line that reports this error. `None` means that the log
+    /// already contains the error.
     pub fn log_message(&self) -> Option<&'static str> {
         match self {
             Self::Discovery(_) => None,
@@ -248,7 +252,8 @@ impl Server {
         stop_of(&mut self.stopped)
     }
 
-    /// Sends clients away, finishes their running requests, transfers leadership, and stops. Each step has a time limit.
+    /// Sends clients away, finishes their running requests, transfers leadership, and stops. Each
+    /// step has a time limit.
     pub fn stop(self) -> BoxFuture<'static, ()> {
         Box::pin(self.end())
     }
@@ -262,7 +267,8 @@ impl Server {
             advertise_client_urls = ?client_urls,
             "closing etcd server"
         );
-        // NB: GOAWAY comes before the end of the streams. Otherwise, clients would open them again on the same connection.
+        // NB: GOAWAY comes before the end of the streams. Otherwise, clients would open them again
+        // on the same connection.
         self.clients.iter().for_each(Serving::drain);
         // An error means that the driver has stopped by itself, which ends the streams too.
         let _ = self.events.send(Event::Drain);
@@ -275,8 +281,8 @@ impl Server {
             // An error means that the driver has stopped by itself.
             let _ = is_done.await;
         }
-        // In etcd, a task adjusts the version of the cluster, and tools wait for its message. The driver, which has just
-        // ended, does this here.
+        // In etcd, a task adjusts the version of the cluster, and tools wait for its message. The
+        // driver, which has just ended, does this here.
         info!("server has stopped; stopping cluster version's monitor");
         for serving in self.clients {
             serving.shutdown(LAST_RESPONSES).await;
@@ -307,10 +313,11 @@ impl Server {
 /// Starts a member and returns when it serves clients.
 ///
 /// # Errors
-/// If the flags, the certificates, the ports or the disk do not allow a start. No data is lost in this case.
+/// If the flags, the certificates, the ports or the disk do not allow a start. No data is lost in
+/// this case.
 ///
-/// NB: The box keeps the translation of the server in this library. The compiler translates an `async fn` where its
-/// future is first used.
+/// NB: The box keeps the translation of the server in this library. The compiler translates an
+/// `async fn` where its future is first used.
 pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Server, StartError>> {
     let (disk, data_dir, wal_dir) =
         (runtime.disk(), config.data_dir.clone(), config.wal_dir.clone());
@@ -582,8 +589,8 @@ fn start_corruption_checks(config: &Config, runtime: &Runtime, local: &LocalMemb
     drop(runtime.spawn(Executor::Serve, "step-aside", task));
 }
 
-/// Divides the file descriptors of the process between the connections of clients, the connections of peers, and
-/// the files of the log and the store. Returns the limits for clients and for peers.
+/// Divides the file descriptors of the process between the connections of clients, the connections
+/// of peers, and the files of the log and the store. Returns the limits for clients and for peers.
 fn connection_limits(descriptors: usize) -> (Arc<Connections>, Arc<Connections>) {
     let reserved = DESCRIPTORS_RESERVED.min(descriptors / 2);
     (Connections::at_most(descriptors - reserved), Connections::at_most(reserved * 2 / 3))
@@ -624,11 +631,9 @@ async fn listen(runtime: &Runtime, urls: &[Url]) -> Result<Vec<Box<dyn Listener>
         let listener = runtime.listen(&at).await.map_err(|error| StartError::Listen {
             address: at.to_string(),
             error: match error.kind() {
-                std::io::ErrorKind::AddrInUse => {
-                    "address already in use. Stop the process that has this port, or change the \
-                     --listen flags"
-                        .to_owned()
-                }
+                std::io::ErrorKind::AddrInUse => "address already in use. Stop the process that \
+                                                  has this port, or change the --listen flags"
+                    .to_owned(),
                 std::io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
                 std::io::ErrorKind::AddrNotAvailable => {
                     "cannot assign requested address".to_owned()
@@ -641,7 +646,8 @@ async fn listen(runtime: &Runtime, urls: &[Url]) -> Result<Vec<Box<dyn Listener>
     Ok(listeners)
 }
 
-/// Defragments the store if enough of its file is free. Without a success, the member starts with the store as it is.
+/// Defragments the store if enough of its file is free. Without a success, the member starts with
+/// the store as it is.
 fn defragment(config: &Config, disk: &dyn Disk, paths: &DataDirPaths, storage: &Storage) {
     let threshold = config.bootstrap_defrag_threshold_megabytes.saturating_mul(1 << 20);
     let (size, used) = (storage.file_bytes(), storage.used_bytes());
@@ -721,8 +727,8 @@ async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Ori
     let (disk, paths) = (&*runtime.disk(), &repairs.paths);
     if config.unsafe_no_fsync {
         warn!(
-            "--unsafe-no-fsync is set: files are not synced, and a power loss or a crash of the machine \
-             loses acknowledged writes or the whole data directory"
+            "--unsafe-no-fsync is set: files are not synced, and a power loss or a crash of the \
+             machine loses acknowledged writes or the whole data directory"
         );
     }
     let (mut booted, origin) = recovery.run().await?;

@@ -1,5 +1,5 @@
-//! Determines the identity of a member that starts without data. Either it bootstraps its cluster, or it joins an
-//! existing one.
+//! Determines the identity of a member that starts without data. Either it bootstraps its cluster,
+//! or it joins an existing one.
 //!
 //! In both cases, it asks the other members that its command line names, and those that call it.
 //! They can be members of Mainstay or of etcd.
@@ -7,24 +7,25 @@
 //!   its votes. It records that, so that it never bootstraps alone, and it must rejoin.
 //! - A member whose flags name nobody else first listens for calls. The first node of kubeadm keeps
 //!   such flags when its cluster grows.
-//! - A bootstrapping member must not meet a running cluster that it does not belong to. Otherwise, it would bootstrap a
-//!   second cluster beside it. The section below says what it does instead.
+//! - A bootstrapping member must not meet a running cluster that it does not belong to. Otherwise,
+//!   it would bootstrap a second cluster beside it. The section below says what it does instead.
 //! - A member that joins must be in the list of members.
 //! - Nobody can form a cluster with members of etcd. Their own directories are imported instead.
 //!
 //! # A bootstrapping member that meets another cluster
 //!
-//! Either the directory of a member is lost, or the operator replaces all members by blank ones, one by one, to get a new
-//! cluster. A bootstrapping member cannot always tell. etcd bootstraps the new cluster at once. So the new cluster serves an
-//! empty store as soon as it has a majority, even if two directories were lost and the last member still has all data.
+//! Either the directory of a member is lost, or the operator replaces all members by blank ones,
+//! one by one, to get a new cluster. A bootstrapping member cannot always tell. etcd bootstraps the
+//! new cluster at once. So the new cluster serves an empty store as soon as it has a majority, even
+//! if two directories were lost and the last member still has all data.
 //!
 //! - If the running cluster has the token or an id of these flags, the directory is lost, and the
 //!   member rejoins. The start fails beside members of etcd, whose data the operator probably wants
 //!   to keep.
-//! - Otherwise, the ids come from another `--initial-cluster-token`, so the operator may want a new cluster. The
-//!   bootstrapping member waits until no member of the old cluster responds any more, and says so in the log. So clients get
-//!   the old data until the old cluster loses its majority, and the new cluster begins when the last member is replaced or
-//!   has been silent for a while.
+//! - Otherwise, the ids come from another `--initial-cluster-token`, so the operator may want a new
+//!   cluster. The bootstrapping member waits until no member of the old cluster responds any more,
+//!   and says so in the log. So clients get the old data until the old cluster loses its majority,
+//!   and the new cluster begins when the last member is replaced or has been silent for a while.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -59,7 +60,8 @@ const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a bootstrapping member looks whether another cluster still runs.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the members of another cluster must be silent before a bootstrapping member goes on. One of them may just restart.
+/// How long the members of another cluster must be silent before a bootstrapping member goes on.
+/// One of them may just restart.
 const SILENCE: Duration = Duration::from_secs(30);
 
 /// How often the log repeats why a bootstrapping member waits.
@@ -140,8 +142,8 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
                 let members = join(runtime, discovery, own, &config.cluster_text()).await?;
                 members.into_iter().map(|urls| (String::new(), texts(&urls))).collect()
             } else {
-                // Initial members that use DNS do not know the names of the others, and all must write the same entries. Each
-                // member publishes its name later.
+                // Initial members that use DNS do not know the names of the others, and all must
+                // write the same entries. Each member publishes its name later.
                 let named = config.discovery_srv.is_empty();
                 let name = |name: String| if named { name } else { String::new() };
                 initial_members
@@ -152,7 +154,8 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             let token = &config.initial_cluster_token;
             let (cluster_id, initial_members, entries) =
                 bootstrap_entries(&named, token).map_err(StartError::Bootstrap)?;
-            // NB: With a discovery service, the flags do not name the others. So this member asks them only now.
+            // NB: With a discovery service, the flags do not name the others. So this member asks
+            // them only now.
             start.named.extend(named.iter().flat_map(|(_, urls)| urls.clone()));
             let ids = &initial_members.voters;
             let check = |found: &PeerView| {
@@ -177,7 +180,8 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             {
                 return Err(known(own));
             }
-            // NB: The cluster may have begun with an older release. A higher store would end the time in which it can go back.
+            // NB: The cluster may have begun with an older release. A higher store would end the
+            // time in which it can go back.
             let level = running.map_or(FormatLevel::NEWEST, |found| found.store_level);
             Ok(NewMember {
                 id: own,
@@ -231,7 +235,8 @@ fn known(id: NodeId) -> StartError {
 /// Returns the error for a member that has run before, in a cluster of etcd or under another name.
 fn started(id: NodeId) -> StartError {
     StartError::Bootstrap(format!(
-        "member {:x} has already been bootstrapped. Start it with its data directory. If that is lost, {}",
+        "member {:x} has already been bootstrapped. Start it with its data directory. If that is \
+         lost, {}",
         id.0,
         crate::common::REPLACE
     ))
@@ -244,8 +249,8 @@ fn mixed(url: &str) -> StartError {
     ))
 }
 
-/// Waits as long as `check` finds that another cluster runs at the URLs of the initial members. Returns the response of a
-/// member that runs already.
+/// Waits as long as `check` finds that another cluster runs at the URLs of the initial members.
+/// Returns the response of a member that runs already.
 async fn wait_for_end(
     start: &mut Recovery<'_>,
     check: impl Fn(&PeerView) -> Result<Option<String>, StartError>,
@@ -273,8 +278,8 @@ async fn wait_for_end(
     }
 }
 
-/// Checks that a bootstrapping member does not bootstrap a second cluster beside a running one. `ids` are those of all
-/// initial members. Returns a reason if the bootstrapping member must wait.
+/// Checks that a bootstrapping member does not bootstrap a second cluster beside a running one.
+/// `ids` are those of all initial members. Returns a reason if the bootstrapping member must wait.
 fn may_bootstrap(
     own: NodeId,
     ids: &BTreeSet<NodeId>,
@@ -290,13 +295,15 @@ fn may_bootstrap(
         return Err(started(own));
     }
     if found.cluster_id != cluster_id {
-        // Nobody can publish URLs without a majority. So this peer is alone, and maybe it has wrong flags.
+        // Nobody can publish URLs without a majority. So this peer is alone, and maybe it has wrong
+        // flags.
         if found.members.iter().all(|member| member.client_urls.is_empty()) {
             return Ok(None);
         }
         let text = format!(
-            "the member at {} belongs to cluster {:x}, which is already running, and these flags would bootstrap cluster {:x}. To join the \
-             running cluster, add this member with `member add`, and use --initial-cluster-state=existing",
+            "the member at {} belongs to cluster {:x}, which is already running, and these flags \
+             would bootstrap cluster {:x}. To join the running cluster, add this member with \
+             `member add`, and use --initial-cluster-state=existing",
             found.url, found.cluster_id.0, cluster_id.0
         );
         if found.is_etcd || found.members.iter().any(|member| ids.contains(&member.id)) {
@@ -330,14 +337,14 @@ fn suits(config: &Config, members: &[Member]) -> Result<(), String> {
 /// Asks the other members for the list of members, and returns the newest one. It asks
 /// all of them at the same time, so members that do not respond delay the start only once.
 ///
-/// A member that lags may not know yet that this member was added. It may even name another member at the same URL,
-/// which was removed since. So the list of the member with the most applied entries counts. etcd uses the first list
-/// that it gets.
+/// A member that lags may not know yet that this member was added. It may even name another member
+/// at the same URL, which was removed since. So the list of the member with the most applied
+/// entries counts. etcd uses the first list that it gets.
 ///
 /// Members of etcd do not tell their position, so their lists count only if there is no other one.
 ///
-/// A member that `joins` needs a response, so the log says why a peer gives none. Initial members often start before their
-/// peers.
+/// A member that `joins` needs a response, so the log says why a peer gives none. Initial members
+/// often start before their peers.
 async fn ask_others(start: &mut Recovery<'_>, joins: bool) -> Option<PeerView> {
     let (urls, runtime, tls) = (start.peer_urls(), start.runtime, start.repairs.tls.as_ref());
     let asked = urls.iter().map(|url| ask(runtime, tls, url, joins).boxed());
@@ -405,8 +412,8 @@ async fn ask_etcd(runtime: &Runtime, url: &str, tls: Option<&Arc<ClientTls>>) ->
     read_etcd(url, &head, &body)
 }
 
-/// Reads etcd's page with the members. The id of the cluster is in the head. Returns `None` for the page of a member of
-/// Mainstay, which may have begun to serve a moment ago.
+/// Reads etcd's page with the members. The id of the cluster is in the head. Returns `None` for the
+/// page of a member of Mainstay, which may have begun to serve a moment ago.
 fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<PeerView> {
     let field = |wanted: &str| {
         let mut fields = head.lines().filter_map(|line| line.split_once(':'));

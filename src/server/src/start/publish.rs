@@ -1,4 +1,5 @@
-//! Tells the cluster about a member that has started: its name, its URLs and the identity of its store.
+//! Tells the cluster about a member that has started: its name, its URLs and the identity of its
+//! store.
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use crate::frontend::LocalMember;
 /// The cluster version that this release sets.
 const CLUSTER_VERSION: Version = Version::new(3, 7, 0);
 
-/// Publishes this member's name, URLs and store id through the log. Also publishes the cluster's version if there
-/// is none.
+/// Publishes this member's name, URLs and store id through the log. Also publishes the cluster's
+/// version if there is none.
 pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64) {
     let member = local.id();
     let ops = [
@@ -44,11 +45,12 @@ pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64)
         cluster_id = hex(local.cluster_id().0),
         "published local member to cluster through raft"
     );
-    // NB: After the replacement of an older etcd, the cluster keeps the version of that etcd. So its backups do too, and that
-    // etcd can still restore them.
+    // NB: After the replacement of an older etcd, the cluster keeps the version of that etcd. So
+    // its backups do too, and that etcd can still restore them.
     if local.reader().members().version().is_none() {
         let version = CLUSTER_VERSION.to_string();
-        // If another member was faster, it has set the same version. After an error, the next start tries again.
+        // If another member was faster, it has set the same version. After an error, the next start
+        // tries again.
         let _ = local.propose(Op::ClusterVersionSet { version }).await;
     }
     // Before it serves, this member must apply everything that a quorum has committed.
@@ -65,12 +67,13 @@ const FIRST_LIMIT: Duration = Duration::from_millis(500);
 /// The number of attempts that end before the deadline of their proposal.
 const SHORT_ATTEMPTS: u32 = 3;
 
-/// Proposes a command until the cluster has taken it. Never returns if the member stops. If the cluster knows the content
-/// already (`is_known`), a full disk is no reason to wait, because this member can still serve reads.
+/// Proposes a command until the cluster has taken it. Never returns if the member stops. If the
+/// cluster knows the content already (`is_known`), a full disk is no reason to wait, because this
+/// member can still serve reads.
 ///
-/// A member that gets a snapshot at its start may find its own entry in there. It does not apply this entry, so nobody
-/// responds. Without the short attempts, it would serve its clients only after the deadline. The cluster may take the command
-/// several times.
+/// A member that gets a snapshot at its start may find its own entry in there. It does not apply
+/// this entry, so nobody responds. Without the short attempts, it would serve its clients only
+/// after the deadline. The cluster may take the command several times.
 async fn until_taken<F>(
     sleep: impl Fn(Duration) -> BoxFuture<'static, ()>,
     is_known: bool,

@@ -37,10 +37,10 @@ pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
     let urls = texts(&config.initial_advertise_peer_urls);
     let cluster: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
     format!(
-        "If the other members have a quorum, {with_quorum}. Otherwise, {action} into a new cluster: run `mainstayutl snapshot \
-         restore {source} --data-dir {new} --name {} --initial-cluster {} --initial-advertise-peer-urls {} \
-         --bump-revision 1000000000 --mark-compacted`, and start with \
-         that --data-dir{}",
+        "If the other members have a quorum, {with_quorum}. Otherwise, {action} into a new \
+         cluster: run `mainstayutl snapshot restore {source} --data-dir {new} --name {} \
+         --initial-cluster {} --initial-advertise-peer-urls {} --bump-revision 1000000000 \
+         --mark-compacted`, and start with that --data-dir{}",
         word(&config.name),
         word(&cluster.join(",")),
         word(&urls.join(",")),

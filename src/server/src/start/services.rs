@@ -25,7 +25,8 @@ use crate::frontend::{Handle, LocalMember};
 use crate::http;
 use crate::transport::grpc::PEER_MESSAGE_BYTES_MAX;
 
-/// The number of bytes by which a client's message may exceed the largest command. It is the same as in etcd.
+/// The number of bytes by which a client's message may exceed the largest command. It is the same
+/// as in etcd.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// Clients may compress their requests with gzip, as with etcd. Members do not.

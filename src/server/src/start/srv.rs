@@ -1,11 +1,12 @@
 //! Finds the first members of a cluster in the SRV records of a DNS domain (`--discovery-srv`).
 //!
-//! The records of `_etcd-server-ssl._tcp` list members with TLS, and those of `_etcd-server._tcp` list members without it.
-//! The member recognises its own record by its address. DNS does not know the names of the other members, so they are
-//! numbered here, as in etcd.
+//! The records of `_etcd-server-ssl._tcp` list members with TLS, and those of `_etcd-server._tcp`
+//! list members without it. The member recognises its own record by its address. DNS does not know
+//! the names of the other members, so they are numbered here, as in etcd.
 //!
-//! NB: All initial members must find the same members. Otherwise, they would bootstrap different clusters. etcd leaves out a
-//! host whose address is not known yet. Here, the start waits for the address, and fails if it does not appear.
+//! NB: All initial members must find the same members. Otherwise, they would bootstrap different
+//! clusters. etcd leaves out a host whose address is not known yet. Here, the start waits for the
+//! address, and fails if it does not appear.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,8 +17,8 @@ use tracing::{info, warn};
 
 use super::addresses::{LOOKUP_TIMEOUT, address_of};
 
-/// Fills in the initial cluster. Returns the domain if the certificates of the other members must be valid for it, and not
-/// for the names of their hosts.
+/// Fills in the initial cluster. Returns the domain if the certificates of the other members must
+/// be valid for it, and not for the names of their hosts.
 pub(super) async fn find_members(
     config: &mut Config,
     runtime: &Runtime,
@@ -64,7 +65,8 @@ pub(super) async fn find_members(
 /// The names and the sorted peer URLs of the members.
 type Members = BTreeMap<String, Vec<Url>>;
 
-/// Adds the hosts of one service. `own` has the advertised URLs of this member with their addresses.
+/// Adds the hosts of one service. `own` has the advertised URLs of this member with their
+/// addresses.
 fn add(
     members: &mut Members,
     hosts: &[(Url, SocketAddr)],

@@ -1,5 +1,5 @@
-//! The log line with the effective settings of a member. Its message and its fields are etcd's. Fields about Go and
-//! about etcd's files are absent.
+//! The log line with the effective settings of a member. Its message and its fields are etcd's.
+//! Fields about Go and about etcd's files are absent.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use mainstay_config::goflag::format_duration;
 use mainstay_config::{AutoCompaction, ClusterState, Config, ETCD_VERSION, Feature, texts};
 use tracing::info;
 
-/// Logs the settings that the member uses, whatever they come from: a flag, the environment, a file or a default.
+/// Logs the settings that the member uses, whatever they come from: a flag, the environment, a file
+/// or a default.
 ///
 /// NB: None of them may be a secret. The paths of keys are left out as well.
 pub(super) fn log_startup(config: &Config, initialized: bool) {

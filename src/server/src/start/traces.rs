@@ -1,7 +1,8 @@
 //! Sends the spans of gRPC calls to a collector of OpenTelemetry (`--enable-distributed-tracing`).
 //!
-//! A task collects spans for a moment and sends them together. If the collector does not take them, they are lost, and the
-//! log says so once until a batch succeeds again. Neither a call nor a start ever waits for the collector.
+//! A task collects spans for a moment and sends them together. If the collector does not take them,
+//! they are lost, and the log says so once until a batch succeeds again. Neither a call nor a start
+//! ever waits for the collector.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The transport between members: `mainstay.internal.Peer` over HTTP/2.
 //!
-//! Each member dials each other one twice, once for each [`Lane`], and sends on its own streams. If a member cannot dial a
-//! peer, it sends on the streams that the peer opened, in the other direction. So two members reach each other while at
-//! least one of them can dial.
+//! Each member dials each other one twice, once for each [`Lane`], and sends on its own streams. If
+//! a member cannot dial a peer, it sends on the streams that the peer opened, in the other
+//! direction. So two members reach each other while at least one of them can dial.
 //!
 //! ```text
 //!   send() → queue of the lane → its task ──── dial, hello, batches ──────→ Exchange handler → Inbox
@@ -10,19 +10,22 @@
 //! ```
 //!
 //! Invariants:
-//! - [`send`](Transport::send) never waits. If the queue is full, a proposal is rejected. Any other message is lost, and
-//!   the inbox is notified.
-//! - Before the hello of a stream was accepted ([`Inbox::admit`]), nothing else is read from the stream, in
-//!   either direction. The hello is checked again when the members or the level have changed. Its version must fit too ([`protocol`]).
-//! - Both sides close a connection after a time without data from the other side ([`Silence`]). Otherwise, the
-//!   kernel could deliver a request long after its caller was told that it failed.
-//! - Each side reports a broken stream to its inbox once. Only the control lane suggests that the peer has crashed.
-//! - If this member cannot reach a peer, the log names the URL and the reason at once, and again every [`WARN_INTERVAL`].
-//! - Messages that wait for a lost connection are dropped. They are not sent on the next one, because they are
-//!   outdated, and a proposal must not be delivered twice.
+//! - [`send`](Transport::send) never waits. If the queue is full, a proposal is rejected. Any other
+//!   message is lost, and the inbox is notified.
+//! - Before the hello of a stream was accepted ([`Inbox::admit`]), nothing else is read from the
+//!   stream, in either direction. The hello is checked again when the members or the level have
+//!   changed. Its version must fit too ([`protocol`]).
+//! - Both sides close a connection after a time without data from the other side ([`Silence`]).
+//!   Otherwise, the kernel could deliver a request long after its caller was told that it failed.
+//! - Each side reports a broken stream to its inbox once. Only the control lane suggests that the
+//!   peer has crashed.
+//! - If this member cannot reach a peer, the log names the URL and the reason at once, and again
+//!   every [`WARN_INTERVAL`].
+//! - Messages that wait for a lost connection are dropped. They are not sent on the next one,
+//!   because they are outdated, and a proposal must not be delivered twice.
 //!
-//! Left out: a second way for calls to a peer ([`Transport::client`]) and for snapshots. They only work if
-//! this member can dial the peer.
+//! Left out: a second way for calls to a peer ([`Transport::client`]) and for snapshots. They only
+//! work if this member can dial the peer.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -172,7 +175,8 @@ impl Inner {
         }
     }
 
-    /// Decides whether the sender of a hello may send messages to this member, and notes its release. Returns its id.
+    /// Decides whether the sender of a hello may send messages to this member, and notes its
+    /// release. Returns its id.
     fn admit(&self, wire: &wire::PeerHello) -> Result<NodeId, Status> {
         let hello = read_hello(wire);
         self.inbox.admit(&hello).map_err(Status::failed_precondition)?;
@@ -245,7 +249,8 @@ impl Inner {
                 Err(error) => {
                     peer_metrics.received_failures.inc();
                     self.problems.log(&hex(from), &error.to_string(), |since, left_out| {
-                        warn!(peer = hex(from), %error, since, left_out, "a message from a peer cannot be decoded");
+                        warn!(peer = hex(from), %error, since, left_out, "a message from a peer \
+                            cannot be decoded");
                     });
                 }
             }
@@ -331,8 +336,9 @@ impl Transport {
         }
     }
 
-    /// Stores the address of an accepted member if it is unknown. A new member has an empty configuration.
-    /// Without this, it could not respond to its leader, not even to ask for a snapshot.
+    /// Stores the address of an accepted member if it is unknown. A new member has an empty
+    /// configuration. Without this, it could not respond to its leader, not even to ask for a
+    /// snapshot.
     fn introduce(&self, id: NodeId, urls: Vec<String>) {
         let mut peers = lock(&self.inner.peers);
         if urls.is_empty() || peers.contains_key(&id) {
@@ -528,8 +534,8 @@ pub(crate) async fn show_life<T>(runtime: &Runtime, client: Client) -> T {
 }
 
 impl Transport {
-    /// Sends each message to the peer in its envelope. It never blocks. If a peer is slow or cannot be reached,
-    /// its messages are lost, and the driver gets an event.
+    /// Sends each message to the peer in its envelope. It never blocks. If a peer is slow or cannot
+    /// be reached, its messages are lost, and the driver gets an event.
     pub(crate) fn send(&self, messages: Vec<Envelope>) {
         let peers = lock(&self.inner.peers);
         let mut refused = Vec::new();
@@ -583,7 +589,8 @@ struct Dialer {
     urls: Vec<String>,
     link: Arc<Mutex<Option<Link>>>,
     peer_metrics: Arc<PeerMetrics>,
-    /// An idle bulk lane would notice the restart of its peer only by losing a message. So it ends with the control lane.
+    /// An idle bulk lane would notice the restart of its peer only by losing a message. So it ends
+    /// with the control lane.
     control_lost: Arc<Notify>,
     messages: queue::Receiver,
     /// The log lines about failed connections.
@@ -628,7 +635,8 @@ impl Dialer {
                     }
                 }
             }
-            // The messages that waited for the lost connection are outdated. Others may wait for the peer's stream.
+            // The messages that waited for the lost connection are outdated. Others may wait for
+            // the peer's stream.
             let is_outdated = ended.is_ok() || self.inner.back(self.id, self.lane).is_none();
             while is_outdated && self.messages.discard() {
                 self.peer_metrics.sent_failures.inc();
@@ -639,7 +647,8 @@ impl Dialer {
         }
     }
 
-    /// Logs why there is no stream to the peer. The message for a peer that does not respond is etcd's.
+    /// Logs why there is no stream to the peer. The message for a peer that does not respond is
+    /// etcd's.
     fn warn(&self, url: &str, status: &Status) {
         let (remote_peer_id, error) = (hex(self.id), status.message());
         self.problems.log(url, error, |since, left_out| match status.code() {
@@ -653,8 +662,8 @@ impl Dialer {
         });
     }
 
-    /// Waits for `work`. Until then, this member has no connection of its own to the peer. So it sends messages
-    /// on the stream that the peer has opened, if there is one.
+    /// Waits for `work`. Until then, this member has no connection of its own to the peer. So it
+    /// sends messages on the stream that the peer has opened, if there is one.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -682,8 +691,8 @@ impl Dialer {
         }
     }
 
-    /// Dials the peer and sends messages until the connection breaks. Returns an error if no stream could be
-    /// opened.
+    /// Dials the peer and sends messages until the connection breaks. Returns an error if no stream
+    /// could be opened.
     async fn exchange(&mut self, url: &str) -> Result<(), Status> {
         let runtime = self.inner.runtime.clone();
         let channel = dial(
@@ -767,7 +776,8 @@ impl Dialer {
         }
     }
 
-    /// Handles messages from the peer on the stream that this member has opened. Each such batch has a hello.
+    /// Handles messages from the peer on the stream that this member has opened. Each such batch
+    /// has a hello.
     fn hear(&self, mut batch: wire::PeerBatch) {
         // NB: A member that lost its data is rejected when it dials. Reject its messages here too.
         if let Some(hello) = batch.hello.take()
@@ -779,8 +789,8 @@ impl Dialer {
     }
 }
 
-/// Waits until a stream has room and there are messages for it. Returns `None` if the stream or the queue has ended. The wait
-/// can be cancelled without a loss.
+/// Waits until a stream has room and there are messages for it. Returns `None` if the stream or the
+/// queue has ended. The wait can be cancelled without a loss.
 async fn next_batch<'a, T>(
     messages: &mut queue::Receiver,
     stream: &'a mpsc::Sender<T>,
@@ -820,7 +830,8 @@ impl<T> Stream for Batches<T> {
     }
 }
 
-/// The opposite direction of a stream that a peer has opened. This member uses it if it cannot dial the peer.
+/// The opposite direction of a stream that a peer has opened. This member uses it if it cannot dial
+/// the peer.
 pub(crate) type Back = Pin<Box<dyn Stream<Item = Result<wire::PeerBatch, Status>> + Send>>;
 
 /// Handles an incoming stream. It checks the hello and then passes all messages to the inbox.
@@ -869,9 +880,9 @@ pub(crate) async fn serve_exchange(
             if buggify!("transport_stops_listening") {
                 break;
             }
-            // NB: A removed member that does not know of its removal continues to send on its existing stream.
-            // End this stream, because the member is only told about its removal when it dials again (scenario
-            // removed-while-away).
+            // NB: A removed member that does not know of its removal continues to send on its
+            // existing stream. End this stream, because the member is only told about its removal
+            // when it dials again (scenario removed-while-away).
             let now = inner.changes.load(Ordering::Acquire);
             if std::mem::replace(&mut changes, now) != now && inner.admit(&hello).is_err() {
                 break;

@@ -1,15 +1,15 @@
 //! Transports messages between members. Any message may be lost.
 //!
-//! The driver passes Raft's messages to the transport and never waits. Lost messages are no problem, because
-//! Raft repeats them. Messages may also be delayed, repeated or reordered, with one exception. A repeated
-//! [`Propose`](mainstay_raft::Message::Propose) would append its proposals twice, so the transport never sends a
-//! message again.
+//! The driver passes Raft's messages to the transport and never waits. Lost messages are no
+//! problem, because Raft repeats them. Messages may also be delayed, repeated or reordered, with
+//! one exception. A repeated [`Propose`](mainstay_raft::Message::Propose) would append its
+//! proposals twice, so the transport never sends a message again.
 //!
-//! [`codec`](mainstay_store::codec) converts the messages to protobuf and back. [`grpc`] is the implementation. It uses
-//! `net`, so it works with TLS and in the simulated network.
+//! [`codec`](mainstay_store::codec) converts the messages to protobuf and back. [`grpc`] is the
+//! implementation. It uses `net`, so it works with TLS and in the simulated network.
 //!
-//! A small message must not wait behind a large one, and TCP delivers in order. So a member has several connections to
-//! each peer:
+//! A small message must not wait behind a large one, and TCP delivers in order. So a member has
+//! several connections to each peer:
 //!
 //! | connection | transports |
 //! |---|---|
@@ -17,8 +17,8 @@
 //! | bulk lane | appends and proposals |
 //! | one for each [`snapshot`] | its parts |
 //!
-//! While a connection exists, its messages arrive in the order in which they were sent. There is no guarantee that they
-//! arrive.
+//! While a connection exists, its messages arrive in the order in which they were sent. There is no
+//! guarantee that they arrive.
 
 pub mod grpc;
 mod protocol;
@@ -32,8 +32,8 @@ pub(crate) use grpc::Transport;
 use mainstay_raft::Envelope;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 
-/// A transfer of a whole state ends if no part has moved for this time. It needs an end, because the sender cannot delete
-/// compacted rows meanwhile.
+/// A transfer of a whole state ends if no part has moved for this time. It needs an end, because
+/// the sender cannot delete compacted rows meanwhile.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(300);
 
 /// How long both sides keep an interrupted snapshot.
@@ -43,8 +43,8 @@ pub(crate) const RESUME_WITHIN: Duration = Duration::from_secs(60);
 /// restart by up to five minutes.
 pub(crate) const RESTART_WITHIN: Duration = Duration::from_secs(600);
 
-/// How often a member that receives much data shows that it is alive. The sender's pings cannot find that out, because they
-/// wait behind the data.
+/// How often a member that receives much data shows that it is alive. The sender's pings cannot
+/// find that out, because they wait behind the data.
 pub(crate) const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The header with the id of a snapshot's transfer.
@@ -82,7 +82,8 @@ pub struct Hello {
     pub cluster_id: ClusterId,
     /// The id of the sender.
     pub member_id: NodeId,
-    /// The member that the sender wants to reach. In the template of a hello, it is the sender's own id.
+    /// The member that the sender wants to reach. In the template of a hello, it is the sender's
+    /// own id.
     pub to: NodeId,
     /// The data directory that the sender expects there, if it knows one.
     pub to_store_id: Option<u64>,
@@ -90,8 +91,8 @@ pub struct Hello {
     pub name: String,
     /// The peer URLs of the sender.
     pub peer_urls: Vec<String>,
-    /// The id of the sender's data directory. It is a random number, so a member with a new directory has
-    /// another one.
+    /// The id of the sender's data directory. It is a random number, so a member with a new
+    /// directory has another one.
     pub store_id: u64,
     /// The number of starts of the sender.
     pub boot: u64,
@@ -123,11 +124,12 @@ pub trait Inbox: Send + Sync + 'static {
     /// A control connection from or to this peer has broken.
     fn connection_lost(&self, peer: NodeId);
 
-    /// A peer has sent an entry, a snapshot or a level that this program does not understand. The member must stop.
+    /// A peer has sent an entry, a snapshot or a level that this program does not understand. The
+    /// member must stop.
     fn unreadable(&self, what: String);
 
-    /// A peer rejected this member's stream, because this member was removed from the cluster. This is
-    /// permanent.
+    /// A peer rejected this member's stream, because this member was removed from the cluster. This
+    /// is permanent.
     fn removed(&self);
 
     /// The peer at this URL knows this member by another data directory.

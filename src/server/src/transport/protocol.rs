@@ -1,11 +1,11 @@
 //! Decides whether this member can work with a peer.
 //!
-//! Each hello has the version of the sender's protocol, and the oldest version that the sender accepts. A release raises the
-//! second number if an older peer would misunderstand its messages. The numbers began with etcd's, and they do not depend on
-//! the version of Mainstay or of the API.
+//! Each hello has the version of the sender's protocol, and the oldest version that the sender
+//! accepts. A release raises the second number if an older peer would misunderstand its messages.
+//! The numbers began with etcd's, and they do not depend on the version of Mainstay or of the API.
 //!
-//! Version 3.7.N means that the sender supports format level N. In a cluster above the first level, a member accepts only
-//! peers that support that level.
+//! Version 3.7.N means that the sender supports format level N. In a cluster above the first level,
+//! a member accepts only peers that support that level.
 
 use mainstay_proto::internal::PeerHello;
 use mainstay_types::FormatLevel;
@@ -42,8 +42,9 @@ pub(super) fn check(
         return Ok(());
     }
     Err(format!(
-        "incompatible releases of Mainstay: member {:x} has peer protocol {:?} and needs at least {:?}, and member {:x} \
-         has {own:?} and needs at least {own_min:?}. Upgrade the older member",
+        "incompatible releases of Mainstay: member {:x} has peer protocol {:?} and needs at least \
+         {:?}, and member {:x} has {own:?} and needs at least {own_min:?}. Upgrade the older \
+         member",
         hello.member_id, hello.version, hello.min_version, hello.to_member_id
     ))
 }

@@ -1,9 +1,10 @@
 //! The messages that wait for one connection.
 //!
 //! Invariants:
-//! - A queue takes no large message once it has its limit in bytes, and no message at twice the limit. So small requests
-//!   still pass when large ones fill the link.
-//! - A batch has at most [`BATCH_BYTES`], or one message. The receiver needs memory for a whole batch.
+//! - A queue takes no large message once it has its limit in bytes, and no message at twice the
+//!   limit. So small requests still pass when large ones fill the link.
+//! - A batch has at most [`BATCH_BYTES`], or one message. The receiver needs memory for a whole
+//!   batch.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,7 +23,8 @@ const OVERHEAD_BYTES: usize = 64;
 /// A message up to this size is small.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// The most bytes in flight on a connection. They fill a link of 1 Gbit/s with a round trip of 130 ms.
+/// The most bytes in flight on a connection. They fill a link of 1 Gbit/s with a round trip of 130
+/// ms.
 pub(super) const WINDOW_BYTES_MAX: usize = 16 << 20;
 
 /// One of the two connections to a peer.
@@ -30,7 +32,8 @@ pub(super) const WINDOW_BYTES_MAX: usize = 16 << 20;
 pub(super) enum Lane {
     /// For small messages that must not wait.
     Control,
-    /// For messages with entries. Empty appends use it too, because they must not overtake the others.
+    /// For messages with entries. Empty appends use it too, because they must not overtake the
+    /// others.
     Bulk,
 }
 
@@ -148,7 +151,8 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    /// Waits for a message, and returns it with those that follow. The wait can be cancelled without a loss.
+    /// Waits for a message, and returns it with those that follow. The wait can be cancelled
+    /// without a loss.
     pub(super) async fn batch(&mut self) -> Option<Vec<Envelope>> {
         let (first, held) = match self.next.take() {
             Some(next) => next,

@@ -1,8 +1,9 @@
 //! Sends a snapshot to a peer, on a connection of its own.
 //!
-//! The receiver reports how many parts it has. After a broken connection, the sender dials again and continues there.
-//! Only a stall ends a transfer: no part has moved for [`STALL_MAX`], or the peer was away for [`RESUME_WITHIN`].
-//! A peer that is being repaired also continues after a restart, so it gets [`RESTART_WITHIN`].
+//! The receiver reports how many parts it has. After a broken connection, the sender dials again
+//! and continues there. Only a stall ends a transfer: no part has moved for [`STALL_MAX`], or the
+//! peer was away for [`RESUME_WITHIN`]. A peer that is being repaired also continues after a
+//! restart, so it gets [`RESTART_WITHIN`].
 //!
 //! Left out: continuing after a restart of the sender.
 
@@ -26,7 +27,8 @@ use super::{
 /// The pause before the sender dials again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Sends the parts of a snapshot, and its message. `reading` reads the store. Returns when the peer has staged everything.
+/// Sends the parts of a snapshot, and its message. `reading` reads the store. Returns when the peer
+/// has staged everything.
 ///
 /// # Errors
 /// If the peer rejects the snapshot, or the transfer stalls.
@@ -78,7 +80,8 @@ impl Outgoing<'_> {
             let before = arrived;
             let Err(status) = self.attempt(&mut arrived).await else { return Ok(()) };
             let has_checkpoints = self.has_checkpoints.load(Ordering::Relaxed);
-            // The first report counts even if it says 0. The connection may have broken before the second one was due.
+            // The first report counts even if it says 0. The connection may have broken before the
+            // second one was due.
             if arrived != before {
                 gives_up_at =
                     runtime.now() + if has_checkpoints { RESTART_WITHIN } else { RESUME_WITHIN };
@@ -96,7 +99,8 @@ impl Outgoing<'_> {
         }
     }
 
-    /// Sends parts until the connection breaks. `arrived` is the number of parts that the receiver has reported, if any.
+    /// Sends parts until the connection breaks. `arrived` is the number of parts that the receiver
+    /// has reported, if any.
     async fn attempt(&self, arrived: &mut Option<u64>) -> Result<(), Status> {
         let mut client = self.transport.dial_again(self.envelope.to)?;
         let (parts, stream) = mpsc::channel(1);

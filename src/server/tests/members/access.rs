@@ -1,4 +1,5 @@
-//! Every gRPC method and every HTTP path, against every kind of caller. A method or path without a row fails the tests.
+//! Every gRPC method and every HTTP path, against every kind of caller. A method or path without a
+//! row fails the tests.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,8 @@ enum Level {
 
 use Level::{Admin, Anonymous, BadToken, Keys, User};
 
-/// The lowest level that may call each method, and a request. `YQ==` is `a`. The rows that change users come last.
+/// The lowest level that may call each method, and a request. `YQ==` is `a`. The rows that change
+/// users come last.
 const METHODS: &[(&str, Level, &str)] = &[
     ("Health.Check", BadToken, "{}"),
     ("Health.List", BadToken, "{}"),
@@ -97,7 +99,8 @@ const METHODS: &[(&str, Level, &str)] = &[
     ("Auth.AuthDisable", Admin, "{}"),
 ];
 
-/// The HTTP routes outside the gateway, each with a path. They need no user, so they must not show any key.
+/// The HTTP routes outside the gateway, each with a path. They need no user, so they must not show
+/// any key.
 const PAGES: &[(&str, &str)] = &[
     ("/", "/"),
     ("/status", "/status"),
@@ -133,7 +136,8 @@ fn methods() -> BTreeMap<String, MethodDescriptor> {
     methods.map(|it| (format!("{}.{}", it.parent_service().name(), it.name()), it)).collect()
 }
 
-/// Returns the paths of a method in the gateway. They come from the source, because the table is private.
+/// Returns the paths of a method in the gateway. They come from the source, because the table is
+/// private.
 fn gateway_paths(method: &MethodDescriptor) -> Vec<&'static str> {
     let source = include_str!("../../src/http/gateway/paths.rs");
     let Some((_, rows)) = source.split_once(&format!("{:?}", method.parent_service().full_name()))
@@ -158,7 +162,8 @@ fn with_token<T>(message: T, token: &str) -> Request<T> {
     request
 }
 
-/// Sends an HTTP request. Returns the response, or its beginning up to the first message of a stream.
+/// Sends an HTTP request. Returns the response, or its beginning up to the first message of a
+/// stream.
 async fn http(rt: &Runtime, to: &Address, line: &str, token: &str, body: &str) -> String {
     let mut stream = rt.connect(to).await.expect("connected");
     let token =
@@ -226,7 +231,8 @@ impl Member {
         response.expect("a token").expect("a response").token
     }
 
-    /// Adds keys, leases and users. Returns all kinds of callers with their levels and tokens, the administrator last.
+    /// Adds keys, leases and users. Returns all kinds of callers with their levels and tokens, the
+    /// administrator last.
     async fn callers(&self) -> Vec<(&'static str, Level, String)> {
         for (lease, key) in [(7, "YS83"), (8, "YTg=")] {
             self.must("Lease.LeaseGrant", "", &format!(r#"{{"ID":{lease},"TTL":600}}"#)).await;

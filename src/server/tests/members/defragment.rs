@@ -43,8 +43,8 @@ fn stored(dir: &Path) -> Store {
     Store::open(storage).expect("sound")
 }
 
-/// Runs a member, and waits until its store is closed. A process can open a store only once, so each member has a runtime
-/// of its own, which ends all its tasks.
+/// Runs a member, and waits until its store is closed. A process can open a store only once, so
+/// each member has a runtime of its own, which ends all its tasks.
 fn member<T>(dir: &Path, flags: &[&str], work: impl AsyncFnOnce(&Client, &LocalMember) -> T) -> T {
     let result = run(|rt| async move {
         let server = start(config(dir, flags), rt.clone()).await.expect("started");

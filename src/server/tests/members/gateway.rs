@@ -8,14 +8,15 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 
 use super::*;
 
-/// Sends one request over HTTP/1.1 and returns the whole response. `head` contains the method and the path, and
-/// may contain more headers after them.
+/// Sends one request over HTTP/1.1 and returns the whole response. `head` contains the method and
+/// the path, and may contain more headers after them.
 pub(super) async fn ask(rt: &Runtime, server: &Server, head: &str, body: &str) -> String {
     let mut stream = rt.connect(&server.client_addresses()[0]).await.expect("connect");
     let (line, headers) = head.split_once('\n').unwrap_or((head, "Host: x"));
     let length = body.len();
     let request = format!(
-        "{line} HTTP/1.1\r\n{headers}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+        "{line} HTTP/1.1\r\n{headers}\r\nConnection: close\r\nContent-Length: \
+         {length}\r\n\r\n{body}"
     );
     stream.write_all(request.as_bytes()).await.expect("write");
     let mut response = String::new();
@@ -120,8 +121,9 @@ fn a_browser_sends_and_receives_on_one_websocket() {
     run(|rt| async move {
         let server = start(config(dir.path(), &[]), rt.clone()).await.expect("started");
         let mut stream = rt.connect(&server.client_addresses()[0]).await.expect("connect");
-        let head = "GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
-                    Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+        let head = "GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: \
+                    websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: \
+                    dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
         stream.write_all(head.as_bytes()).await.expect("write");
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
@@ -221,7 +223,8 @@ fn a_member_that_stops_ends_its_streams_and_finishes_accepted_writes() {
         let mut put = BufReader::new(rt.connect(&address).await.expect("connect"));
         let length = body.len();
         let head = format!(
-            "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n"
+            "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: \
+             {length}\r\n\r\n"
         );
         put.write_all(head.as_bytes()).await.expect("write");
         let mut response = String::new();

@@ -1,9 +1,10 @@
-//! Tests with the settings that Kubernetes installers give to etcd. A member must start with each of them.
+//! Tests with the settings that Kubernetes installers give to etcd. A member must start with each
+//! of them.
 //!
-//! The files in `installers/` contain the settings that the installers write for a first member, including
-//! optional ones. The kind of the file shows how the settings reach the server: as flags, as variables or in a
-//! configuration file. The test replaces the names in braces with its own values. `jepsen/e2e/server/installers.sh` reads these
-//! files too, and `installers/probes.tsv`.
+//! The files in `installers/` contain the settings that the installers write for a first member,
+//! including optional ones. The kind of the file shows how the settings reach the server: as flags,
+//! as variables or in a configuration file. The test replaces the names in braces with its own
+//! values. `jepsen/e2e/server/installers.sh` reads these files too, and `installers/probes.tsv`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +20,8 @@ const KUBESPRAY: &str = include_str!("../../src/start/installers/kubespray.env")
 const K3S: &str = include_str!("../../src/start/installers/k3s.yaml");
 const RKE2: &str = include_str!("../../src/start/installers/rke2.yaml");
 
-/// Fills in directories and addresses. The kernel chooses the ports, so the HTTP port needs an address of its own.
+/// Fills in directories and addresses. The kernel chooses the ports, so the HTTP port needs an
+/// address of its own.
 fn filled(text: &str, pki: &Path, data: &Path) -> String {
     let mut text = text
         .replace("{pki}", &pki.display().to_string())

@@ -1,5 +1,5 @@
-//! Tests with members in this process, over real sockets. They are a program of their own, because the tests inside the
-//! library would contain a second copy of the server.
+//! Tests with members in this process, over real sockets. They are a program of their own, because
+//! the tests inside the library would contain a second copy of the server.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -218,7 +218,8 @@ fn two_processes_are_never_one_member() {
     runs_alone(member("a", "2"));
 }
 
-/// An operator replaces the members of a cluster one by one by blank ones with a new token. Here, the old cluster has one.
+/// An operator replaces the members of a cluster one by one by blank ones with a new token. Here,
+/// the old cluster has one.
 #[test]
 fn a_bootstrap_waits_until_another_cluster_has_stopped() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("dir"));
@@ -250,7 +251,8 @@ fn a_bootstrap_waits_until_another_cluster_has_stopped() {
     });
 }
 
-/// Returns the peer URL of a member with neighbours. It is a Unix socket, whose path is known before the start.
+/// Returns the peer URL of a member with neighbours. It is a Unix socket, whose path is known
+/// before the start.
 fn peer_url(dir: &Path, name: &str) -> String {
     format!("unix://{}", dir.join(format!("{name}.sock")).display())
 }

@@ -135,7 +135,8 @@ fn members_know_each_others_release() {
             let flags = [
                 format!("--name={name}"),
                 format!("--initial-cluster=a={},b={}", url("a"), url("b")),
-                // Other tests keep the machine busy, and the two members must agree on a leader meanwhile.
+                // Other tests keep the machine busy, and the two members must agree on a leader
+                // meanwhile.
                 "--heartbeat-interval=100".to_owned(),
                 "--election-timeout=1000".to_owned(),
             ];

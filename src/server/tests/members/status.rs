@@ -22,7 +22,8 @@ impl Wake for Breakpoint {
     }
 }
 
-/// A CORRUPT alarm wakes the receivers of the status. One of them stops the driver there, so no response can follow.
+/// A CORRUPT alarm wakes the receivers of the status. One of them stops the driver there, so no
+/// response can follow.
 #[test]
 fn the_status_is_published_before_the_responses_leave() {
     let dir = tempfile::tempdir().expect("dir");

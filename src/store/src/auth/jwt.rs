@@ -1,13 +1,15 @@
-//! Signed tokens (RFC 7519). They have the form `header.claims.signature`, and each part is in base64.
+//! Signed tokens (RFC 7519). They have the form `header.claims.signature`, and each part is in
+//! base64.
 //!
-//! A signed token contains its user and the auth revision at which the user authenticated. Members with the same keys
-//! accept each other's tokens, so an authentication needs no log entry.
+//! A signed token contains its user and the auth revision at which the user authenticated. Members
+//! with the same keys accept each other's tokens, so an authentication needs no log entry.
 //!
-//! The TLS provider signs and verifies. So all kinds of keys that certificates can have work here, too. Only ECDSA
-//! signatures need a conversion. TLS encodes them in ASN.1, but a token contains two numbers of fixed length.
+//! The TLS provider signs and verifies. So all kinds of keys that certificates can have work here,
+//! too. Only ECDSA signatures need a conversion. TLS encodes them in ASN.1, but a token contains
+//! two numbers of fixed length.
 //!
-//! Invariant: a token is accepted only if it names the configured method. Otherwise, a client could use a public
-//! key as if it were a shared secret, and sign its own tokens with it.
+//! Invariant: a token is accepted only if it names the configured method. Otherwise, a client could
+//! use a public key as if it were a shared secret, and sign its own tokens with it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +55,8 @@ enum Method {
     Hmac256,
     Hmac384,
     Hmac512,
-    /// A key pair. The number is the length of one half of an ECDSA signature, or 0 for other signatures.
+    /// A key pair. The number is the length of one half of an ECDSA signature, or 0 for other
+    /// signatures.
     Pair(Scheme, usize),
 }
 
@@ -115,8 +118,8 @@ impl Claims {
 }
 
 impl Jwt {
-    /// Reads keys from the contents of PEM files. For an HMAC method, the whole file of the private key is the
-    /// shared secret.
+    /// Reads keys from the contents of PEM files. For an HMAC method, the whole file of the private
+    /// key is the shared secret.
     ///
     /// # Errors
     /// If the keys do not fit the method or each other.
@@ -136,8 +139,8 @@ impl Jwt {
             _ => Key::Shared(private.ok_or(JwtError::MissingKey)?.to_vec()),
         };
         let jwt = Self { name, method, ttl, provider, key };
-        // A damaged private key can be read although it cannot sign. The operator must learn this at the start, and not from
-        // users who cannot authenticate.
+        // A damaged private key can be read although it cannot sign. The operator must learn this
+        // at the start, and not from users who cannot authenticate.
         match jwt.signature(b"") {
             Ok(signature) if jwt.is_signature(b"", &signature) => Ok(jwt),
             Err(JwtError::VerifyOnly) => Ok(jwt),
@@ -166,16 +169,17 @@ impl Jwt {
         Ok(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
-    /// Returns the auth revision at which a member issued a token. This does not verify the token. Returns `None` for
-    /// tokens that other programs have signed.
+    /// Returns the auth revision at which a member issued a token. This does not verify the token.
+    /// Returns `None` for tokens that other programs have signed.
     pub fn issued_at(token: &[u8]) -> Option<u64> {
         let claims = BASE64.decode(token.split(|byte| *byte == b'.').nth(1)?).ok()?;
         let claims: Claims = serde_json::from_slice(&claims).ok()?;
         claims.credential.map(|_| claims.revision())
     }
 
-    /// Returns the identity in a token, and the [`Auth::credential`](super::Auth::credential) that it is bound to. Tokens
-    /// that other programs have signed are bound to none. Returns `None` if the token is not valid or has expired.
+    /// Returns the identity in a token, and the [`Auth::credential`](super::Auth::credential) that
+    /// it is bound to. Tokens that other programs have signed are bound to none. Returns `None` if
+    /// the token is not valid or has expired.
     pub fn verify(&self, token: &str, wall: Duration) -> Option<(Identity, Option<u32>)> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
@@ -309,8 +313,8 @@ fn to_asn1((r, s): (&[u8], &[u8])) -> Vec<u8> {
     let mut numbers = Vec::new();
     for half in [r, s] {
         let digits = without_zeros(half);
-        // Without the zero byte, a number whose first bit is set would be negative. The number zero needs the
-        // byte, too, because every number has at least one byte.
+        // Without the zero byte, a number whose first bit is set would be negative. The number zero
+        // needs the byte, too, because every number has at least one byte.
         let zero = digits.first().is_none_or(|first| first & 0x80 != 0);
         let length =
             u8::try_from(digits.len() + usize::from(zero)).expect("a half has 66 bytes at most");

@@ -1,8 +1,8 @@
 //! Users who remain recognised during a long call.
 //!
-//! An [`Identity`] is valid for one auth revision. But watches and waits for locks go on while administrators change
-//! users and roles, and while tokens expire. So a long call keeps a [`Known`] user, and gets a new identity from it for each
-//! check.
+//! An [`Identity`] is valid for one auth revision. But watches and waits for locks go on while
+//! administrators change users and roles, and while tokens expire. So a long call keeps a [`Known`]
+//! user, and gets a new identity from it for each check.
 
 use super::Identity;
 use super::table::Auth;
@@ -17,8 +17,8 @@ pub struct Known {
 }
 
 impl Auth {
-    /// Checks that the user may read a range, and keeps the user for later checks. Returns `None` if no user has authenticated,
-    /// because authentication is off.
+    /// Checks that the user may read a range, and keeps the user for later checks. Returns `None`
+    /// if no user has authenticated, because authentication is off.
     ///
     /// # Errors
     /// As [`Auth::permits_read`].

@@ -1,13 +1,13 @@
 //! Authentication and permissions.
 //!
-//! A *user* authenticates with a password or with a certificate. A *role* has permissions on keys and on ranges of
-//! keys, and users have roles. The role `root` permits everything. While authentication is off, nothing is
-//! checked.
+//! A *user* authenticates with a password or with a certificate. A *role* has permissions on keys
+//! and on ranges of keys, and users have roles. The role `root` permits everything. While
+//! authentication is off, nothing is checked.
 //!
-//! [`Auth`] is the replicated table. It contains the users, the roles, the switch, and the *auth revision*, which
-//! counts the changes. Only log entries change it, so it is equal on every member. [`Permissions`] combines the
-//! permissions of all roles of one user. [`Tokens`] contains the tokens that this member knows. They exist only in
-//! memory.
+//! [`Auth`] is the replicated table. It contains the users, the roles, the switch, and the *auth
+//! revision*, which counts the changes. Only log entries change it, so it is equal on every member.
+//! [`Permissions`] combines the permissions of all roles of one user. [`Tokens`] contains the
+//! tokens that this member knows. They exist only in memory.
 //!
 //! ```text
 //!   password ─bcrypt──→ entry ──→ Auth ──Change──→ Tokens ←── token of a request
@@ -17,26 +17,31 @@
 //!
 //! # Invariants
 //!
-//! - **Every request is checked where it takes effect.** A read is checked against the table that the member has
-//!   when it reads. A write is checked again when its entry is applied.
-//! - **An identity is valid for one auth revision.** An [`Identity`] contains the auth revision at which the user
-//!   was recognised. After a later change of the table, the identity gives no access to keys, and the member
-//!   determines the user again. It cannot do this for a signed token, so the client authenticates again.
-//! - **A token ends with the password.** After a new password, the deletion of its user, or a time without authentication, a
-//!   token permits nothing ([`Epoch`]). A request that is under way has a [`Principal`], which ends with the password too.
-//! - **A missing user never stands for a member.** The entries of clients and those of members have different marks.
-//! - **An identity is renewed only for a user whose permission was checked before.** Only [`Auth::recognise`] makes a
-//!   [`Known`] user, and it checks first. If the user is deleted, and another one gets the same name, the identity is not
-//!   renewed any more.
-//! - A range is permitted if the user's roles permit each of its keys. Several permissions together may cover the
-//!   range.
-//! - The computed permissions of a user always follow from the users and roles, also after a snapshot.
+//! - **Every request is checked where it takes effect.** A read is checked against the table that
+//!   the member has when it reads. A write is checked again when its entry is applied.
+//! - **An identity is valid for one auth revision.** An [`Identity`] contains the auth revision at
+//!   which the user was recognised. After a later change of the table, the identity gives no access
+//!   to keys, and the member determines the user again. It cannot do this for a signed token, so
+//!   the client authenticates again.
+//! - **A token ends with the password.** After a new password, the deletion of its user, or a time
+//!   without authentication, a token permits nothing ([`Epoch`]). A request that is under way has a
+//!   [`Principal`], which ends with the password too.
+//! - **A missing user never stands for a member.** The entries of clients and those of members have
+//!   different marks.
+//! - **An identity is renewed only for a user whose permission was checked before.** Only
+//!   [`Auth::recognise`] makes a [`Known`] user, and it checks first. If the user is deleted, and
+//!   another one gets the same name, the identity is not renewed any more.
+//! - A range is permitted if the user's roles permit each of its keys. Several permissions together
+//!   may cover the range.
+//! - The computed permissions of a user always follow from the users and roles, also after a
+//!   snapshot.
 //! - Each change increases the auth revision by one, and a rejected command changes nothing.
-//! - The stored rows have the same content as in etcd's database, in the buckets `auth`, `authUsers` and
-//!   `authRoles`.
+//! - The stored rows have the same content as in etcd's database, in the buckets `auth`,
+//!   `authUsers` and `authRoles`.
 //!
 //! Left out:
-//! - Hashing passwords. It takes a tenth of a second, so the member that serves the request does it.
+//! - Hashing passwords. It takes a tenth of a second, so the member that serves the request does
+//!   it.
 //! - Finding the token in a request, which the API does.
 
 pub mod jwt;
@@ -54,7 +59,8 @@ pub use permits::LeaseKeys;
 pub use table::{Auth, Change};
 pub use tokens::{Epoch, TOKEN_LETTERS, Tokens, token_index};
 
-/// The sender of a request, as the serving member recognised it. The default means that no user has authenticated.
+/// The sender of a request, as the serving member recognised it. The default means that no user has
+/// authenticated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// The user's name. It is empty if no user has authenticated.
@@ -65,14 +71,14 @@ pub struct Identity {
 
 /// A user together with the password that the user had when a request was checked.
 ///
-/// Unlike an [`Identity`], it remains valid while other users and roles change. Every member can verify it, so log entries
-/// contain it.
+/// Unlike an [`Identity`], it remains valid while other users and roles change. Every member can
+/// verify it, so log entries contain it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Principal {
     /// The user's name. It is empty if no user has authenticated.
     pub user: String,
-    /// The checksum of the password's hash, or 0 if there is none. Each hash has its own salt, so the checksum changes even
-    /// if the same password is set again.
+    /// The checksum of the password's hash, or 0 if there is none. Each hash has its own salt, so
+    /// the checksum changes even if the same password is set again.
     pub credential: u32,
 }

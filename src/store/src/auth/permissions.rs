@@ -29,7 +29,8 @@ impl Permissions {
         }
     }
 
-    /// Combines the roles of a user. It shares their ranges, or else one grant would need memory for each user of its role.
+    /// Combines the roles of a user. It shares their ranges, or else one grant would need memory
+    /// for each user of its role.
     pub(super) fn of_user<'p>(root: bool, roles: impl Iterator<Item = &'p Self> + Clone) -> Self {
         Self {
             root,
@@ -70,7 +71,8 @@ impl Ranges {
         let mut merged: Vec<(Bytes, RangeEnd)> = Vec::new();
         for (start, end) in sorted {
             match merged.last_mut() {
-                // If a range begins exactly where the previous one ends, there is no key between them.
+                // If a range begins exactly where the previous one ends, there is no key between
+                // them.
                 Some((_, last)) if reaches(last, &start) => {
                     if ends_before(last, &end) {
                         *last = end;
@@ -87,7 +89,8 @@ impl Ranges {
         Self(sets.flat_map(|set| &set.0).filter(|list| !list.is_empty()).cloned().collect())
     }
 
-    /// Tells whether every key of a range is in the set. For an empty range, this function only checks the start.
+    /// Tells whether every key of a range is in the set. For an empty range, this function only
+    /// checks the start.
     pub fn cover(&self, range: &KeyRange) -> bool {
         self.ends_from(range.start()).any(|own_end| match range {
             KeyRange::One(_) => true,
@@ -116,12 +119,14 @@ impl Ranges {
     }
 }
 
-/// Tells whether a permission may have this range. The range needs a first key, and it must not be empty.
+/// Tells whether a permission may have this range. The range needs a first key, and it must not be
+/// empty.
 pub(super) fn is_grantable(range: &KeyRange) -> bool {
     !range.start().is_empty() && !range.is_empty()
 }
 
-/// Returns the start and the end of a range. A single key is the range from the key to its immediate successor.
+/// Returns the start and the end of a range. A single key is the range from the key to its
+/// immediate successor.
 fn span(range: &KeyRange) -> (Bytes, RangeEnd) {
     match range {
         KeyRange::One(key) => (key.clone(), RangeEnd::Before([key, &[0][..]].concat().into())),
@@ -129,8 +134,8 @@ fn span(range: &KeyRange) -> (Bytes, RangeEnd) {
     }
 }
 
-/// Tells whether there is no key between the end of one range and the start of the next one. The next range must
-/// not start before the first one.
+/// Tells whether there is no key between the end of one range and the start of the next one. The
+/// next range must not start before the first one.
 fn reaches(end: &RangeEnd, start: &Bytes) -> bool {
     match end {
         RangeEnd::Open => true,

@@ -1,8 +1,8 @@
-//! Checks what an identity may do. The serving member calls these functions before a read, and the machine calls
-//! them before it applies a write.
+//! Checks what an identity may do. The serving member calls these functions before a read, and the
+//! machine calls them before it applies a write.
 //!
-//! With authentication off, everybody may do everything. The order of the checks is that of etcd, because the
-//! order decides which error a client sees.
+//! With authentication off, everybody may do everything. The order of the checks is that of etcd,
+//! because the order decides which error a client sees.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +14,11 @@ use super::table::{Auth, ROOT};
 use super::{Identity, Principal};
 use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Rejection, Txn, TxnOp};
 
-/// Returns the first key of a lease that does not come before the given one. A lease that does not exist has no keys.
+/// Returns the first key of a lease that does not come before the given one. A lease that does not
+/// exist has no keys.
 ///
-/// A lease can have millions of keys. So a check reads only one key for each permission of the user.
+/// A lease can have millions of keys. So a check reads only one key for each permission of the
+/// user.
 pub type LeaseKeys<'f> = &'f dyn Fn(LeaseId, &[u8]) -> Option<Bytes>;
 
 /// Chooses the keys that the user may read, or those that the user may write.
@@ -62,8 +64,9 @@ impl Auth {
 
     /// Checks that the user has the `root` role.
     ///
-    /// NB: This function does not check the auth revision, so an administrator can make several changes with one token. The
-    /// identity must come from a token that is valid in this table, or from [`Auth::verify`].
+    /// NB: This function does not check the auth revision, so an administrator can make several
+    /// changes with one token. The identity must come from a token that is valid in this table, or
+    /// from [`Auth::verify`].
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`], [`Rejection::UserNotFound`] or [`Rejection::PermissionDenied`].
@@ -114,8 +117,9 @@ impl Auth {
         Ok((!permissions.root).then(|| pick(permissions)))
     }
 
-    /// Checks a put. If the put attaches the key to a lease, the user must also be able to write the lease's other
-    /// keys. The reason is that this user can then influence how long those keys exist.
+    /// Checks a put. If the put attaches the key to a lease, the user must also be able to write
+    /// the lease's other keys. The reason is that this user can then influence how long those keys
+    /// exist.
     ///
     /// # Errors
     /// As [`Auth::permits_read`].
@@ -136,7 +140,8 @@ impl Auth {
         if delete.prev_kv { self.permits_read(who, &delete.range) } else { Ok(()) }
     }
 
-    /// Checks every compare of a transaction and both of its branches, although only one branch will run.
+    /// Checks every compare of a transaction and both of its branches, although only one branch
+    /// will run.
     ///
     /// # Errors
     /// As [`Auth::permits_read`].
@@ -146,10 +151,11 @@ impl Auth {
         leases.into_iter().try_for_each(|lease| self.permits_lease_end(who, lease, lease_keys))
     }
 
-    /// Checks a transaction, but not the leases of its puts. Adds these leases to `leases`, so that each one is checked only
-    /// once.
+    /// Checks a transaction, but not the leases of its puts. Adds these leases to `leases`, so that
+    /// each one is checked only once.
     ///
-    /// The order of the checks does not matter, because all errors after the first successful check are equal.
+    /// The order of the checks does not matter, because all errors after the first successful check
+    /// are equal.
     fn permits_txn_alone(
         &self,
         who: &Identity,
@@ -173,8 +179,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Checks that the user may write every key on a lease. This is needed to revoke or renew the lease, because
-    /// both decide how long its keys exist.
+    /// Checks that the user may write every key on a lease. This is needed to revoke or renew the
+    /// lease, because both decide how long its keys exist.
     ///
     /// # Errors
     /// As [`Auth::permits_read`].
@@ -223,7 +229,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Checks that a user has authenticated, for the commands that [`Auth::permits_op`] accepts without a user.
+    /// Checks that a user has authenticated, for the commands that [`Auth::permits_op`] accepts
+    /// without a user.
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`].
@@ -243,7 +250,8 @@ impl Auth {
             .or_else(|rejection| if who.user == name { Ok(()) } else { Err(rejection) })
     }
 
-    /// Checks that the user may see a role's permissions. Users may see the permissions of their own roles.
+    /// Checks that the user may see a role's permissions. Users may see the permissions of their
+    /// own roles.
     ///
     /// # Errors
     /// As [`Auth::permits_admin`].

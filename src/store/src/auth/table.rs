@@ -1,12 +1,14 @@
 //! The replicated table of users and roles. Its content depends only on the log.
 //!
 //! Invariants
-//! - The auth revision begins at 1 and never decreases. Switching authentication on does not increase it, because
-//!   permissions that were read before are still correct.
+//! - The auth revision begins at 1 and never decreases. Switching authentication on does not
+//!   increase it, because permissions that were read before are still correct.
 //! - While authentication is on, there is a user `root` with the `root` role.
-//! - All roles of a user exist, except that `root` needs no row. A role's permissions are sorted by key.
+//! - All roles of a user exist, except that `root` needs no row. A role's permissions are sorted by
+//!   key.
 //! - The [`Permissions`] of each user follow from the users and roles.
-//! - Memory and the stored rows have the same content at every applied index, because each change is also written.
+//! - Memory and the stored rows have the same content at every applied index, because each change
+//!   is also written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,7 +112,8 @@ impl Auth {
             .sum::<usize>()
     }
 
-    /// Reads the table from its stored rows. If a row is not valid, `Err` contains its table and key.
+    /// Reads the table from its stored rows. If a row is not valid, `Err` contains its table and
+    /// key.
     pub fn load(rows: impl Iterator<Item = (Table, Bytes, Bytes)>) -> Result<Self, (Table, Bytes)> {
         let mut auth = Self::default();
         for (table, key, value) in rows {
@@ -229,7 +232,8 @@ impl Auth {
             }
             AuthOp::UserChangePassword { user, password } => {
                 let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
-                // A user who was created without a password never gets one. The API rejects the attempt.
+                // A user who was created without a password never gets one. The API rejects the
+                // attempt.
                 if !known.no_password {
                     known.password = password.clone();
                 }
@@ -351,14 +355,15 @@ impl Auth {
         }
         let user = self.users.get(name).filter(|user| !user.no_password);
         let epoch = user.ok_or(Rejection::AuthFailed)?.epoch.clone();
-        // The index makes the token unique. It also tells other members which entry they must apply before they
-        // know the token.
+        // The index makes the token unique. It also tells other members which entry they must apply
+        // before they know the token.
         let token = Secret([&token.0[..], b".", index.0.to_string().as_bytes()].concat().into());
         changes.push(Change::SignedIn { user: name.to_owned(), token, epoch });
         Ok(())
     }
 
-    /// Rejects a change that removes something that administrators need, while authentication is on.
+    /// Rejects a change that removes something that administrators need, while authentication is
+    /// on.
     fn keep_root(&self, needed: bool) -> Result<(), Rejection> {
         if self.enabled && needed { Err(Rejection::InvalidAuthManagement) } else { Ok(()) }
     }

@@ -1,9 +1,10 @@
-//! Golden scripts for the table, and a comparison of range permissions with a model that checks every key.
+//! Golden scripts for the table, and a comparison of range permissions with a model that checks
+//! every key.
 //!
-//! In a script, `as USER` sets the user for the following commands, with the current auth revision. `at=N` sets
-//! another auth revision. `recognise RANGE` checks and keeps this user, and `renew` gets a new identity for it. Ranges are
-//! written as `a`, `a..c` and `a..` (no end). For each change, the output shows its effect on tokens and watches, and the
-//! new auth revision.
+//! In a script, `as USER` sets the user for the following commands, with the current auth revision.
+//! `at=N` sets another auth revision. `recognise RANGE` checks and keeps this user, and `renew`
+//! gets a new identity for it. Ranges are written as `a`, `a..c` and `a..` (no end). For each
+//! change, the output shows its effect on tokens and watches, and the new auth revision.
 
 use std::collections::BTreeMap;
 
@@ -297,8 +298,8 @@ fn any_range() -> impl Strategy<Value = KeyRange> {
     })
 }
 
-/// All keys with up to three letters. Between any two different ends in the tests, there is at least one of these
-/// keys.
+/// All keys with up to three letters. Between any two different ends in the tests, there is at
+/// least one of these keys.
 fn all_keys() -> Vec<Vec<u8>> {
     let mut keys: Vec<Vec<u8>> = vec![Vec::new()];
     let mut all = Vec::new();

@@ -1,15 +1,16 @@
 //! Simple tokens, which are random letters that stand for a user.
 //!
-//! A token has the form `letters.index`. The index is that of the log entry that created the token. Every member
-//! learns the token from that entry, so a client may use it on any member. A member that has not applied the entry
-//! yet waits for it.
+//! A token has the form `letters.index`. The index is that of the log entry that created the token.
+//! Every member learns the token from that entry, so a client may use it on any member. A member
+//! that has not applied the entry yet waits for it.
 //!
 //! Invariants
 //! - Tokens exist only in memory. After a restart, clients authenticate again.
 //! - A token expires if it is not used for its time to live, measured by this member's clock.
-//! - A token identifies a user and contains no permissions. Each use of the token looks up the current permissions.
-//! - The table of users alone decides that a token has ended ([`Epoch`]). So no thread can see a new password together with an
-//!   old token.
+//! - A token identifies a user and contains no permissions. Each use of the token looks up the
+//!   current permissions.
+//! - The table of users alone decides that a token has ended ([`Epoch`]). So no thread can see a
+//!   new password together with an old token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +28,9 @@ pub const TOKEN_LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNO
 /// The time between two searches for expired tokens.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time in which the tokens of a user are valid. A new one begins when the user is added or gets another password, when
-/// authentication is turned off, and when the table is loaded. A snapshot may hide any of these changes.
+/// The time in which the tokens of a user are valid. A new one begins when the user is added or
+/// gets another password, when authentication is turned off, and when the table is loaded. A
+/// snapshot may hide any of these changes.
 ///
 /// It exists only in memory, so all epochs are equal in a comparison with `==`.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +52,8 @@ impl Epoch {
 }
 
 impl Auth {
-    /// Tells whether a signed token was issued before the current epoch of its user, or before its user was deleted.
+    /// Tells whether a signed token was issued before the current epoch of its user, or before its
+    /// user was deleted.
     pub fn has_revoked(&self, token: &Identity) -> bool {
         let began = self.user(&token.user).and_then(|user| user.epoch.1);
         token.revision < began.unwrap_or(self.revision())
@@ -123,7 +126,8 @@ impl Tokens {
     }
 }
 
-/// Returns the index of the entry that created a token, or `None` if the string is not a simple token.
+/// Returns the index of the entry that created a token, or `None` if the string is not a simple
+/// token.
 pub fn token_index(token: &[u8]) -> Option<Index> {
     let (_, index) = std::str::from_utf8(token).ok()?.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
@@ -136,7 +140,8 @@ mod tests {
     use crate::auth::table::ROOT;
     use crate::command::{AuthOp, Secret};
 
-    /// A member with authentication on, and with the users `a` and `b`. Its tokens live for ten seconds.
+    /// A member with authentication on, and with the users `a` and `b`. Its tokens live for ten
+    /// seconds.
     struct Member {
         auth: Auth,
         tokens: Tokens,

@@ -1,9 +1,11 @@
-//! Alarms: problems that a member has reported to the whole cluster. They stay until a client clears them.
+//! Alarms: problems that a member has reported to the whole cluster. They stay until a client
+//! clears them.
 //!
 //! Invariants
 //! - Raising an active alarm or clearing an inactive one does not change which alarms are on.
-//! - An alarm is *automatic* if its member has raised it and no client has. Only then may the member clear it by itself.
-//!   The mark changes no outcome, because early releases do not store it.
+//! - An alarm is *automatic* if its member has raised it and no client has. Only then may the
+//!   member clear it by itself. The mark changes no outcome, because early releases do not store
+//!   it.
 //! - Alarms with an unknown number are stored too. Number 0 is no alarm and is never stored.
 
 use std::collections::BTreeMap;
@@ -99,7 +101,8 @@ impl Alarms {
     }
 }
 
-/// Makes the row of an alarm. The key is the member followed by the kind, both big-endian. Without a value, the row is deleted.
+/// Makes the row of an alarm. The key is the member followed by the kind, both big-endian. Without
+/// a value, the row is deleted.
 fn row(alarm: Alarm, value: Option<&'static [u8]>) -> Write {
     let mut key = Vec::with_capacity(12);
     key.extend_from_slice(&alarm.member.to_be_bytes());

@@ -1,13 +1,14 @@
-//! A membership change as an entry of the log contains it: the kind of change, the id of the member, and a JSON
-//! context with the record of the member.
+//! A membership change as an entry of the log contains it: the kind of change, the id of the
+//! member, and a JSON context with the record of the member.
 //!
 //! Only this file handles the quirks of etcd's encoding:
 //! - To promote a learner, etcd adds a voter and sets `isPromote`.
 //! - A removal has no context.
-//! - The entries of the first configuration only contain the record. Later entries also contain `isPromote`.
+//! - The entries of the first configuration only contain the record. Later entries also contain
+//!   `isPromote`.
 //!
-//! Mainstay adds the field `learnersMax`. The maximum number of learners is a flag of the proposing member, and
-//! applying an entry must not depend on the flags of other members.
+//! Mainstay adds the field `learnersMax`. The maximum number of learners is a flag of the proposing
+//! member, and applying an entry must not depend on the flags of other members.
 
 use bytes::Bytes;
 use mainstay_types::NodeId;
@@ -15,7 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::member::{Member, to_go_json, unknown_field};
 
-/// The fields that a context may have beside those of the member. `machine` adds and reads the last two.
+/// The fields that a context may have beside those of the member. `machine` adds and reads the last
+/// two.
 const CONTEXT_FIELDS: &[&str] = &["isPromote", "learnersMax", "storeID", "requestID", "client"];
 
 /// The effect of an entry on the Raft configuration.
@@ -40,7 +42,8 @@ pub enum Change {
     Add {
         /// The record of the member.
         member: Member,
-        /// The maximum number of learners according to the flags of the proposer, if the entry contains it.
+        /// The maximum number of learners according to the flags of the proposer, if the entry
+        /// contains it.
         learners_max: Option<u32>,
     },
     /// Promotes a learner to a voter.
@@ -126,7 +129,8 @@ impl Change {
                 learners_max: *learners_max,
                 ..Context::default()
             }),
-            // In etcd's entry, the list of peer URLs is `null`. An empty list is decoded in the same way.
+            // In etcd's entry, the list of peer URLs is `null`. An empty list is decoded in the
+            // same way.
             Self::Promote(id) => to_go_json(&Context {
                 member: Member::new(*id, Vec::new()),
                 promote: true,
@@ -144,8 +148,8 @@ impl Change {
         Bytes::from(json)
     }
 
-    /// Decodes the change of an entry. The bytes are not trusted, because a peer of another version may have
-    /// written them.
+    /// Decodes the change of an entry. The bytes are not trusted, because a peer of another version
+    /// may have written them.
     pub fn parse(kind: ChangeKind, id: NodeId, context: &[u8]) -> Result<Self, ChangeError> {
         if let Some(field) = unknown_field(context, CONTEXT_FIELDS) {
             return Err(ChangeError::UnknownField(id, field));

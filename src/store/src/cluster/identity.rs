@@ -1,13 +1,13 @@
 //! The ids of members and clusters. They are computed from addresses in the same way as in etcd.
 //!
-//! An id is the first eight bytes of a SHA-1 in big-endian order. The hash only identifies something. It does
-//! not protect it.
+//! An id is the first eight bytes of a SHA-1 in big-endian order. The hash only identifies
+//! something. It does not protect it.
 
 use mainstay_types::{ClusterId, NodeId};
 use sha1::{Digest, Sha1};
 
-/// Returns the id of a first member. It depends on its sorted peer URLs and the token of the cluster. The
-/// caller must reject id 0.
+/// Returns the id of a first member. It depends on its sorted peer URLs and the token of the
+/// cluster. The caller must reject id 0.
 pub fn bootstrap_member_id(peer_urls: &[String], token: &str) -> NodeId {
     member_id(peer_urls, token)
 }
@@ -17,9 +17,9 @@ pub fn token_hash(token: &str) -> u64 {
     member_id(&[], token).0
 }
 
-/// Returns the id of a member that is added to a running cluster. It also depends on the current time in
-/// seconds since the Unix epoch. So the same addresses get a new id each second, because the id of a removed
-/// member can never be used again.
+/// Returns the id of a member that is added to a running cluster. It also depends on the current
+/// time in seconds since the Unix epoch. So the same addresses get a new id each second, because
+/// the id of a removed member can never be used again.
 pub fn added_member_id(peer_urls: &[String], unix_seconds: u64) -> NodeId {
     member_id(peer_urls, &unix_seconds.to_string())
 }

@@ -1,13 +1,15 @@
 //! Format levels, which let the members of a cluster run different releases.
 //!
-//! The cluster's level is replicated state, and one kind of log entry raises it. Until then, a newer release stores and sends
-//! only what the releases of that level understand. So each member can go back to such a release.
+//! The cluster's level is replicated state, and one kind of log entry raises it. Until then, a
+//! newer release stores and sends only what the releases of that level understand. So each member
+//! can go back to such a release.
 //!
 //! Invariants:
 //! - The cluster's level never falls.
-//! - A store is raised only after the entry is committed. The exception is the first store of a new cluster, which has no
-//!   earlier release to go back to.
-//! - A member applies no entry and installs no snapshot of a level that it does not support. It stops instead.
+//! - A store is raised only after the entry is committed. The exception is the first store of a new
+//!   cluster, which has no earlier release to go back to.
+//! - A member applies no entry and installs no snapshot of a level that it does not support. It
+//!   stops instead.
 //! - No backup and no hash depends on a level.
 //!
 //! This module translates between levels and the formats of [`Storage`].
@@ -31,8 +33,9 @@ pub const SELF_HEALING: FormatLevel = FormatLevel::new(3);
 /// A member cannot work at a level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the {of} has format level {level}, and this member supports only level {supported}. Start it with a release of Mainstay \
-     that supports level {level}, and without a lower --format-level-max. Its data is intact"
+    "the {of} has format level {level}, and this member supports only level {supported}. Start it \
+     with a release of Mainstay that supports level {level}, and without a lower \
+     --format-level-max. Its data is intact"
 )]
 pub struct UnsupportedLevel {
     of: &'static str,

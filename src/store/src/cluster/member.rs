@@ -1,8 +1,8 @@
 //! A member and its stored record.
 //!
-//! The record is the same JSON as in etcd. It has the fields `id`, `peerURLs`, `isLearner`, `name` and
-//! `clientURLs` in this order. The last three are left out if they are empty. The same characters are escaped
-//! as by Go's encoder.
+//! The record is the same JSON as in etcd. It has the fields `id`, `peerURLs`, `isLearner`, `name`
+//! and `clientURLs` in this order. The last three are left out if they are empty. The same
+//! characters are escaped as by Go's encoder.
 
 use mainstay_types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,8 @@ impl Member {
         Self { id, peer_urls, learner: false, name: String::new(), client_urls: Vec::new() }
     }
 
-    /// Tells whether the member has published its name, which means that it has started at least once.
+    /// Tells whether the member has published its name, which means that it has started at least
+    /// once.
     pub fn is_started(&self) -> bool {
         !self.name.is_empty()
     }
@@ -60,7 +61,8 @@ impl Member {
     }
 }
 
-/// Returns the first field of a JSON object that is neither in the record of a member nor among `others`.
+/// Returns the first field of a JSON object that is neither in the record of a member nor among
+/// `others`.
 pub(super) fn unknown_field(json: &[u8], others: &[&str]) -> Option<String> {
     const FIELDS: [&str; 5] = ["id", "peerURLs", "isLearner", "name", "clientURLs"];
     let object: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(json).ok()?;
@@ -68,8 +70,8 @@ pub(super) fn unknown_field(json: &[u8], others: &[&str]) -> Option<String> {
     object.into_iter().map(|(name, _)| name).find(|name| !is_known(name))
 }
 
-/// Writes JSON and escapes the characters that only Go's encoder escapes. They only occur within strings, so
-/// they can be replaced in the finished string.
+/// Writes JSON and escapes the characters that only Go's encoder escapes. They only occur within
+/// strings, so they can be replaced in the finished string.
 pub(super) fn to_go_json(value: &impl Serialize) -> String {
     let text = serde_json::to_string(value).expect("plain records always serialise");
     let mut escaped = String::with_capacity(text.len());

@@ -1,12 +1,13 @@
 //! The members of the cluster, and the rules for changing them.
 //!
 //! Invariants
-//! - No id belongs to a member and to a removed member. The id of a removed member is never used again.
+//! - No id belongs to a member and to a removed member. The id of a removed member is never used
+//!   again.
 //! - No peer URL belongs to two members.
 //! - There is always a voter, beginning with the first entry of the log.
 //! - The role of a member changes only by a promotion, not by an update of its addresses.
-//! - The data in memory and the stored rows are equal at every applied index, because each change is also
-//!   written.
+//! - The data in memory and the stored rows are equal at every applied index, because each change
+//!   is also written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,7 +81,8 @@ pub enum MembershipError {
 
 /// A stored row is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("row {key:?} of table {} is damaged, or a newer release of Mainstay wrote it", table.name())]
+#[error("row {key:?} of table {} is damaged, or a newer release of Mainstay \
+    wrote it", table.name())]
 pub struct RowError {
     /// The table.
     pub table: Table,
@@ -305,8 +307,9 @@ impl Membership {
         Ok(())
     }
 
-    /// Stores the name and the client URLs that a member has published. Returns `false` if there is no such
-    /// member. This is not an error, because the member may have been removed in the meantime.
+    /// Stores the name and the client URLs that a member has published. Returns `false` if there is
+    /// no such member. This is not an error, because the member may have been removed in the
+    /// meantime.
     pub fn publish(
         &mut self,
         id: NodeId,
@@ -370,7 +373,8 @@ impl Membership {
     /// Checks whether a downgrade to a version may start.
     ///
     /// # Errors
-    /// As in etcd, the target must be one minor version below the cluster, and only one downgrade may run.
+    /// As in etcd, the target must be one minor version below the cluster, and only one downgrade
+    /// may run.
     pub fn may_downgrade(&self, target: Version) -> Result<(), DowngradeError> {
         let version = self.version.ok_or(DowngradeError::NoVersion)?;
         if (target.major, Some(target.minor)) != (version.major, version.minor.checked_sub(1)) {
@@ -396,8 +400,9 @@ impl Membership {
         self.set_version(Version { minor: target.minor.saturating_add(1), ..target }, writes);
     }
 
-    /// Stores the data directory of a member. Only the first directory is accepted. If a member comes back with
-    /// another one, it has lost its votes and its log. It must then be replaced by a new member with a new id.
+    /// Stores the data directory of a member. Only the first directory is accepted. If a member
+    /// comes back with another one, it has lost its votes and its log. It must then be replaced by
+    /// a new member with a new id.
     pub fn tie_store(
         &mut self,
         id: NodeId,
@@ -474,11 +479,13 @@ impl Membership {
     }
 }
 
-/// Returns the changes that create the first configuration, ordered by id. There is one entry for each member.
-/// All members compute the same changes from the same flags. Also returns the id of the cluster.
+/// Returns the changes that create the first configuration, ordered by id. There is one entry for
+/// each member. All members compute the same changes from the same flags. Also returns the id of
+/// the cluster.
 ///
-/// `members` contains names and peer URLs, and `token` is the token of the cluster. An error names a member
-/// whose id would be 0, or whose id is equal to that of another member, because all their addresses are equal.
+/// `members` contains names and peer URLs, and `token` is the token of the cluster. An error names
+/// a member whose id would be 0, or whose id is equal to that of another member, because all their
+/// addresses are equal.
 pub fn bootstrap(
     members: &[(String, Vec<String>)],
     token: &str,

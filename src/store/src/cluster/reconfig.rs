@@ -1,11 +1,11 @@
-//! etcd's "strict reconfiguration". It rejects requests to change the membership if the cluster could easily
-//! lose its quorum after the change.
+//! etcd's "strict reconfiguration". It rejects requests to change the membership if the cluster
+//! could easily lose its quorum after the change.
 //!
-//! These are pure functions. They need the membership and what the asked member knows about the others: to whom
-//! it has been connected for five seconds, and how far a learner has caught up. They protect against mistakes
-//! of operators. Safety does not depend on them, and two requests at the same time may both be accepted. The
-//! order of the checks is etcd's: first started voters, then connected voters. The progress of a learner comes
-//! before both.
+//! These are pure functions. They need the membership and what the asked member knows about the
+//! others: to whom it has been connected for five seconds, and how far a learner has caught up.
+//! They protect against mistakes of operators. Safety does not depend on them, and two requests at
+//! the same time may both be accepted. The order of the checks is etcd's: first started voters,
+//! then connected voters. The progress of a learner comes before both.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +55,8 @@ pub fn may_add(
 ) -> Result<(), UnsafeChange> {
     let (voters, started) = count(membership, None);
     if !learner {
-        // A cluster with one started member may always grow. This allows an operator to rebuild a lost cluster.
+        // A cluster with one started member may always grow. This allows an operator to rebuild a
+        // lost cluster.
         let lone = voters == 1 && started == 1;
         if !lone && started < quorum(voters + 1) {
             return Err(UnsafeChange::NotEnoughStarted);
@@ -92,9 +93,9 @@ pub fn may_remove(
     Ok(())
 }
 
-/// Checks on the leader whether a learner may be promoted. `matched` is the last index at which the logs of
-/// both are known to be equal, or `None` if the leader does not replicate to such a member. `last` is the last
-/// index of the leader's log.
+/// Checks on the leader whether a learner may be promoted. `matched` is the last index at which the
+/// logs of both are known to be equal, or `None` if the leader does not replicate to such a member.
+/// `last` is the last index of the leader's log.
 pub fn may_promote(
     membership: &Membership,
     matched: Option<Index>,

@@ -1,5 +1,5 @@
-//! Golden scripts for the rules of the membership. Each change is encoded as the context of an entry and
-//! decoded again, as in the log.
+//! Golden scripts for the rules of the membership. Each change is encoded as the context of an
+//! entry and decoded again, as in the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,7 +1,7 @@
 //! A version with three numbers, for members and for the storage, and the rules for a downgrade.
 //!
-//! A downgrade lowers the version of the cluster by one minor number, as in etcd. It changes no stored format, because
-//! that of Mainstay does not depend on this version.
+//! A downgrade lowers the version of the cluster by one minor number, as in etcd. It changes no
+//! stored format, because that of Mainstay does not depend on this version.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,8 +1,9 @@
-//! The protobuf encoding of the parts of a snapshot. The first part also contains the Raft message that the
-//! receiver steps when it has everything. So the content and the message always belong together.
+//! The protobuf encoding of the parts of a snapshot. The first part also contains the Raft message
+//! that the receiver steps when it has everything. So the content and the message always belong
+//! together.
 //!
-//! NB: This file uses the machine's type for these parts, which is plain data. The transport depends on nothing
-//! else of the machine.
+//! NB: This file uses the machine's type for these parts, which is plain data. The transport
+//! depends on nothing else of the machine.
 
 use mainstay_proto::internal as wire;
 use mainstay_raft::{Envelope, Message, SnapshotMeta};
@@ -46,7 +47,8 @@ pub fn encode_chunk(chunk: Chunk, envelope: &Envelope) -> wire::SnapshotChunk {
     wire::SnapshotChunk { part: Some(part) }
 }
 
-/// Makes the message for the header of a copy that another member asked for. Nobody steps this message.
+/// Makes the message for the header of a copy that another member asked for. Nobody steps this
+/// message.
 pub fn copy_envelope(header: &Header, from: NodeId, to: NodeId) -> Envelope {
     let (position, conf_state) = (header.position, header.conf_state.clone());
     let message = Message::InstallSnapshot { meta: SnapshotMeta { position, conf_state } };

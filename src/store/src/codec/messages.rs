@@ -1,12 +1,12 @@
-//! The protobuf encoding of Raft's data. Entries and configurations use etcd's schema (`raftpb`), and messages
-//! use Mainstay's own (`internal`).
+//! The protobuf encoding of Raft's data. Entries and configurations use etcd's schema (`raftpb`),
+//! and messages use Mainstay's own (`internal`).
 //!
 //! Invariants:
 //! - Decoding an encoded value returns an equal value.
 //! - Decoding bytes from a peer or a disk never panics. Invalid bytes are an error.
 //!
-//! A membership change with one item is encoded as etcd's `ConfChange`. A change with several items or none is
-//! a `ConfChangeV2`. So tools that read etcd's log can read both.
+//! A membership change with one item is encoded as etcd's `ConfChange`. A change with several items
+//! or none is a `ConfChangeV2`. So tools that read etcd's log can read both.
 
 use bytes::Bytes;
 use mainstay_proto::internal::append_response::Outcome;
@@ -55,7 +55,8 @@ pub fn encode_payload(payload: &Payload) -> (i32, Bytes) {
 pub fn decode_payload(kind: i32, data: Bytes) -> Result<Payload, CodecError> {
     match kind {
         NORMAL if data.is_empty() => Ok(Payload::Empty),
-        // The log keeps the payload for a long time, and a slice would keep the whole buffer in which it arrived.
+        // The log keeps the payload for a long time, and a slice would keep the whole buffer in
+        // which it arrived.
         NORMAL if data.len() < COPIED_BYTES => Ok(Payload::Command(Bytes::copy_from_slice(&data))),
         NORMAL => Ok(Payload::Command(data)),
         CONF_CHANGE => decode_change(data).map(Payload::ConfChange),

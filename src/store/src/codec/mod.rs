@@ -1,6 +1,7 @@
 //! The forms in which the core's data is sent and stored.
 //!
-//! - [`messages`] converts Raft's data to protobuf and back. The log stores entries in the same form.
+//! - [`messages`] converts Raft's data to protobuf and back. The log stores entries in the same
+//!   form.
 //! - [`records`] converts it to the records of the log.
 //! - [`chunks`] converts the parts of a snapshot.
 

@@ -1,8 +1,8 @@
 //! Changes of users, roles and the switch of authentication.
 //!
 //! Invariants
-//! - A command never holds a password, only its bcrypt hash. The member that serves the request hashes the
-//!   password before it proposes, because the log keeps what it gets.
+//! - A command never holds a password, only its bcrypt hash. The member that serves the request
+//!   hashes the password before it proposes, because the log keeps what it gets.
 //! - Secrets print as `***`.
 
 use std::fmt;

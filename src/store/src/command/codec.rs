@@ -1,16 +1,18 @@
-//! The stored form of commands. It is etcd's `InternalRaftRequest`. Mainstay's own operations are in its
-//! extension field.
+//! The stored form of commands. It is etcd's `InternalRaftRequest`. Mainstay's own operations are
+//! in its extension field.
 //!
-//! A log entry from etcd is decoded as the same command, if this program knows the command. Anything else is an
-//! error: an unknown command, an unknown field or enum value at any depth, no operation or two operations, or an empty
-//! operation in a transaction. This program must not guess, because other members may know the command.
+//! A log entry from etcd is decoded as the same command, if this program knows the command.
+//! Anything else is an error: an unknown command, an unknown field or enum value at any depth, no
+//! operation or two operations, or an empty operation in a transaction. This program must not
+//! guess, because other members may know the command.
 //!
-//! Invariant: every encoded command can be decoded, so no client can stop a member. A command has no place for the unknown
-//! fields of a request. It does keep unknown enum values, because etcd gives them a meaning. Its entry then says that the
-//! proposer did not know them either (`RequestOrigin::knows_enums`).
+//! Invariant: every encoded command can be decoded, so no client can stop a member. A command has
+//! no place for the unknown fields of a request. It does keep unknown enum values, because etcd
+//! gives them a meaning. Its entry then says that the proposer did not know them either
+//! (`RequestOrigin::knows_enums`).
 //!
-//! Left out: requests that change nothing. Mainstay never writes them to its log, although etcd does (a range or a
-//! list of users, for example).
+//! Left out: requests that change nothing. Mainstay never writes them to its log, although etcd
+//! does (a range or a list of users, for example).
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -101,8 +103,9 @@ impl Command {
         request.encode_to_vec().into()
     }
 
-    /// Tells quickly that an entry is a put, a deletion or a transaction. The operation is the first field, because fields
-    /// are stored in the order of their numbers. For entries of etcd, the result may be `false` in any case.
+    /// Tells quickly that an entry is a put, a deletion or a transaction. The operation is the
+    /// first field, because fields are stored in the order of their numbers. For entries of etcd,
+    /// the result may be `false` in any case.
     pub fn writes_keys(stored: &[u8]) -> bool {
         matches!(prost::encoding::decode_key(&mut &*stored), Ok((4..=6, _)))
     }
@@ -390,8 +393,8 @@ impl Op {
     }
 }
 
-/// Returns the field number of an operation in the extension. The number is also stored beside the operation.
-/// So a program that does not know the field still notices that there is an operation.
+/// Returns the field number of an operation in the extension. The number is also stored beside the
+/// operation. So a program that does not know the field still notices that there is an operation.
 fn command_number(command: &extension::Command) -> u32 {
     use extension::Command as Ours;
     match command {
@@ -571,8 +574,8 @@ impl AuthOp {
 
 /// Reads the hash of a password.
 ///
-/// NB: etcd before 3.5 logged the password itself, and each member hashed it with a salt of its own. Members of
-/// one cluster must store the same bytes, so such an entry cannot be applied.
+/// NB: etcd before 3.5 logged the password itself, and each member hashed it with a salt of its
+/// own. Members of one cluster must store the same bytes, so such an entry cannot be applied.
 fn hashed(plain: &str, hashed: &str) -> Result<Secret, DecodeError> {
     if !plain.is_empty() && hashed.is_empty() {
         return Err(DecodeError::Unknown("a password that is not hashed"));
@@ -691,7 +694,8 @@ impl Range {
         Ok((order, target))
     }
 
-    /// Converts etcd's message. It ignores `serializable`, because this option does not affect what is read.
+    /// Converts etcd's message. It ignores `serializable`, because this option does not affect what
+    /// is read.
     ///
     /// # Errors
     /// [`DecodeError::Sort`] for an order or target that does not exist.

@@ -1,10 +1,11 @@
 //! Reads requests in a log that etcd has written.
 //!
-//! The log of a member that was taken over from etcd can end in entries that etcd had not applied yet. Most of them are
-//! commands of this program too. This file deals with the others:
+//! The log of a member that was taken over from etcd can end in entries that etcd had not applied
+//! yet. Most of them are commands of this program too. This file deals with the others:
 //! - Requests that change nothing, such as a list of users. Mainstay never logs them.
 //! - Requests in the form of etcd's first API. etcd 3.5 still publishes members in this form.
-//! - Requests with unknown fields or enum values. etcd logs whatever a client has sent, and ignores the unknown fields.
+//! - Requests with unknown fields or enum values. etcd logs whatever a client has sent, and ignores
+//!   the unknown fields.
 
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
@@ -14,8 +15,8 @@ use serde::Deserialize;
 
 use super::{Command, DecodeError, Op, RequestId};
 
-/// The requests that change no data. The remaining time of a lease is among them, because a member that takes over
-/// gives every lease its whole time again.
+/// The requests that change no data. The remaining time of a lease is among them, because a member
+/// that takes over gives every lease its whole time again.
 const WITHOUT_EFFECT: [&str; 8] = [
     "range",
     "lease_checkpoint",
@@ -27,8 +28,8 @@ const WITHOUT_EFFECT: [&str; 8] = [
     "downgrade_version_test",
 ];
 
-/// The shortest TTL that etcd grants with its default settings. etcd logs the TTL of the request, and raises it when it
-/// applies the entry.
+/// The shortest TTL that etcd grants with its default settings. etcd logs the TTL of the request,
+/// and raises it when it applies the entry.
 const LEASE_SECONDS_MIN: i64 = 2;
 
 /// A request of etcd's first API.
@@ -52,7 +53,8 @@ struct OldAttributes {
     client_urls: Option<Vec<String>>,
 }
 
-/// Converts a request from etcd's log to the form of our log. Returns no bytes if the request has no effect.
+/// Converts a request from etcd's log to the form of our log. Returns no bytes if the request has
+/// no effect.
 ///
 /// # Errors
 /// If this program cannot apply the request as etcd does.

@@ -1,8 +1,8 @@
 //! Ranges that take long to read.
 //!
-//! The keys of such a range come in chunks, so that other work can come in between. All chunks show the same
-//! revision. The member that responds to the client reads them while it sends the response, so the whole result is never
-//! in memory.
+//! The keys of such a range come in chunks, so that other work can come in between. All chunks show
+//! the same revision. The member that responds to the client reads them while it sends the
+//! response, so the whole result is never in memory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -46,8 +46,8 @@ pub enum RangeChunk {
 }
 
 impl RangeOutcome {
-    /// Reads all chunks of a range with `next`, and joins them. `revision` is the current revision that the result
-    /// contains.
+    /// Reads all chunks of a range with `next`, and joins them. `revision` is the current revision
+    /// that the result contains.
     ///
     /// # Errors
     /// The first error of `next`.
@@ -66,8 +66,9 @@ impl RangeOutcome {
     }
 }
 
-/// Keys that only the response to a write or a transaction needs. They are already determined when the entry is
-/// applied, and nothing in the log depends on them. So only the member that responds to the client reads them, afterwards.
+/// Keys that only the response to a write or a transaction needs. They are already determined when
+/// the entry is applied, and nothing in the log depends on them. So only the member that responds
+/// to the client reads them, afterwards.
 #[derive(Clone)]
 pub struct Later {
     range: Arc<dyn LongRange>,

@@ -1,21 +1,22 @@
 //! The commands for the replicated state machine, and their results.
 //!
-//! A [`Command`] is the payload of one log entry. It contains its proposal's id ([`RequestId`]), the user, the
-//! auth revision at which the user was checked, and one [`Op`]. Applying it gives an [`Outcome`], which is the
-//! same on every member, and any number of [`Event`]s for watchers.
+//! A [`Command`] is the payload of one log entry. It contains its proposal's id ([`RequestId`]),
+//! the user, the auth revision at which the user was checked, and one [`Op`]. Applying it gives an
+//! [`Outcome`], which is the same on every member, and any number of [`Event`]s for watchers.
 //!
-//! `api` converts the requests of clients to these types. They cannot represent invalid requests, such as a
-//! range without a start or an unknown sort order.
+//! `api` converts the requests of clients to these types. They cannot represent invalid requests,
+//! such as a range without a start or an unknown sort order.
 //!
-//! This file has the requests. [`auth`] has those about users and roles, [`range`] has the key ranges, [`outcome`]
-//! has the results, [`long_range`] those that take long to read, and `codec` has the stored form, which is the schema
-//! of etcd's `InternalRaftRequest`.
+//! This file has the requests. [`auth`] has those about users and roles, [`range`] has the key
+//! ranges, [`outcome`] has the results, [`long_range`] those that take long to read, and `codec`
+//! has the stored form, which is the schema of etcd's `InternalRaftRequest`.
 //!
 //! Invariants
-//! - A command contains everything that its effect depends on. Applying it uses no clock, no role and no local
-//!   setting.
-//! - Clients may choose some numbers freely, such as revisions, limits, lease ids, and unknown enum values in
-//!   compares. These are passed on without a change. The machine interprets or rejects them.
+//! - A command contains everything that its effect depends on. Applying it uses no clock, no role
+//!   and no local setting.
+//! - Clients may choose some numbers freely, such as revisions, limits, lease ids, and unknown enum
+//!   values in compares. These are passed on without a change. The machine interprets or rejects
+//!   them.
 //! - Rejections contain no messages. `api` adds codes and messages.
 //!
 //! Left out: how a command is transported, and its effect.
@@ -44,9 +45,10 @@ pub use range::{KeyRange, RangeEnd};
 
 /// The id of one proposal. No other proposal of any member ever has the same id.
 ///
-/// The member that proposed finds the waiting caller by this id. Two proposals with one id would complete
-/// each other's callers. The three parts are stored whole, so the id is unique by construction: members
-/// have different ids, each start of a member has its own number, and each start counts its proposals.
+/// The member that proposed finds the waiting caller by this id. Two proposals with one id would
+/// complete each other's callers. The three parts are stored whole, so the id is unique by
+/// construction: members have different ids, each start of a member has its own number, and each
+/// start counts its proposals.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RequestId {
     /// The member that proposed. It is 0 in entries that etcd or an early release wrote.
@@ -106,7 +108,8 @@ impl Command {
 /// The proposer of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
-    /// The entry comes from etcd or from an earlier release. It keeps the outcome that it had there.
+    /// The entry comes from etcd or from an earlier release. It keeps the outcome that it had
+    /// there.
     Unmarked,
     /// A member, for its own purposes.
     Member,
@@ -117,8 +120,8 @@ pub enum Sender {
     },
 }
 
-/// All operations that go through the log. Membership changes are not included, because they have their own
-/// kind of entry.
+/// All operations that go through the log. Membership changes are not included, because they have
+/// their own kind of entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Writes one key.
@@ -146,17 +149,17 @@ pub enum Op {
         /// Which one.
         id: LeaseId,
     },
-    /// Ends leases because their time is over according to the leader of `term`. It takes effect only in an
-    /// entry of that term and only for leases with the same mark. So a leader that was paused or replaced
-    /// cannot end leases.
+    /// Ends leases because their time is over according to the leader of `term`. It takes effect
+    /// only in an entry of that term and only for leases with the same mark. So a leader that was
+    /// paused or replaced cannot end leases.
     LeaseExpire {
         /// The proposer's term.
         term: Term,
         /// The leases.
         leases: Vec<LeaseMark>,
     },
-    /// Stores the lease time and the remaining time of some leases, so that the next leader does not change
-    /// their ends. It takes effect only in an entry of `term`.
+    /// Stores the lease time and the remaining time of some leases, so that the next leader does
+    /// not change their ends. It takes effect only in an entry of `term`.
     LeaseCheckpoint {
         /// The proposer's term.
         term: Term,
@@ -193,16 +196,16 @@ pub enum Op {
         /// The URLs for clients.
         client_urls: Vec<String>,
     },
-    /// Connects the id of a member with its data directory. So the others notice if the member comes back with
-    /// an empty directory.
+    /// Connects the id of a member with its data directory. So the others notice if the member
+    /// comes back with an empty directory.
     MemberStoreSet {
         /// Which member.
         member: NodeId,
         /// The id of the data directory. It is a random number from the creation of the directory.
         store_id: u64,
     },
-    /// Names the member whose state all members use, after they were imported from etcd. The first such entry
-    /// counts.
+    /// Names the member whose state all members use, after they were imported from etcd. The first
+    /// such entry counts.
     StateOffer {
         /// The member that has this state.
         member: NodeId,
@@ -254,7 +257,8 @@ pub enum AlarmAction {
     ActivateAutomatic,
     /// Clears an alarm.
     Deactivate,
-    /// An unknown number. `api` rejects it before it is proposed. If a log contains one, it has no effect.
+    /// An unknown number. `api` rejects it before it is proposed. If a log contains one, it has no
+    /// effect.
     Unknown(i32),
 }
 
@@ -289,8 +293,8 @@ pub struct DeleteRange {
 pub struct Range {
     /// Which keys.
     pub range: KeyRange,
-    /// The revision to read, or 0 or less for the newest one. Negative revisions have another meaning in
-    /// transactions.
+    /// The revision to read, or 0 or less for the newest one. Negative revisions have another
+    /// meaning in transactions.
     pub revision: i64,
     /// The maximum number of keys, or 0 or less for all.
     pub limit: i64,
@@ -377,7 +381,8 @@ impl Txn {
         })
     }
 
-    /// Tells whether all compares and operations use single keys. The size of the request then limits the work.
+    /// Tells whether all compares and operations use single keys. The size of the request then
+    /// limits the work.
     pub fn has_only_single_keys(&self) -> bool {
         let single = |range: &KeyRange| matches!(range, KeyRange::One(_));
         self.compares.iter().all(|compare| single(&compare.range))

@@ -1,8 +1,8 @@
 //! The results of a command: the outcome for the caller, and the events for watchers.
 //!
 //! Invariants
-//! - An outcome only depends on the log, so every member computes the same one. But only the member with the waiting
-//!   client reads the keys in it.
+//! - An outcome only depends on the log, so every member computes the same one. But only the member
+//!   with the waiting client reads the keys in it.
 //! - A rejected command has changed nothing.
 //! - The events of one entry have the same revision and are in the order of their sub numbers.
 
@@ -18,7 +18,8 @@ use super::{Later, Secret};
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// The revision that created the key. If it was deleted in between, this is the latest creation.
+    /// The revision that created the key. If it was deleted in between, this is the latest
+    /// creation.
     pub create_revision: Revision,
     /// The revision of the last write.
     pub mod_revision: Revision,
@@ -40,7 +41,8 @@ impl KeyValue {
     }
 }
 
-/// The id of a row: the revision, and the number of the change within this revision. It is printed as `r17.0`.
+/// The id of a row: the revision, and the number of the change within this revision. It is printed
+/// as `r17.0`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RowId {
     /// The revision.
@@ -77,7 +79,8 @@ pub enum Event {
         kv: KeyValue,
         /// The number of the change within its revision.
         sub: u32,
-        /// The previous row of the key, which may be a tombstone. `None` for the first row of the key.
+        /// The previous row of the key, which may be a tombstone. `None` for the first row of the
+        /// key.
         prev: Option<RowId>,
     },
     /// A key was deleted.
@@ -146,8 +149,8 @@ pub struct RangeOutcome {
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct TxnOutcome {
-    /// The revision of the store after the transaction. It is `r0` in a nested transaction, because etcd leaves
-    /// the header empty there.
+    /// The revision of the store after the transaction. It is `r0` in a nested transaction, because
+    /// etcd leaves the header empty there.
     pub revision: Revision,
     /// Whether all compares were true.
     pub succeeded: bool,
@@ -171,8 +174,8 @@ pub enum OpOutcome {
     },
     /// The result of a delete.
     DeleteRange {
-        /// The revision after the operation. It is unchanged if the transaction has not changed anything so
-        /// far.
+        /// The revision after the operation. It is unchanged if the transaction has not changed
+        /// anything so far.
         revision: Revision,
         /// The number of deleted keys.
         deleted: u64,
@@ -257,7 +260,8 @@ pub enum Outcome {
     LeaseExpire {
         /// The revision of the store after the keys of the leases were deleted.
         revision: Revision,
-        /// The leases that ended. The others were renewed, revoked or granted again in the meantime.
+        /// The leases that ended. The others were renewed, revoked or granted again in the
+        /// meantime.
         revoked: Vec<LeaseId>,
     },
     /// The result of an alarm command.
@@ -329,8 +333,8 @@ pub enum Rejection {
     Compacted(Revision),
     /// The revision is in the future.
     FutureRevision,
-    /// `ignore_value` or `ignore_lease` was set, but the key does not exist. Or a transaction has an empty
-    /// operation.
+    /// `ignore_value` or `ignore_lease` was set, but the key does not exist. Or a transaction has
+    /// an empty operation.
     KeyNotFound,
     /// The request has no key.
     KeyNotProvided,

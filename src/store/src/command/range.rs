@@ -1,9 +1,9 @@
 //! The key ranges of requests.
 //!
-//! etcd's requests describe a range with two byte strings. The second one has three meanings: an empty string
-//! means a single key, a zero byte means everything from the key on, and any other string is the end, which is
-//! not included. This file converts both strings to a type, so that other code does not have to know these
-//! rules.
+//! etcd's requests describe a range with two byte strings. The second one has three meanings: an
+//! empty string means a single key, a zero byte means everything from the key on, and any other
+//! string is the end, which is not included. This file converts both strings to a type, so that
+//! other code does not have to know these rules.
 //!
 //! Invariants
 //! - Keys are ordered as byte strings. The end of a range is not part of it.
@@ -70,8 +70,8 @@ impl KeyRange {
 
     /// Returns the range as bounds for ordered maps and scans.
     ///
-    /// NB: The bounds of an empty range may be in the wrong order, and `BTreeMap::range` then panics. So check
-    /// [`is_empty`](Self::is_empty) first.
+    /// NB: The bounds of an empty range may be in the wrong order, and `BTreeMap::range` then
+    /// panics. So check [`is_empty`](Self::is_empty) first.
     pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
         match self {
             Self::One(key) => (Bound::Included(key), Bound::Included(key)),

@@ -1,5 +1,5 @@
-//! Describes requests and results in log lines. The messages look like etcd's, but they contain the sizes of keys and
-//! values, never their bytes.
+//! Describes requests and results in log lines. The messages look like etcd's, but they contain the
+//! sizes of keys and values, never their bytes.
 
 use super::{
     AuthOp, KeyRange, KeyValue, Op, OpOutcome, Outcome, Put, Range, Txn, TxnOp, TxnOutcome,
@@ -42,7 +42,8 @@ impl Txn {
         self.summary_up_to(&mut left)
     }
 
-    /// Describes up to `left` operations, because a transaction and those inside it may have thousands.
+    /// Describes up to `left` operations, because a transaction and those inside it may have
+    /// thousands.
     fn summary_up_to(&self, left: &mut usize) -> String {
         let mut ops = |ops: &[TxnOp]| -> String {
             let mut text = String::new();
@@ -185,8 +186,8 @@ mod tests {
         assert_eq!(range.summary(), "key_size:8 range_end_size:1 limit:5 ");
         let success = vec![TxnOp::Range(range), TxnOp::Put(put)];
         let txn = Op::Txn(Txn { success, ..Txn::default() }).summary();
-        let wanted = "txn:<compare:<0> success:<request_range:<key_size:8 range_end_size:1 limit:5 > \
-                      request_put:<key_size:8 value_size:6 lease:7 > > failure:<>>";
+        let wanted = "txn:<compare:<0> success:<request_range:<key_size:8 range_end_size:1 \
+                      limit:5 > request_put:<key_size:8 value_size:6 lease:7 > > failure:<>>";
         assert_eq!(txn, wanted);
         let mut nested = Txn::default();
         for _ in 0..6 {

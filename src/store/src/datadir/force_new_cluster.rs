@@ -1,11 +1,13 @@
-//! Makes a member the only member of its cluster (`--force-new-cluster`). An operator needs this if the majority of a
-//! cluster is lost for ever.
+//! Makes a member the only member of its cluster (`--force-new-cluster`). An operator needs this if
+//! the majority of a cluster is lost for ever.
 //!
-//! The member keeps its whole log. Some entries at its end may not be committed, but the member cannot know this, and
-//! other entries at the end are committed. So it keeps all of them. Then it adds entries that remove all other members.
-//! They count as committed, because there is nobody left to ask.
+//! The member keeps its whole log. Some entries at its end may not be committed, but the member
+//! cannot know this, and other entries at the end are committed. So it keeps all of them. Then it
+//! adds entries that remove all other members. They count as committed, because there is nobody
+//! left to ask.
 //!
-//! The log is written before the store. After a crash in between, the next start applies the entries again.
+//! The log is written before the store. After a crash in between, the next start applies the
+//! entries again.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +22,8 @@ use crate::machine::ApplyError;
 use crate::machine::conf_change;
 use crate::wal::WalBatch;
 
-/// Removes all other members. Does nothing if the member is alone already, or if it is not a member itself.
+/// Removes all other members. Does nothing if the member is alone already, or if it is not a member
+/// itself.
 ///
 /// # Errors
 /// If the disk returns an error, or if the log has an entry of a newer release.

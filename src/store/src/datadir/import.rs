@@ -394,8 +394,8 @@ mod tests {
     const DATABASE_36: &[u8] = include_bytes!("../etcdfile/fixtures/etcd-3.6.db");
     const LOG_36: &[u8] = include_bytes!("../etcdfile/fixtures/etcd-3.6.wal");
 
-    /// The members wrote keys, granted a lease, and added and removed a learner. etcd 3.5 publishes a member with a request of
-    /// its first API.
+    /// The members wrote keys, granted a lease, and added and removed a learner. etcd 3.5 publishes
+    /// a member with a request of its first API.
     #[test]
     fn members_of_etcd_3_5_and_3_6_are_read() {
         for (database, log) in [(DATABASE_35, LOG_35), (DATABASE_36, LOG_36)] {

@@ -1,8 +1,9 @@
 //! Occupies etcd's paths in the directory of a member, because other programs rely on them.
 //!
-//! `member/snap/db` is a directory. So etcd cannot open its database and exits, wherever its `--wal-dir` is. A job that
-//! copies the file fails instead of saving old data. Installers find this path and `member/wal`, and conclude that the
-//! machine has joined. So the markers are placed only after the log exists.
+//! `member/snap/db` is a directory. So etcd cannot open its database and exits, wherever its
+//! `--wal-dir` is. A job that copies the file fails instead of saving old data. Installers find
+//! this path and `member/wal`, and conclude that the machine has joined. So the markers are placed
+//! only after the log exists.
 
 use std::path::PathBuf;
 
@@ -11,8 +12,8 @@ use tracing::warn;
 
 use super::{BootError, DataDirPaths, takeover};
 
-const README: &str = "This member runs Mainstay. This directory keeps etcd from starting here.\n\
-                      For a backup, run `mainstayctl snapshot save FILE`.\n";
+const README: &str = "This member runs Mainstay. This directory keeps etcd from starting \
+                      here.\nFor a backup, run `mainstayctl snapshot save FILE`.\n";
 
 fn database(paths: &DataDirPaths) -> PathBuf {
     paths.member.join("snap/db")
@@ -24,7 +25,8 @@ pub(super) fn has_etcd_database(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     disk.exists(&path) && disk.list(&path).is_err()
 }
 
-/// Places the markers that are missing. After an import, etcd's database stays as `db.before-import`.
+/// Places the markers that are missing. After an import, etcd's database stays as
+/// `db.before-import`.
 pub(super) fn place(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let (path, wal) = (database(paths), paths.member.join("wal"));
     let (snap, readme) = (paths.member.join("snap"), path.join("README"));
@@ -50,7 +52,8 @@ pub(super) fn place(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootErr
     };
     // A member must be able to start on a full disk. The next start tries again.
     if let Err(error) = write() {
-        warn!(%error, path = %path.display(), "could not create the directory that keeps etcd from starting here");
+        warn!(%error, path = %path.display(), "could not create the directory that keeps etcd \
+            from starting here");
     }
     Ok(())
 }

@@ -19,49 +19,51 @@
 //! | no | new | bootstrap: every initial member writes the same first state, as if it had installed a snapshot |
 //! | no | existing | join: get the ids from the running members, and start with an empty log |
 //!
-//! On a fresh disk, the store id is written first, then the store, then the log. The log comes last because a
-//! member exists as soon as its log exists. After a crash before that, the disk still counts as fresh.
+//! On a fresh disk, the store id is written first, then the store, then the log. The log comes last
+//! because a member exists as soon as its log exists. After a crash before that, the disk still
+//! counts as fresh.
 //!
 //! Invariants:
-//! - A restarted member keeps every promise that its log contains. The log checks its own end. A crash during the
-//!   installation of a snapshot can leave the store ahead of the log. Then the log starts again at the store's
-//!   position.
-//! - A store that ends before the first entry of the log is rejected, because the entries in between are lost.
-//! - A directory that had a log and has none now is rejected, and no new member is created there. The usual cause
-//!   is a forgotten `--wal-dir`.
-//! - A directory in which a backup was not restored completely is rejected too. Otherwise, the member would serve an
-//!   empty store instead of the backup.
-//! - A bootstrapping member is rejected if a running member knows that it has started before. Its disk was wiped and its votes
-//!   are lost, so it must rejoin under a new id.
+//! - A restarted member keeps every promise that its log contains. The log checks its own end. A
+//!   crash during the installation of a snapshot can leave the store ahead of the log. Then the log
+//!   starts again at the store's position.
+//! - A store that ends before the first entry of the log is rejected, because the entries in
+//!   between are lost.
+//! - A directory that had a log and has none now is rejected, and no new member is created there.
+//!   The usual cause is a forgotten `--wal-dir`.
+//! - A directory in which a backup was not restored completely is rejected too. Otherwise, the
+//!   member would serve an empty store instead of the backup.
+//! - A bootstrapping member is rejected if a running member knows that it has started before. Its
+//!   disk was wiped and its votes are lost, so it must rejoin under a new id.
 //!
 //! # The owner of a directory
 //!
-//! On a restart, the directory determines the identity of the member. The flags may differ from it for good
-//! reasons:
+//! On a restart, the directory determines the identity of the member. The flags may differ from it
+//! for good reasons:
 //! - The operator renames the member.
 //! - The operator changes the peer URLs before or after `member update`, or omits them.
 //! - A machine has moved, so it has another name and another address.
 //!
-//! etcd accepts all of this, and so do we. But no operator wants to start one member on the directory of another
-//! one, because it would vote in the name of that other member. The start detects this mistake from the data in
-//! the directory:
+//! etcd accepts all of this, and so do we. But no operator wants to start one member on the
+//! directory of another one, because it would vote in the name of that other member. The start
+//! detects this mistake from the data in the directory:
 //!
-//! > The directory lists its own member with another name and other peer URLs than the flags. And another member
-//! > of the same cluster has exactly the peer URLs of the flags.
+//! > The directory lists its own member with another name and other peer URLs than the flags. And
+//! > another member of the same cluster has exactly the peer URLs of the flags.
 //!
-//! Then the start is rejected ([`BootError::OtherMember`]). This also happens if the directory was copied to create
-//! a new member from it.
+//! Then the start is rejected ([`BootError::OtherMember`]). This also happens if the directory was
+//! copied to create a new member from it.
 //!
-//! Peer URLs are unique in a cluster, so a working setup does not meet this condition. There is one exception:
-//! while a member is down, an operator gives it the old address of another member and a new name at the same time.
-//! Such a member must be started once under its old name.
+//! Peer URLs are unique in a cluster, so a working setup does not meet this condition. There is one
+//! exception: while a member is down, an operator gives it the old address of another member and a
+//! new name at the same time. Such a member must be started once under its old name.
 //!
-//! A directory of another cluster shares no URL with the flags, so it looks like a machine that has moved. The
-//! member starts with the identity in the directory and logs a warning. The cluster that the flags mean rejects
-//! this member, because its cluster id differs.
+//! A directory of another cluster shares no URL with the flags, so it looks like a machine that has
+//! moved. The member starts with the identity in the directory and logs a warning. The cluster that
+//! the flags mean rejects this member, because its cluster id differs.
 //!
-//! If another process uses the directory, the lock makes the start fail. etcd waits for ever in this case, without
-//! a message.
+//! If another process uses the directory, the lock makes the start fail. etcd waits for ever in
+//! this case, without a message.
 
 pub mod force_new_cluster;
 pub mod import;
@@ -116,7 +118,8 @@ pub enum BootError {
     /// The directory belongs to another member.
     #[error(
         "the data directory {} belongs to member {id:x} (\"{name}\" at {}), and the flags are \
-         those of member {other:x} of the same cluster, at {}: every member has a data directory of its own",
+         those of member {other:x} of the same cluster, at {}: every member has a data directory \
+         of its own",
         path.display(), own_urls.join(","), given_urls.join(",")
     )]
     OtherMember {
@@ -155,7 +158,8 @@ pub enum BootError {
     },
     /// The directory belonged to a member, and the log of that member is missing.
     #[error(
-        "the data directory {} has had a member, whose log should be in {} and is not: is --wal-dir the \
+        "the data directory {} has had a member, whose log should be in {} and is not: is \
+         --wal-dir the \
          one it was started with? If it is, the log is lost",
         data_dir.display(), log.display()
     )]
@@ -173,26 +177,28 @@ pub enum BootError {
     Unrestored(PathBuf),
     /// The member has no keys to start a cluster with.
     #[error(
-        "this member has not received the keys since its import from etcd. Use a member that \
-         left etcd later"
+        "this member has not received the keys since its import from etcd. Use a member that left \
+         etcd later"
     )]
     Placeholder,
     /// etcd may have run on the directory after its data was taken over.
     #[error(
-        "{}: the files of etcd have changed since this member was taken over from it. If etcd has run here \
+        "{}: the files of etcd have changed since this member was taken over from it. If etcd has \
+         run here \
          meanwhile, it has voted as this member", .0.display()
     )]
     Revived(PathBuf),
     /// etcd has created a cluster of its own in the directory of a member.
     #[error(
-        "etcd has run in the data directory of this member and has written its own data. To continue without \
+        "etcd has run in the data directory of this member and has written its own data. To \
+         continue without \
          that data, stop etcd and run `mv {path} {path}.etcd`", path = .0.display()
     )]
     SharedWithEtcd(PathBuf),
     /// The store ends before the log begins.
     #[error(
-        "database file ({path} index {store}) does not match with snapshot (index {log}): \
-         the entries in between are gone"
+        "database file ({path} index {store}) does not match with snapshot (index {log}): the \
+         entries in between are gone"
     )]
     Gap {
         /// The store's directory.
@@ -231,8 +237,8 @@ pub struct NewMember {
     pub id: NodeId,
     /// The id of its cluster.
     pub cluster_id: ClusterId,
-    /// The first entries, which all initial members share. A joining member has none, because it gets the whole state
-    /// from a snapshot.
+    /// The first entries, which all initial members share. A joining member has none, because it
+    /// gets the whole state from a snapshot.
     pub entries: Vec<raft::Entry>,
     /// The format level of its first store.
     pub level: FormatLevel,
@@ -303,14 +309,15 @@ pub const OLD_MEMBER: &str = "member.old.";
 const VOLUME_NAMES: [&str; 6] =
     ["lost+found", ".snap", ".snapshot", ".snapshots", ".trashcan", ".zfs"];
 
-/// Tells whether there is nothing in a directory but what belongs to its file system, and names that `expected` accepts.
+/// Tells whether there is nothing in a directory but what belongs to its file system, and names
+/// that `expected` accepts.
 pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -> bool {
     let known = |name: &String| VOLUME_NAMES.contains(&name.as_str()) || expected(name);
     !disk.exists(dir) || disk.list(dir).is_ok_and(|names| names.iter().all(known))
 }
 
-/// Tells whether a backup can be restored here, because no data would be lost. A start or a restore that was interrupted
-/// may have left files without data.
+/// Tells whether a backup can be restored here, because no data would be lost. A start or a restore
+/// that was interrupted may have left files without data.
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
     let own =
         ["lock", log_folder::OLD, log_folder::NEW, "store", "store-id", FIRST_LEVEL, repair::FILE];
@@ -319,11 +326,11 @@ pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, Boot
         && read_mark(disk, paths)? != *LOG_MARK)
 }
 
-/// Creates a new member from a backup. `fill` builds the store in a directory. The store's position must be before the
-/// first entry. The caller must hold the lock.
+/// Creates a new member from a backup. `fill` builds the store in a directory. The store's position
+/// must be before the first entry. The caller must hold the lock.
 ///
-/// Both directories can be the roots of volumes, so they are not replaced by complete ones in the end. Instead, a start
-/// rejects them until the member is complete.
+/// Both directories can be the roots of volumes, so they are not replaced by complete ones in the
+/// end. Instead, a start rejects them until the member is complete.
 ///
 /// # Errors
 /// If the member could not be created. Its files are removed then.
@@ -387,8 +394,9 @@ fn create_with<E: From<BootError>>(
     sync_above(disk, paths)?;
     let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
     let storage = fill(&dir)?;
-    // The initial members' entries are applied here and never replicated. So every initial member starts as if it had installed
-    // a snapshot of them. A member that joins later has an empty log, so it gets these entries in a snapshot too.
+    // The initial members' entries are applied here and never replicated. So every initial member
+    // starts as if it had installed a snapshot of them. A member that joins later has an empty log,
+    // so it gets these entries in a snapshot too.
     if !new_member.entries.is_empty() {
         let options = MachineOptions { cluster_id: new_member.cluster_id };
         Machine::open(storage.clone(), options)
@@ -413,8 +421,8 @@ fn create_with<E: From<BootError>>(
     Ok(())
 }
 
-/// Refuses to create a member in a directory that had one. Otherwise, a forgotten flag would delete the old
-/// member's store and votes. The same holds for a directory with a part of a backup.
+/// Refuses to create a member in a directory that had one. Otherwise, a forgotten flag would delete
+/// the old member's store and votes. The same holds for a directory with a part of a backup.
 pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let data_dir = paths.member.parent().unwrap_or(&paths.member).to_path_buf();
     if disk.exists(&paths.log) {
@@ -428,8 +436,8 @@ pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootErro
     }
 }
 
-/// Syncs the directories that contain the data directory and the log, up to the root. Without this, a power loss
-/// could remove a newly created directory together with its content.
+/// Syncs the directories that contain the data directory and the log, up to the root. Without this,
+/// a power loss could remove a newly created directory together with its content.
 pub(super) fn sync_above(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let data_dir = paths.member.parent();
     let dirs: BTreeSet<&Path> =
@@ -438,8 +446,8 @@ pub(super) fn sync_above(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), Bo
         let path = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
         match disk.sync_dir(path) {
             Ok(()) => {}
-            // This process may lack the permission for a directory further up. Such a directory existed before, so
-            // it needs no sync.
+            // This process may lack the permission for a directory further up. Such a directory
+            // existed before, so it needs no sync.
             Err(error)
                 if error.kind() == std::io::ErrorKind::PermissionDenied
                     && Some(dir) != data_dir => {}
@@ -465,11 +473,12 @@ pub fn boot(
     mark_log(disk, paths)?;
     markers::place(disk, paths)?;
     if let Some(torn) = &recovered.repaired {
-        warn!(segment = %torn.segment.display(), offset = torn.offset, "cut a torn tail off the log");
+        warn!(segment = %torn.segment.display(), offset = torn.offset, "cut a torn tail off the \
+            log");
     }
     let dir = generations::current(disk, &paths.stores).map_err(io(&paths.stores))?;
-    // NB: This option applies only to the store that is opened here. A store that arrives later in a snapshot is
-    // synced in any case, until the next start.
+    // NB: This option applies only to the store that is opened here. A store that arrives later in
+    // a snapshot is synced in any case, until the next start.
     let options = StorageOptions { unsynced: log_options.unsynced, ..StorageOptions::default() };
     let storage = Storage::open(&dir, options)?;
     info!(path = %dir.display(), "opened backend db");
@@ -494,14 +503,15 @@ pub fn boot(
         return Err(BootError::Gap { path: dir, store: applied.index, log: base.index });
     }
     if !agrees && loaded != Some(applied) {
-        // The store has applied entries that the log does not contain. The log contained them when they were
-        // applied, so it has lost its end, and with it some promises.
+        // The store has applied entries that the log does not contain. The log contained them when
+        // they were applied, so it has lost its end, and with it some promises.
         return Err(BootError::LostTail { store: applied, log: last });
     }
     if !agrees {
-        // A crash interrupted the installation of a snapshot: the store is already the snapshot, and the log still
-        // has the older entries. The snapshot contains only committed entries. So each entry of the log up to that
-        // position is either in the snapshot or was replaced by another one.
+        // A crash interrupted the installation of a snapshot: the store is already the snapshot,
+        // and the log still has the older entries. The snapshot contains only committed entries. So
+        // each entry of the log up to that position is either in the snapshot or was replaced by
+        // another one.
         info!(log = %last, store = %applied, "the log begins anew where the store stands");
         hard_state.commit = applied.index;
         hard_state.term = hard_state.term.max(applied.term);
@@ -581,8 +591,8 @@ const MARK_OFFSET: u64 = 17;
 /// The offset of the checksum.
 const SUM_OFFSET: usize = 21;
 
-/// Returns the content of the file: the id, a mark, and a checksum of the id. The checksum matters because a damaged id would
-/// make the other members believe that this member has lost its data.
+/// Returns the content of the file: the id, a mark, and a checksum of the id. The checksum matters
+/// because a damaged id would make the other members believe that this member has lost its data.
 fn store_id_text(id: u64, mark: &Mark) -> String {
     let id = format!("{id:016x}\n");
     let mark = std::str::from_utf8(mark).expect("the marks are UTF-8");
@@ -616,7 +626,8 @@ fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
     if [NO_MARK, LOG_MARK, RESTORE_MARK].contains(&&mark) {
         return Ok(mark);
     }
-    // The mark is written before any store. So this store is the rest of a member, and nothing may replace it.
+    // The mark is written before any store. So this store is the rest of a member, and nothing may
+    // replace it.
     let has_store = disk.list(&paths.stores).is_ok_and(|names| !names.is_empty());
     Ok(if has_store { *LOG_MARK } else { *NO_MARK })
 }
@@ -710,8 +721,9 @@ mod tests {
     use crate::cluster::Change;
     use crate::storage::tests::disk::{MemDisk, Survives};
 
-    /// Checks the directory of member `own` against a name and peer URLs. The cluster has the members 1 (`m1` at
-    /// `a`) and 2 (`m2` at `b`). Member 3 was added at `c` and `d` and has not started.
+    /// Checks the directory of member `own` against a name and peer URLs. The cluster has the
+    /// members 1 (`m1` at `a`) and 2 (`m2` at `b`). Member 3 was added at `c` and `d` and has not
+    /// started.
     fn verdict(own: u64, name: &str, urls: &[&str]) -> Result<(), BootError> {
         let mut membership = Membership::new(ClusterId(9));
         for (id, name, urls) in

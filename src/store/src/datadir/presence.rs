@@ -1,4 +1,5 @@
-//! Notices that the store or the store id of a running member was deleted, moved or replaced. The log checks its own files.
+//! Notices that the store or the store id of a running member was deleted, moved or replaced. The
+//! log checks its own files.
 //!
 //! NB: A file that is overwritten in place keeps its identity, so this check does not see it.
 
@@ -21,7 +22,8 @@ pub struct Presence {
 }
 
 impl Presence {
-    /// Watches the member whose generations are in `stores`. The first check learns the identities of the files.
+    /// Watches the member whose generations are in `stores`. The first check learns the identities
+    /// of the files.
     pub fn new(disk: Arc<dyn Disk>, stores: &Path) -> Self {
         Self { disk, stores: stores.to_owned(), seen: Vec::new(), store_id: None }
     }
@@ -30,7 +32,8 @@ impl Presence {
     pub fn check(&mut self) -> Result<(), BootError> {
         let disk = &*self.disk;
         let Ok(current) = generations::peek(disk, &self.stores) else {
-            // A failed read does not show that a file is gone. If it fails again, no switch explains a lost file.
+            // A failed read does not show that a file is gone. If it fails again, no switch
+            // explains a lost file.
             let lost =
                 self.seen.iter().try_for_each(|(path, id)| id.check(disk, path).map_err(io(path)));
             return lost
@@ -63,7 +66,8 @@ impl Presence {
             match found {
                 Ok(id) => seen.push((path, id)),
                 Err(error) => {
-                    // The member may have switched to another generation meanwhile, and deleted this one.
+                    // The member may have switched to another generation meanwhile, and deleted
+                    // this one.
                     let is_same =
                         generations::peek(disk, &self.stores).is_ok_and(|now| now == current);
                     return if is_same { Err(error) } else { Ok(()) };

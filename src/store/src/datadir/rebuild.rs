@@ -1,4 +1,5 @@
-//! Replaces the state of a member with a copy from another member. This repairs a member with wrong or damaged data.
+//! Replaces the state of a member with a copy from another member. This repairs a member with wrong
+//! or damaged data.
 //!
 //! A finding ([`repair`]) or `mainstayutl rebuild` asks for it. At its next start, the member
 //! copies the state of another member into a new generation of its store, and switches to it. The
@@ -12,7 +13,8 @@
 //! Invariants:
 //! - The old store stays until the copy is complete, checked and durable.
 //! - The request stays until the member uses the copy. So a start that was interrupted is repeated.
-//! - The copy does not end before the log begins. Otherwise, the entries in between would be missing.
+//! - The copy does not end before the log begins. Otherwise, the entries in between would be
+//!   missing.
 
 use std::io;
 use std::path::{Path, PathBuf};

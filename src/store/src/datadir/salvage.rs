@@ -1,12 +1,14 @@
 //! Saves the data of a member that cannot start, as a backup from which a new cluster is restored.
 //!
-//! The store is the state after some log entry, so it is consistent without the log. The salvage copies it, and applies the
-//! entries that follow it in the log, up to the first damage. Like [`force_new_cluster`](super::force_new_cluster), it also applies
-//! entries that are not known to be committed, because acknowledged writes can be among them.
+//! The store is the state after some log entry, so it is consistent without the log. The salvage
+//! copies it, and applies the entries that follow it in the log, up to the first damage. Like
+//! [`force_new_cluster`](super::force_new_cluster), it also applies entries that are not known to
+//! be committed, because acknowledged writes can be among them.
 //!
 //! Invariants:
 //! - The source is only read.
-//! - The result has no identity and no vote. So it cannot break a promise that the lost part of the log contained.
+//! - The result has no identity and no vote. So it cannot break a promise that the lost part of the
+//!   log contained.
 //!
 //! Left out: the repair of a damaged store.
 
@@ -28,7 +30,8 @@ const DATA_FILE: &str = "data.mdb";
 /// The part of a data directory that prevents a start. It decides what the operator can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// The log or the identity is lost, so the member must not vote again. The store can be salvaged.
+    /// The log or the identity is lost, so the member must not vote again. The store can be
+    /// salvaged.
     Promises,
     /// The log is intact, but the store that belongs to it was not found. Another one may be there.
     CurrentStore,
@@ -37,7 +40,8 @@ pub enum Loss {
 }
 
 impl BootError {
-    /// Returns what is lost. `None` means that the data may be intact, or that the error message has the remedy.
+    /// Returns what is lost. `None` means that the data may be intact, or that the error message
+    /// has the remedy.
     ///
     /// NB: A loss starts a repair. So a lack of permissions or resources is none, nor is a failed
     /// write, the data of a newer release, or the directories of two clusters in one command line.
@@ -110,8 +114,8 @@ pub struct Salvaged {
 }
 
 impl Source {
-    /// Finds the files for a data directory, a directory in its `member`, or the file of a store. Returns `None` for any
-    /// other file, which may be a backup.
+    /// Finds the files for a data directory, a directory in its `member`, or the file of a store.
+    /// Returns `None` for any other file, which may be a backup.
     ///
     /// # Errors
     /// If there is no store, or if the member is running.
@@ -150,7 +154,8 @@ impl Source {
         Ok(Some(Self { store, log, _lock: lock }))
     }
 
-    /// Writes the backup to the new file `backup`. The copy of the store goes to the empty directory `scratch`.
+    /// Writes the backup to the new file `backup`. The copy of the store goes to the empty
+    /// directory `scratch`.
     ///
     /// # Errors
     /// If the store is damaged, or if the disk returns an error.
@@ -200,8 +205,8 @@ pub fn has_store(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     find_store(disk, &paths.stores).is_some()
 }
 
-/// Returns the file of the current store. A copy that was made during a switch may lack it. Then the oldest generation is
-/// taken, because a newer one may be incomplete.
+/// Returns the file of the current store. A copy that was made during a switch may lack it. Then
+/// the oldest generation is taken, because a newer one may be incomplete.
 fn find_store(disk: &dyn Disk, stores: &Path) -> Option<PathBuf> {
     let current = generations::peek(disk, stores).ok().flatten();
     let all = disk.list(stores).unwrap_or_default().into_iter().map(|name| stores.join(name));

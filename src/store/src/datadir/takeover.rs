@@ -1,8 +1,10 @@
-//! Takes over the data directory of a stopped etcd member. Mainstay continues as the same member of the same Raft group.
+//! Takes over the data directory of a stopped etcd member. Mainstay continues as the same member of
+//! the same Raft group.
 //!
-//! A member must live only once. If etcd started again on its old files, it would vote and acknowledge entries in the name
-//! of a member that has already made other promises. So the takeover places a *barrier* in etcd's write-ahead log before
-//! Mainstay's log exists. The barrier is a segment that etcd reads and rejects, even with `--force-new-cluster`.
+//! A member must live only once. If etcd started again on its old files, it would vote and
+//! acknowledge entries in the name of a member that has already made other promises. So the
+//! takeover places a *barrier* in etcd's write-ahead log before Mainstay's log exists. The barrier
+//! is a segment that etcd reads and rejects, even with `--force-new-cluster`.
 //!
 //! ```text
 //!   conversion, log │ wait for a majority │ store, description │ barrier │ log in its place
@@ -11,12 +13,14 @@
 //!
 //! Invariants:
 //! - Before the barrier stands, etcd's files are unchanged and etcd can start on them.
-//! - Mainstay's log is in its place only after the barrier is durable. A member exists only with its log, so Mainstay
-//!   sends no message before that.
-//! - Each start of Mainstay checks the barrier ([`keep_etcd_out`]). If somebody deleted all files of etcd, the barrier is
-//!   written again. If other segments are there without the barrier, etcd may have run, and the start fails.
+//! - Mainstay's log is in its place only after the barrier is durable. A member exists only with
+//!   its log, so Mainstay sends no message before that.
+//! - Each start of Mainstay checks the barrier ([`keep_etcd_out`]). If somebody deleted all files
+//!   of etcd, the barrier is written again. If other segments are there without the barrier, etcd
+//!   may have run, and the start fails.
 //!
-//! NB: No check can find a data directory that was copied before the takeover and is used elsewhere.
+//! NB: No check can find a data directory that was copied before the takeover and is used
+//! elsewhere.
 
 use std::path::{Path, PathBuf};
 
@@ -177,7 +181,8 @@ fn clear(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     Ok(())
 }
 
-/// Checks at each start that etcd has not run on a directory that was taken over, and that it cannot.
+/// Checks at each start that etcd has not run on a directory that was taken over, and that it
+/// cannot.
 pub fn keep_etcd_out(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let Some(barrier) = described(disk, paths)? else { return Ok(()) };
     let dir = etcd_log(paths);
@@ -299,8 +304,8 @@ fn parse(text: &str) -> Option<Barrier> {
 
 /// Returns the hard state with which the member continues.
 ///
-/// etcd writes an entry before the state of its term, and it writes the commit index without a sync. After a crash, both
-/// can be too low. A vote belongs to its term, so a higher term has none.
+/// etcd writes an entry before the state of its term, and it writes the commit index without a
+/// sync. After a crash, both can be too low. A vote belongs to its term, so a higher term has none.
 pub fn hard_state(stored: HardState, applied: LogPosition, last: LogPosition) -> HardState {
     let term = stored.term.max(applied.term).max(last.term);
     HardState {

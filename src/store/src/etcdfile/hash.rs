@@ -1,7 +1,8 @@
 //! HashKV for a file. A member with the same rows returns the same number.
 //!
-//! `mvcc` describes the hash. It depends on the rows that newer rows replace. So this module remembers each key
-//! that was written after the last complete compaction, and the memory depends on the number of these keys.
+//! `mvcc` describes the hash. It depends on the rows that newer rows replace. So this module
+//! remembers each key that was written after the last complete compaction, and the memory depends
+//! on the number of these keys.
 
 use std::collections::BTreeMap;
 
@@ -77,9 +78,11 @@ pub fn hash_kv(image: &Image, revision: i64) -> Result<FileHash, HashError> {
     })
 }
 
-/// Hashes the rows up to a revision, as if they were compacted at `compact`. Also returns their newest revision.
+/// Hashes the rows up to a revision, as if they were compacted at `compact`. Also returns their
+/// newest revision.
 ///
-/// `rows` passes all rows in their order, each with its decoded and its stored value. Below `finished`, each key has one row.
+/// `rows` passes all rows in their order, each with its decoded and its stored value. Below
+/// `finished`, each key has one row.
 ///
 /// # Errors
 /// Those of `rows`.

@@ -1,4 +1,5 @@
-//! Reads and writes the database file of etcd, and reads etcd's write-ahead log. A backup is a database file.
+//! Reads and writes the database file of etcd, and reads etcd's write-ahead log. A backup is a
+//! database file.
 //!
 //! The format is that of bbolt, a copy-on-write B+ tree in one file of equal pages.
 //!
@@ -8,11 +9,11 @@
 //!   leaf        keys and values; in the root, a key is the name of a bucket, and the value names the root of its tree
 //! ```
 //!
-//! If a bucket is small, its only leaf is part of the value in the root (an *inline* bucket). A node that is
-//! larger than a page continues in the pages after it. All numbers are little-endian.
+//! If a bucket is small, its only leaf is part of the value in the root (an *inline* bucket). A
+//! node that is larger than a page continues in the pages after it. All numbers are little-endian.
 //!
-//! A backup ends with the SHA-256 of the file. Its length is therefore 32 bytes more than a multiple of 512. etcd
-//! uses this fact to find out whether a file has a hash.
+//! A backup ends with the SHA-256 of the file. Its length is therefore 32 bytes more than a
+//! multiple of 512. etcd uses this fact to find out whether a file has a hash.
 //!
 //! | file | content |
 //! |---|---|
@@ -24,13 +25,15 @@
 //! | `wal` | [`EtcdWal`], the reader of the write-ahead log, which has a format of its own |
 //!
 //! # What the reader guarantees
-//! - It accepts any bytes. It never panics, and it always ends, because a walk reads each page at most once.
+//! - It accepts any bytes. It never panics, and it always ends, because a walk reads each page at
+//!   most once.
 //! - If the pages do not form a valid tree, the error names the file and the offset.
 //! - The keys that it returns ascend, and they fit the branches above them.
-//! - It keeps a few pages, one row, and one bit per page in memory. The size of the file does not matter.
+//! - It keeps a few pages, one row, and one bit per page in memory. The size of the file does not
+//!   matter.
 //!
-//! NB: The pages have no checksums. Only the hash of a backup can reveal a flipped bit inside a value. So call
-//! [`Image::check_hash`] before you use the rows of a backup.
+//! NB: The pages have no checksums. Only the hash of a backup can reveal a flipped bit inside a
+//! value. So call [`Image::check_hash`] before you use the rows of a backup.
 //!
 //! Left out:
 //! - changes to an existing file

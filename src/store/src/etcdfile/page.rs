@@ -24,7 +24,8 @@ pub const KEY_BYTES_MAX: usize = 32_768;
 /// The first page that a tree may use. The meta pages come before it.
 pub(super) const FIRST_PAGE: u64 = 2;
 
-/// The number of pages in a file without buckets: two meta pages, the list of free pages, and the list of buckets.
+/// The number of pages in a file without buckets: two meta pages, the list of free pages, and the
+/// list of buckets.
 pub(super) const NEW_FILE_PAGES: u64 = 4;
 
 /// Marks a leaf's element whose value is a bucket.

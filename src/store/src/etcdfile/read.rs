@@ -12,11 +12,12 @@ use super::page::{
     Meta, NEW_FILE_PAGES, PAGE_BYTES_MAX, PAGE_BYTES_MIN, u32_at, u64_at,
 };
 
-/// The maximum depth of a tree. Each level at least doubles the number of leaves, so real trees have far fewer
-/// levels.
+/// The maximum depth of a tree. Each level at least doubles the number of leaves, so real trees
+/// have far fewer levels.
 const DEPTH_MAX: usize = 48;
 
-/// The maximum length of a value. etcd warns about requests above 10 MB, and gRPC cannot send more than 2 GB.
+/// The maximum length of a value. etcd warns about requests above 10 MB, and gRPC cannot send more
+/// than 2 GB.
 const VALUE_BYTES_MAX: usize = 512 << 20;
 
 /// The number of bytes that the hash computation reads at a time.
@@ -136,7 +137,8 @@ impl Image {
         if got == expected { Ok(()) } else { Err(FileError::Hash { expected, got }) }
     }
 
-    /// Starts a walk through the file. A walk reads each page at most once, so it can read each bucket once.
+    /// Starts a walk through the file. A walk reads each page at most once, so it can read each
+    /// bucket once.
     ///
     /// # Errors
     /// If the list of buckets is damaged.
@@ -169,7 +171,8 @@ impl Image {
         let first = self.meta_at(0)?;
         let second = match first {
             Some(meta) => self.meta_at(u64::from(meta.page_bytes))?,
-            // The damaged meta page contained the page size. So the other one can be in several places.
+            // The damaged meta page contained the page size. So the other one can be in several
+            // places.
             None => {
                 let mut found = None;
                 let mut bytes = PAGE_BYTES_MIN;
@@ -314,7 +317,8 @@ struct Node {
     count: u64,
     /// The number of the next element.
     next: u64,
-    /// The position where the key of the next element must begin. There are no gaps between keys and values.
+    /// The position where the key of the next element must begin. There are no gaps between keys
+    /// and values.
     begins: u64,
 }
 
@@ -338,7 +342,8 @@ impl Node {
         Ok(Self { is_leaf, offset, bytes, head, count, next: 0, begins })
     }
 
-    /// Returns some bytes of the node. It reads them from the file if they are not in the first page.
+    /// Returns some bytes of the node. It reads them from the file if they are not in the first
+    /// page.
     fn part(&self, image: &Image, at: u64, len: usize) -> Result<Bytes, FileError> {
         let end = at + len as u64;
         if end > self.bytes {
@@ -403,7 +408,8 @@ struct Element {
 /// The rows of a bucket in ascending order. After an error, there are no more rows.
 pub struct Rows<'w, 'i> {
     walk: &'w mut Walk<'i>,
-    /// The nodes from the root to the current leaf, each with the exclusive upper bound of its keys.
+    /// The nodes from the root to the current leaf, each with the exclusive upper bound of its
+    /// keys.
     path: Vec<(Node, Option<Bytes>)>,
     /// The last key, or the lower bound of the next one.
     last: Bytes,

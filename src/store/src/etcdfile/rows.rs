@@ -125,8 +125,8 @@ impl Facts {
         Some(())
     }
 
-    /// Returns the compact revision, which is the oldest revision that can be read. Returns `None` if there was no
-    /// compaction.
+    /// Returns the compact revision, which is the oldest revision that can be read. Returns `None`
+    /// if there was no compaction.
     pub fn compact(&self) -> Option<Revision> {
         self.scheduled.max(self.finished)
     }

@@ -27,9 +27,10 @@ pub struct FileStatus {
 
 /// Reads the whole file.
 ///
-/// Below the last complete compaction, each key has one row. Above the compact revision, no row is missing, so the function
-/// counts those that create or delete a key. In between, an unfinished compaction may have removed any row that another one
-/// replaces. The function keeps only the keys of this part in memory.
+/// Below the last complete compaction, each key has one row. Above the compact revision, no row is
+/// missing, so the function counts those that create or delete a key. In between, an unfinished
+/// compaction may have removed any row that another one replaces. The function keeps only the keys
+/// of this part in memory.
 ///
 /// # Errors
 /// If the file is damaged.

@@ -1,15 +1,16 @@
 //! Writes a whole database from front to back, so that it can be streamed while it is made.
 //!
-//! The tree is built from its leaves. When a leaf is full, it gets the next page number and is finished. Its first
-//! key and its page go to the branch above, which is finished in the same way. So memory holds one unfinished node
-//! per level.
+//! The tree is built from its leaves. When a leaf is full, it gets the next page number and is
+//! finished. Its first key and its page go to the branch above, which is finished in the same way.
+//! So memory holds one unfinished node per level.
 //!
-//! The meta pages come first, and they contain the root's page and the number of pages. Both are unknown at that
-//! time. So the caller adds all rows twice. [`Writer::measure`] only computes the [`Layout`]. [`Writer::write`]
-//! starts with the meta pages for this layout and then produces the content. It reports an error if the rows were
-//! different.
+//! The meta pages come first, and they contain the root's page and the number of pages. Both are
+//! unknown at that time. So the caller adds all rows twice. [`Writer::measure`] only computes the
+//! [`Layout`]. [`Writer::write`] starts with the meta pages for this layout and then produces the
+//! content. It reports an error if the rows were different.
 //!
-//! The layout depends only on the *room* of each value, which may exceed its length. So the first pass needs no values.
+//! The layout depends only on the *room* of each value, which may exceed its length. So the first
+//! pass needs no values.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +22,15 @@ use super::page::{
 /// The largest inline bucket. bbolt has the same limit.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 
-/// Each key counts as at least this long. That is the length of a tombstone's key, so the first pass need not know tombstones.
+/// Each key counts as at least this long. That is the length of a tombstone's key, so the first
+/// pass need not know tombstones.
 const KEY_ROOM_MIN: usize = 18;
 
 /// A leaf gets further pages until at most one part in this many is unused.
 const UNUSED_SHARE: usize = 8;
 
-/// The number of the transaction in the first meta page. The second meta page has the previous number.
+/// The number of the transaction in the first meta page. The second meta page has the previous
+/// number.
 const TRANSACTION: u64 = 2;
 
 /// The numbers that the meta pages need.
@@ -44,7 +47,8 @@ impl Layout {
     }
 }
 
-/// A database that is being written. The rows of a bucket must ascend. The buckets can come in any order.
+/// A database that is being written. The rows of a bucket must ascend. The buckets can come in any
+/// order.
 pub struct Writer {
     out: Out,
     /// The result of the first pass. It is `None` during that pass.
@@ -56,7 +60,8 @@ pub struct Writer {
 /// The rows of the second pass differ from those of the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the rows changed while a database was written: it was measured as {measured:?}, and came out as {written:?}"
+    "the rows changed while a database was written: it was measured as {measured:?}, and came out \
+     as {written:?}"
 )]
 pub struct Changed {
     measured: Layout,
@@ -130,8 +135,8 @@ impl Writer {
     fn end_bucket(&mut self) {
         let Some((name, tree)) = self.bucket.take() else { return };
         let fits = tree.branches.is_empty() && tree.leaf.bytes() <= INLINE_BYTES_MAX;
-        // The value begins with the root's page and a counter that etcd does not use. Both are 0 for an inline
-        // bucket.
+        // The value begins with the root's page and a counter that etcd does not use. Both are 0
+        // for an inline bucket.
         let value = if fits {
             let mut value = vec![0; 16];
             tree.leaf.encode(0, Kind::Leaf, 0, &mut value);
@@ -210,8 +215,8 @@ impl Tree {
         self.add_child(out, 0, child);
     }
 
-    /// Adds a finished node to the branch of a level. If the branch is full, this finishes it, but keeps its last
-    /// two children for the next branch. So every branch has at least two children.
+    /// Adds a finished node to the branch of a level. If the branch is full, this finishes it, but
+    /// keeps its last two children for the next branch. So every branch has at least two children.
     fn add_child(&mut self, out: &mut Out, level: usize, child: Child) {
         if self.branches.len() == level {
             self.branches.push(Vec::new());
@@ -269,8 +274,8 @@ fn branch_bytes(children: &[Child]) -> usize {
 #[derive(Default)]
 struct Node {
     first: Vec<u8>,
-    /// The elements, each with the position where its bytes begin. The final records depend on the number of
-    /// elements.
+    /// The elements, each with the position where its bytes begin. The final records depend on the
+    /// number of elements.
     elements: Vec<(Element, usize)>,
     content: Vec<u8>,
     /// The bytes that are reserved for the content.

@@ -1,10 +1,10 @@
-//! The leader's clock for leases. It knows when each lease ends, grants renewals, and returns proposals for the
-//! log.
+//! The leader's clock for leases. It knows when each lease ends, grants renewals, and returns
+//! proposals for the log.
 //!
-//! This is a plain struct. The caller passes the time as a duration since any fixed origin, and it never goes
-//! back. The clock returns [`Proposal`]s, which the caller puts into the log. It starts when this member has
-//! applied the first entry of its own term, because everything that earlier leaders began is decided then. It
-//! stops when this member learns that it does not lead any more.
+//! This is a plain struct. The caller passes the time as a duration since any fixed origin, and it
+//! never goes back. The clock returns [`Proposal`]s, which the caller puts into the log. It starts
+//! when this member has applied the first entry of its own term, because everything that earlier
+//! leaders began is decided then. It stops when this member learns that it does not lead any more.
 //!
 //! A lease is in one of these states:
 //!
@@ -16,18 +16,22 @@
 //! ```
 //!
 //! Invariants
-//! - A lease in state *ending* is not renewed, and neither is one whose renewal arrived after its deadline.
+//! - A lease in state *ending* is not renewed, and neither is one whose renewal arrived after its
+//!   deadline.
 //! - A lease does not end while a renewal waits that arrived in time.
-//! - A lease is not renewed if the table contains an end for it, or may soon contain one. Otherwise, a new
-//!   leader would use this end and end the lease too early.
-//! - The report queue contains each lease exactly once that is not ending and has no end in the table.
-//! - While the table contains any end, the lease time is stored again at least once in [`Clock::tick`].
-//! - A lease has at most one pending expiry and at most one pending reset. No end is proposed after a pending
-//!   reset.
-//! - The expiry queue contains each lease exactly once that is not ending. Its time there is the deadline, or
-//!   later if an expiry had no effect and has to be repeated.
+//! - A lease is not renewed if the table contains an end for it, or may soon contain one.
+//!   Otherwise, a new leader would use this end and end the lease too early.
+//! - The report queue contains each lease exactly once that is not ending and has no end in the
+//!   table.
+//! - While the table contains any end, the lease time is stored again at least once in
+//!   [`Clock::tick`].
+//! - A lease has at most one pending expiry and at most one pending reset. No end is proposed after
+//!   a pending reset.
+//! - The expiry queue contains each lease exactly once that is not ending. Its time there is the
+//!   deadline, or later if an expiry had no effect and has to be repeated.
 //!
-//! Cost: about 150 bytes per lease, and O(log leases) per operation. A lease without operations costs no time.
+//! Cost: about 150 bytes per lease, and O(log leases) per operation. A lease without operations
+//! costs no time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -44,8 +48,8 @@ pub struct ClockOptions {
     pub expiries_per_poll_max: usize,
     /// The maximum number of leases in one checkpoint entry.
     pub checkpoint_leases_max: usize,
-    /// The end of a lease is stored when half of its TTL has passed without a renewal, and after this time at
-    /// the latest.
+    /// The end of a lease is stored when half of its TTL has passed without a renewal, and after
+    /// this time at the latest.
     pub report_after_max: Duration,
     /// The lease time is stored at most this often, even for leases with a short TTL.
     pub tick_min: Duration,
@@ -80,8 +84,8 @@ pub enum Proposal {
         /// The mark of the grant that should end.
         mark: Index,
     },
-    /// Stores the lease time and the remaining time of these leases in milliseconds. 0 means that the lease has
-    /// its whole TTL again.
+    /// Stores the lease time and the remaining time of these leases in milliseconds. 0 means that
+    /// the lease has its whole TTL again.
     Checkpoint {
         /// The leader's term.
         term: Term,
@@ -102,8 +106,8 @@ pub enum Renewal {
     },
     /// There is no such lease. The client gets TTL 0.
     Gone,
-    /// Not decided yet, because an entry about the lease comes first. Poll, and ask again after the next [`Change`] or
-    /// checkpoint of this lease.
+    /// Not decided yet, because an entry about the lease comes first. Poll, and ask again after the
+    /// next [`Change`] or checkpoint of this lease.
     Wait,
     /// This member does not lead.
     NotLeader,
@@ -122,8 +126,8 @@ struct Timer {
     ttl_seconds: i64,
     mark: Index,
     deadline: Duration,
-    /// When to propose its expiry, which is the deadline or later. The expiry queue contains the lease under
-    /// this time.
+    /// When to propose its expiry, which is the deadline or later. The expiry queue contains the
+    /// lease under this time.
     due: Duration,
     state: State,
     /// Whether the table contains its end.
@@ -179,9 +183,9 @@ impl Clock {
         }
     }
 
-    /// Starts the clock. This member must have applied the first entry of the term in which it leads. Each
-    /// lease lives for the remaining time according to the table, beginning now. The lease time continues from
-    /// the stored value.
+    /// Starts the clock. This member must have applied the first entry of the term in which it
+    /// leads. Each lease lives for the remaining time according to the table, beginning now. The
+    /// lease time continues from the stored value.
     pub fn lead(&mut self, term: Term, now: Duration, leases: &Leases) {
         self.stop();
         self.term = Some(term);
@@ -192,8 +196,8 @@ impl Clock {
         }
     }
 
-    /// Stops the clock, because this member does not lead any more. Waiting renewals get [`Renewal::NotLeader`]
-    /// when they ask again.
+    /// Stops the clock, because this member does not lead any more. Waiting renewals get
+    /// [`Renewal::NotLeader`] when they ask again.
     pub fn stop(&mut self) {
         *self = Self::new(self.options);
     }
@@ -227,7 +231,8 @@ impl Clock {
         match proposal {
             Proposal::Expire { id, .. } => self.revive(*id, now),
             Proposal::Checkpoint { leases, .. } => {
-                // NB: A rejected lease time is not proposed again here. It has to wait for its next time.
+                // NB: A rejected lease time is not proposed again here. It has to wait for its next
+                // time.
                 for (id, _, millis) in leases {
                     let Some(timer) = self.timers.get_mut(id) else { continue };
                     if *millis == 0 {
@@ -241,15 +246,17 @@ impl Clock {
         }
     }
 
-    /// Keeps a lease alive until [`renew`](Self::renew) is called, if its renewal has `arrived` in time.
+    /// Keeps a lease alive until [`renew`](Self::renew) is called, if its renewal has `arrived` in
+    /// time.
     pub fn hold(&mut self, id: LeaseId, arrived: Duration) {
         if let Some(timer) = self.timers.get_mut(&id) {
             timer.awaited |= timer.state == State::Alive && arrived < timer.deadline;
         }
     }
 
-    /// Renews a lease for a request that has `arrived` at or before `now`, or says why this is not possible yet. Before the
-    /// caller passes the response on, it must verify that this member still leads.
+    /// Renews a lease for a request that has `arrived` at or before `now`, or says why this is not
+    /// possible yet. Before the caller passes the response on, it must verify that this member
+    /// still leads.
     pub fn renew(&mut self, id: LeaseId, arrived: Duration, now: Duration) -> Renewal {
         if self.term.is_none() {
             return Renewal::NotLeader;
@@ -282,22 +289,23 @@ impl Clock {
         Renewal::Renewed { ttl }
     }
 
-    /// Returns the remaining time of a lease. It is zero if its time is over but its end is not applied yet.
+    /// Returns the remaining time of a lease. It is zero if its time is over but its end is not
+    /// applied yet.
     pub fn remaining(&self, id: LeaseId, now: Duration) -> Option<Duration> {
         self.timers.get(&id).map(|timer| timer.deadline.saturating_sub(now))
     }
 
-    /// Returns the end of each lease whose id is greater than `after`, or of all leases, by id. Returns nothing if this
-    /// member does not lead.
+    /// Returns the end of each lease whose id is greater than `after`, or of all leases, by id.
+    /// Returns nothing if this member does not lead.
     pub fn deadlines(&self, after: Option<LeaseId>) -> impl Iterator<Item = (Duration, LeaseId)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let timers = self.timers.range((from, Bound::Unbounded));
         timers.map(|(id, timer)| (timer.deadline, *id))
     }
 
-    /// Returns when to call [`poll`](Self::poll) next, if nothing else happens. A time in the past means now.
-    /// The caller should wait some milliseconds between two calls. So a rejected proposal does not cause a busy
-    /// loop, and one call handles many leases.
+    /// Returns when to call [`poll`](Self::poll) next, if nothing else happens. A time in the past
+    /// means now. The caller should wait some milliseconds between two calls. So a rejected
+    /// proposal does not cause a busy loop, and one call handles many leases.
     pub fn next_poll(&self) -> Option<Duration> {
         if !self.resets.is_empty() {
             return Some(Duration::ZERO);
@@ -307,8 +315,8 @@ impl Clock {
         moments.into_iter().flatten().min()
     }
 
-    /// Returns how old the stored lease time may become. This is an eighth of the shortest TTL of all leases
-    /// that depend on it, within limits.
+    /// Returns how old the stored lease time may become. This is an eighth of the shortest TTL of
+    /// all leases that depend on it, within limits.
     pub fn tick(&self) -> Option<Duration> {
         let (shortest, _) = self.reported.first()?;
         Some((*shortest / 8).clamp(self.options.tick_min, self.options.tick_max))
@@ -318,7 +326,8 @@ impl Clock {
         Some(self.ticked + self.tick()?)
     }
 
-    /// Returns the lease time, rounded down, so that the remaining times computed from it are rounded up.
+    /// Returns the lease time, rounded down, so that the remaining times computed from it are
+    /// rounded up.
     fn time_millis(&self, now: Duration) -> u64 {
         let (at, time) = self.started;
         u64::try_from((time + now.saturating_sub(at)).as_millis()).unwrap_or(u64::MAX)
@@ -361,8 +370,8 @@ impl Clock {
         proposals
     }
 
-    /// Returns checkpoints of everything that has changed. Propose them right before leadership is transferred,
-    /// so that the new leader continues exactly.
+    /// Returns checkpoints of everything that has changed. Propose them right before leadership is
+    /// transferred, so that the new leader continues exactly.
     pub fn hand_over(&mut self, now: Duration) -> Vec<Proposal> {
         let Some(term) = self.term else { return Vec::new() };
         let mut leases = Vec::new();
@@ -458,8 +467,8 @@ impl Clock {
         }
     }
 
-    /// Handles an expiry without effect. The lease is alive. If its time is still over, the expiry is repeated
-    /// a little later.
+    /// Handles an expiry without effect. The lease is alive. If its time is still over, the expiry
+    /// is repeated a little later.
     fn revive(&mut self, id: LeaseId, now: Duration) {
         let Some(timer) = self.timers.get_mut(&id) else { return };
         if timer.state == State::Alive {
@@ -473,8 +482,8 @@ impl Clock {
         }
     }
 
-    /// Handles a part of this clock's checkpoint as soon as it is committed. Its effect is certain then, so no renewal has
-    /// to wait until the entries before it are applied.
+    /// Handles a part of this clock's checkpoint as soon as it is committed. Its effect is certain
+    /// then, so no renewal has to wait until the entries before it are applied.
     pub fn checkpointed(&mut self, (id, mark, millis): (LeaseId, Index, u64), now: Duration) {
         let Some(timer) = self.timers.get_mut(&id).filter(|timer| timer.mark == mark) else {
             return;
@@ -527,8 +536,8 @@ impl Clock {
             timer.report_at = report_at(now, timer.ttl, &self.options);
             self.reports.insert((timer.report_at, id));
             let rest = timer.deadline.saturating_sub(now);
-            // NB: Propose no end while a renewal waits for a reset. Otherwise, the renewal could find a new end
-            // after the reset and would have to wait again and again.
+            // NB: Propose no end while a renewal waits for a reset. Otherwise, the renewal could
+            // find a new end after the reset and would have to wait again and again.
             if !timer.awaited
                 && timer.reporting == 0
                 && let Some(millis) = remainder(rest, timer.ttl)
@@ -573,9 +582,9 @@ impl Proposal {
     }
 }
 
-/// Returns when to store the end of a lease that was granted or renewed now. This is after half of the TTL, so
-/// that a lease is never stored if its owner renews it after each third. Times are rounded up, so that similar
-/// leases share an entry.
+/// Returns when to store the end of a lease that was granted or renewed now. This is after half of
+/// the TTL, so that a lease is never stored if its owner renews it after each third. Times are
+/// rounded up, so that similar leases share an entry.
 fn report_at(now: Duration, ttl: Duration, options: &ClockOptions) -> Duration {
     let at = now + (ttl / 2).min(options.report_after_max);
     let step = (ttl / 32).clamp(Duration::from_millis(100), Duration::from_secs(10));
@@ -584,9 +593,9 @@ fn report_at(now: Duration, ttl: Duration, options: &ClockOptions) -> Duration {
     rounded.unwrap_or(at)
 }
 
-/// Returns the remaining time for a checkpoint in milliseconds. It is rounded up, because it may make a lease
-/// longer but never shorter. Returns `None` if no time or the whole TTL is left, because both numbers would
-/// mean a reset.
+/// Returns the remaining time for a checkpoint in milliseconds. It is rounded up, because it may
+/// make a lease longer but never shorter. Returns `None` if no time or the whole TTL is left,
+/// because both numbers would mean a reset.
 fn remainder(rest: Duration, ttl: Duration) -> Option<u64> {
     let millis = u64::try_from(rest.as_nanos().div_ceil(1_000_000)).ok()?;
     (millis > 0 && u128::from(millis) < ttl.as_millis()).then_some(millis)

@@ -1,8 +1,9 @@
-//! The keys of each lease. A row of table `LeaseKeys` has the id of the lease followed by the key, and no
-//! value.
+//! The keys of each lease. A row of table `LeaseKeys` has the id of the lease followed by the key,
+//! and no value.
 //!
-//! These rows could be computed from the keys, because each key contains its lease. They are stored, so that a
-//! start does not have to read all keys, and a revoke finds the keys of a lease in byte order with one scan.
+//! These rows could be computed from the keys, because each key contains its lease. They are
+//! stored, so that a start does not have to read all keys, and a revoke finds the keys of a lease
+//! in byte order with one scan.
 //!
 //! Invariants
 //! - There is exactly one row for each existing key with a lease.

@@ -2,14 +2,15 @@
 //!
 //! Invariants
 //! - Id 0 is no lease. Any other number is a valid id, including negative ones.
-//! - The mark of a lease is the index of the entry that granted it. If a lease is revoked and granted again
-//!   with the same id, it has another mark. So an old proposal does not affect the new grant.
-//! - Lease time never goes back. It is never ahead of the leader's clock. So the remaining time that is
-//!   computed from it is never too short.
-//! - The stored end of a lease is after the lease time at which it was stored. The difference is less than the
-//!   TTL.
-//! - The data in memory and the stored rows are equal at every applied index, because each change is also
-//!   written.
+//! - The mark of a lease is the index of the entry that granted it. If a lease is revoked and
+//!   granted again with the same id, it has another mark. So an old proposal does not affect the
+//!   new grant.
+//! - Lease time never goes back. It is never ahead of the leader's clock. So the remaining time
+//!   that is computed from it is never too short.
+//! - The stored end of a lease is after the lease time at which it was stored. The difference is
+//!   less than the TTL.
+//! - The data in memory and the stored rows are equal at every applied index, because each change
+//!   is also written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -28,8 +29,8 @@ pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 pub struct Lease {
     /// The TTL in seconds.
     pub granted_seconds: i64,
-    /// The lease time at which it ends, if this is stored. If not, the lease may have been renewed at any time,
-    /// and a new leader gives it its whole TTL.
+    /// The lease time at which it ends, if this is stored. If not, the lease may have been renewed
+    /// at any time, and a new leader gives it its whole TTL.
     pub until: Option<Duration>,
     /// The index of the entry that granted it.
     pub mark: Index,
@@ -135,8 +136,8 @@ impl Leases {
         self.by_id.is_empty()
     }
 
-    /// Grants a lease in the entry at `at`. A TTL below one second is raised to one second. The proposer
-    /// applies the configured minimum, because the table must not depend on flags.
+    /// Grants a lease in the entry at `at`. A TTL below one second is raised to one second. The
+    /// proposer applies the configured minimum, because the table must not depend on flags.
     pub fn grant(
         &mut self,
         at: Index,
@@ -170,8 +171,8 @@ impl Leases {
         changes
     }
 
-    /// Ends a lease. Returns `false` if it did not exist. The caller has to delete its keys, and to write its
-    /// [`removal`](Self::removal).
+    /// Ends a lease. Returns `false` if it did not exist. The caller has to delete its keys, and to
+    /// write its [`removal`](Self::removal).
     pub fn revoke(&mut self, id: LeaseId) -> bool {
         self.by_id.remove(&id).is_some()
     }
@@ -181,14 +182,15 @@ impl Leases {
         stored(id, None)
     }
 
-    /// Tells whether the entry at `position` may end a lease. The expiry was proposed in `term` for the grant
-    /// `mark`.
+    /// Tells whether the entry at `position` may end a lease. The expiry was proposed in `term` for
+    /// the grant `mark`.
     pub fn may_expire(&self, position: LogPosition, term: Term, id: LeaseId, mark: Index) -> bool {
         position.term == term && self.by_id.get(&id).is_some_and(|lease| lease.mark == mark)
     }
 
-    /// Sets the lease time to the value that the leader of `term` has counted. It does nothing if the entry has
-    /// another term, or if the value is lower. Call it before the checkpoints of the same entry.
+    /// Sets the lease time to the value that the leader of `term` has counted. It does nothing if
+    /// the entry has another term, or if the value is lower. Call it before the checkpoints of the
+    /// same entry.
     pub fn advance(
         &mut self,
         position: LogPosition,
@@ -206,9 +208,9 @@ impl Leases {
         writes.push(Write { table: Table::Leases, key, value });
     }
 
-    /// Stores the remaining time of a lease, beginning at the current lease time. It does nothing if the
-    /// checkpoint has another term or grant. If the remaining time is zero or the whole TTL, the lease gets its
-    /// whole TTL again.
+    /// Stores the remaining time of a lease, beginning at the current lease time. It does nothing
+    /// if the checkpoint has another term or grant. If the remaining time is zero or the whole TTL,
+    /// the lease gets its whole TTL again.
     pub fn checkpoint(
         &mut self,
         position: LogPosition,
@@ -243,12 +245,12 @@ impl Leases {
     }
 }
 
-/// Returns the ids of leases, ordered by their remaining time. If two leases end at the same time, the lower id comes
-/// first.
+/// Returns the ids of leases, ordered by their remaining time. If two leases end at the same time,
+/// the lower id comes first.
 ///
-/// `lives` contains each lease in the order of the ids, with its [`Lease::life`]. `deadlines` comes from the leader's
-/// [`Clock`](super::Clock). Other members have no clock, so they use the stored ends. They treat a lease without a stored
-/// end as just renewed.
+/// `lives` contains each lease in the order of the ids, with its [`Lease::life`]. `deadlines` comes
+/// from the leader's [`Clock`](super::Clock). Other members have no clock, so they use the stored
+/// ends. They treat a lease without a stored end as just renewed.
 pub fn by_remaining(
     lives: &[(LeaseId, Duration)],
     mut deadlines: Vec<(Duration, LeaseId)>,
@@ -270,8 +272,8 @@ pub(super) fn seconds(n: i64) -> Duration {
 /// The key of the row with the lease time in milliseconds. It has id 0, which is no lease.
 const TIME_ROW: &[u8] = &[0; 8];
 
-/// Makes the row of a lease. It contains the id, the TTL in seconds, the mark, and the lease time of the end in
-/// milliseconds (0 if it is not stored). Each number has 8 bytes.
+/// Makes the row of a lease. It contains the id, the TTL in seconds, the mark, and the lease time
+/// of the end in milliseconds (0 if it is not stored). Each number has 8 bytes.
 fn stored(id: LeaseId, lease: Option<&Lease>) -> Write {
     let value = lease.map(|lease| {
         let mut value = BytesMut::with_capacity(24);

@@ -1,8 +1,10 @@
-//! Golden scripts for the lease table and the leader's clock together, with a simulated log between them.
+//! Golden scripts for the lease table and the leader's clock together, with a simulated log between
+//! them.
 //!
-//! `at` sets the time in seconds. Proposals of `poll` and `hand_over` wait in a log. `apply` applies them in
-//! order, either with the given term or with the term in which they were proposed. The output shows writes to
-//! the tables (`stored`, `dropped`), effects of entries, proposals and responses.
+//! `at` sets the time in seconds. Proposals of `poll` and `hand_over` wait in a log. `apply`
+//! applies them in order, either with the given term or with the term in which they were proposed.
+//! The output shows writes to the tables (`stored`, `dropped`), effects of entries, proposals and
+//! responses.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -231,8 +233,8 @@ fn a_damaged_row_is_named_and_not_guessed() {
     }
 }
 
-/// Runs leases for a while. The leader polls every 50 ms, and all proposals are applied at once. Returns the
-/// number of entries. Owners renew their leases every `renew_every`.
+/// Runs leases for a while. The leader polls every 50 ms, and all proposals are applied at once.
+/// Returns the number of entries. Owners renew their leases every `renew_every`.
 fn entries(count: i64, ttl: i64, renew_every: Option<Duration>, lasting: Duration) -> usize {
     let mut world = World::new();
     let mut out = String::new();

@@ -25,8 +25,9 @@ impl Machine {
     /// Applies committed entries in order. It skips entries that are already applied.
     ///
     /// # Panics
-    /// If an entry is missing before one of these, if this program does not fully understand an entry, or if
-    /// the store is damaged. If the member continued, its state would differ from that of the other members.
+    /// If an entry is missing before one of these, if this program does not fully understand an
+    /// entry, or if the store is damaged. If the member continued, its state would differ from that
+    /// of the other members.
     pub fn apply(&mut self, entries: &[Entry]) -> Applied {
         let (applied, _, unknown) = self.apply_while(entries, false);
         unknown.map_or(applied, |unknown| panic!("{unknown}"))
@@ -45,11 +46,11 @@ impl Machine {
         unknown.map_or(Ok(applied), Err)
     }
 
-    /// Applies committed entries up to the first one that may take longer than a few milliseconds, or until they
-    /// have written about a megabyte. Returns how
-    /// many were applied. This number differs between members, but the effect of an entry never depends on it. It also stops
-    /// before an entry that this program does not understand, which [`Machine::try_apply`] then reports.
-    /// After damage, it returns no results at all, and that call reports the damage.
+    /// Applies committed entries up to the first one that may take longer than a few milliseconds,
+    /// or until they have written about a megabyte. Returns how many were applied. This number
+    /// differs between members, but the effect of an entry never depends on it. It also stops
+    /// before an entry that this program does not understand, which [`Machine::try_apply`] then
+    /// reports. After damage, it returns no results at all, and that call reports the damage.
     ///
     /// # Panics
     /// As [`Machine::try_apply`].
@@ -127,8 +128,9 @@ impl Machine {
     }
 }
 
-/// The entries that are applied together write about this many bytes at most, and read as many for their outcomes. The size of
-/// the entries does not limit that, because a small put can copy or return a large value.
+/// The entries that are applied together write about this many bytes at most, and read as many for
+/// their outcomes. The size of the entries does not limit that, because a small put can copy or
+/// return a large value.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Returns the bytes of the keys and values that a revision has written.
@@ -150,7 +152,8 @@ const LAZY_DELETES_MAX: usize = 4;
 /// The deletion of a range looks through at most this many keys with leases before it is deferred.
 const LEASED_KEYS_MAX: usize = 20_000;
 
-/// Decides whether the work for each key of a deletion is deferred. If so, it returns the leases of these keys.
+/// Decides whether the work for each key of a deletion is deferred. If so, it returns the leases of
+/// these keys.
 fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec<LeaseChange>> {
     let may = matches!(delete.range, KeyRange::Span { .. })
         && !delete.prev_kv
@@ -164,7 +167,8 @@ fn or_halt<T: Default>(store: &Store, read: Result<T, Damage>) -> T {
     read.map_err(|damage| store.halt(damage)).unwrap_or_default()
 }
 
-/// Tells whether an operation may share a commit with the entries around it (see `mvcc/write/group.rs`).
+/// Tells whether an operation may share a commit with the entries around it (see
+/// `mvcc/write/group.rs`).
 fn may_join_group(op: &Op) -> bool {
     match op {
         Op::Put(_) => true,
@@ -173,7 +177,8 @@ fn may_join_group(op: &Op) -> bool {
     }
 }
 
-/// The state that decides whether an operation is allowed. With this copy, a write needs no lock that the serving threads use.
+/// The state that decides whether an operation is allowed. With this copy, a write needs no lock
+/// that the serving threads use.
 struct Rules {
     auth: Arc<Auth>,
     corrupt: bool,
@@ -227,10 +232,12 @@ struct Step<'m> {
 }
 
 impl Step<'_> {
-    /// Applies the entry. If `short` is set and the entry may take long, it does nothing and returns `false`.
+    /// Applies the entry. If `short` is set and the entry may take long, it does nothing and
+    /// returns `false`.
     ///
     /// # Errors
-    /// If this program does not understand the entry. Other members may understand it, so it must not be skipped.
+    /// If this program does not understand the entry. Other members may understand it, so it must
+    /// not be skipped.
     fn run(&mut self, payload: &Payload, short: bool) -> Result<bool, String> {
         if self.is_halted() {
             return Ok(false);
@@ -426,7 +433,8 @@ impl Step<'_> {
         self.rejected(rejection)
     }
 
-    /// Writes the changes of the entry to keys. If the entry `joins` the group, its commit may wait for later entries.
+    /// Writes the changes of the entry to keys. If the entry `joins` the group, its commit may wait
+    /// for later entries.
     fn write_keys(
         &mut self,
         id: RequestId,
@@ -474,8 +482,8 @@ impl Step<'_> {
         self.commit(self.store.writer(self.position).finish(), writes);
     }
 
-    /// Commits the entry: the changes of the store, the changes that follow from them, and the writes of the
-    /// tables.
+    /// Commits the entry: the changes of the store, the changes that follow from them, and the
+    /// writes of the tables.
     fn commit(&mut self, finished: Finished, writes: Vec<Write>) {
         self.commit_with(finished, writes, || ());
     }
@@ -550,8 +558,9 @@ impl Step<'_> {
         Outcome::LeaseExpire { revision: self.store.revision(), revoked: ended }
     }
 
-    /// Ends leases and deletes their keys. The leases are handled in the given order, and the keys of each
-    /// lease in byte order. All deletes have the same revision. Readers see the leases and their keys go together.
+    /// Ends leases and deletes their keys. The leases are handled in the given order, and the keys
+    /// of each lease in byte order. All deletes have the same revision. Readers see the leases and
+    /// their keys go together.
     fn end_leases(&mut self, ids: &[LeaseId]) {
         let keys: Vec<_> =
             ids.iter().flat_map(|id| or_halt(self.store, lease_keys(self.store, *id))).collect();
@@ -627,8 +636,8 @@ impl Step<'_> {
         self.done()
     }
 
-    /// Starts or cancels a downgrade. An invalid request has no effect. The member that proposed it checked it, but
-    /// another request may have been applied meanwhile.
+    /// Starts or cancels a downgrade. An invalid request has no effect. The member that proposed it
+    /// checked it, but another request may have been applied meanwhile.
     fn set_downgrade(&mut self, target: Option<&str>) -> Outcome {
         let mut writes = Vec::new();
         let mut state = self.machine.shared.write();
@@ -678,7 +687,8 @@ impl Step<'_> {
             AuthOp::Authenticate { user, token } => {
                 auth.authenticate(index, user, token, &mut changes)
             }
-            // Readers need the lock, and the change of a role may concern thousands of users. So this changes a copy.
+            // Readers need the lock, and the change of a role may concern thousands of users. So
+            // this changes a copy.
             op => Arc::make_mut(&mut auth).apply(index, op, &mut writes, &mut changes),
         };
         if !writes.is_empty() {
@@ -726,7 +736,8 @@ impl Step<'_> {
         membership.apply(read, writes).map_err(|error| conf::rejection(error, read))?;
         let conf_state = state.conf_state.changed(change).map_err(|error| {
             let at = self.position;
-            tracing::warn!(index = at.index.0, %error, "a membership entry does not fit the configuration");
+            tracing::warn!(index = at.index.0, %error, "a membership entry does not fit the \
+                configuration");
             Rejection::UnhealthyCluster
         })?;
         if conf_state != state.conf_state {

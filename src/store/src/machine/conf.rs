@@ -1,8 +1,9 @@
 //! Converts between the membership changes of Raft and those of the cluster.
 //!
-//! The context of an entry is JSON: the record of the member as etcd writes it. Mainstay adds the field `requestID`, which
-//! identifies the proposal, so that the waiting caller gets the outcome. If a client asked for the change, the field `client`
-//! names its user, and the machine authorises the change when it applies the entry.
+//! The context of an entry is JSON: the record of the member as etcd writes it. Mainstay adds the
+//! field `requestID`, which identifies the proposal, so that the waiting caller gets the outcome.
+//! If a client asked for the change, the field `client` names its user, and the machine authorises
+//! the change when it applies the entry.
 
 use bytes::Bytes;
 use mainstay_raft::{ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, Payload};
@@ -16,7 +17,8 @@ use crate::command::{Rejection, RequestId};
 const REQUEST: &str = "requestID";
 const CLIENT: &str = "client";
 
-/// Makes the Raft change for a change of the membership that needs no permission. `request` identifies the waiting caller.
+/// Makes the Raft change for a change of the membership that needs no permission. `request`
+/// identifies the waiting caller.
 pub fn conf_change(change: &Change, request: Option<RequestId>) -> ConfChange {
     encode(change, request, None)
 }
@@ -40,9 +42,10 @@ fn encode(change: &Change, request: Option<RequestId>, client: Option<&Principal
     }
 }
 
-/// Makes the first entries of the log for every member of a new cluster. There is one entry for each first
-/// member, beginning with index 1, in term 1. All members make the same entries, because they have the same
-/// flags. The entries count as committed. Also returns the cluster's id and the resulting configuration.
+/// Makes the first entries of the log for every member of a new cluster. There is one entry for
+/// each first member, beginning with index 1, in term 1. All members make the same entries, because
+/// they have the same flags. The entries count as committed. Also returns the cluster's id and the
+/// resulting configuration.
 ///
 /// # Errors
 /// If two members have the same id. The error names one of them (see [`membership::bootstrap`]).
@@ -89,7 +92,8 @@ fn stored(request: RequestId) -> Value {
 pub(super) fn request(change: &ConfChange) -> Option<RequestId> {
     let context: Value = serde_json::from_slice(&change.context).ok()?;
     let request = context.get(REQUEST)?;
-    // NB: Early releases wrote one number, which two members could share. No caller waits for it any more.
+    // NB: Early releases wrote one number, which two members could share. No caller waits for it
+    // any more.
     if let Some(number) = request.as_u64() {
         return Some(RequestId::anonymous(number));
     }

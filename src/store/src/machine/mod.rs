@@ -1,12 +1,12 @@
 //! The replicated state machine. It turns log entries into outcomes and events.
 //!
-//! One task owns the [`Machine`] and gives it committed entries in order. The machine puts each entry into
-//! exactly one change set with rows, tables and a position. The change set takes effect completely or not at all. Updates of
-//! single keys that follow each other share one change set.
+//! One task owns the [`Machine`] and gives it committed entries in order. The machine puts each
+//! entry into exactly one change set with rows, tables and a position. The change set takes effect
+//! completely or not at all. Updates of single keys that follow each other share one change set.
 //!
-//! The driver handles the result ([`Applied`]) in a fixed order. The watch hub gets the events first. Then the Raft
-//! node learns of membership changes, and the lease clock of changes to leases. The waiting callers get their
-//! outcomes last.
+//! The driver handles the result ([`Applied`]) in a fixed order. The watch hub gets the events
+//! first. Then the Raft node learns of membership changes, and the lease clock of changes to
+//! leases. The waiting callers get their outcomes last.
 //!
 //! ```text
 //!   entries ─→ apply ─┬─ decode ─ gate (alarms) ─ mvcc writer / tables ─┬─→ change sets → storage
@@ -14,36 +14,37 @@
 //!                           └─→ Applied { events, outcomes, conf, leases, … }
 //! ```
 //!
-//! Other threads read through a [`Reader`]. It gives access to the store and to the small tables (leases,
-//! members, alarms, users), which are completely in memory.
+//! Other threads read through a [`Reader`]. It gives access to the store and to the small tables
+//! (leases, members, alarms, users), which are completely in memory.
 //!
 //! # Invariants
 //!
-//! - **Nothing local has an influence.** An outcome, a revision or a hash depends only on the earlier entries.
-//!   It does not depend on the clock, or on this member's role, id, flags or free space. The progress of its
-//!   flushes and physical compaction does not matter either, and neither does the size of a batch of entries. Only the keys in an outcome
-//!   are left out where no client waits for them ([`Machine::respond_to`]).
-//! - **Replay is idempotent.** An entry at or below the applied position is skipped. So each entry takes effect
-//!   once. Request ids are only used to find the waiting caller.
-//! - **Every entry changes the position**, in the same change set as its effect. This includes entries without
-//!   effect.
+//! - **Nothing local has an influence.** An outcome, a revision or a hash depends only on the
+//!   earlier entries. It does not depend on the clock, or on this member's role, id, flags or free
+//!   space. The progress of its flushes and physical compaction does not matter either, and neither
+//!   does the size of a batch of entries. Only the keys in an outcome are left out where no client
+//!   waits for them ([`Machine::respond_to`]).
+//! - **Replay is idempotent.** An entry at or below the applied position is skipped. So each entry
+//!   takes effect once. Request ids are only used to find the waiting caller.
+//! - **Every entry changes the position**, in the same change set as its effect. This includes
+//!   entries without effect.
 //! - A rejected command or a rejected membership change only changes the position.
 //! - If every member would meet the same problem, it is an outcome. Damage is an [`ApplyError`].
-//! - **No entry is skipped or applied in part.** The position stays before an entry that this program does not fully
-//!   understand ([`UnknownEntry`]), so a newer release can apply the entry.
+//! - **No entry is skipped or applied in part.** The position stays before an entry that this
+//!   program does not fully understand ([`UnknownEntry`]), so a newer release can apply the entry.
 //! - The data in memory and the stored tables are equal at every position.
 //!
 //! # Alarms
 //!
-//! The alarm CORRUPT rejects every change of keys and leases. The alarm NOSPACE rejects operations that need
-//! space: puts, grants, and transactions with a put in any branch. Deletes, compaction and revokes are allowed,
-//! because they free space. Reads are not checked here.
+//! The alarm CORRUPT rejects every change of keys and leases. The alarm NOSPACE rejects operations
+//! that need space: puts, grants, and transactions with a put in any branch. Deletes, compaction
+//! and revokes are allowed, because they free space. Reads are not checked here.
 //!
 //! # Permissions
 //!
-//! With authentication on, the machine checks again whether the user may execute the command. The decision of the
-//! member that received the request does not count. Commands of the members themselves have no user. Clients cannot
-//! send such commands, or only administrators can.
+//! With authentication on, the machine checks again whether the user may execute the command. The
+//! decision of the member that received the request does not count. Commands of the members
+//! themselves have no user. Clients cannot send such commands, or only administrators can.
 
 mod apply;
 pub mod backup;
@@ -75,8 +76,8 @@ use crate::{auth, lease};
 /// The options of the machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MachineOptions {
-    /// The id of the cluster. It comes from the first configuration or from members that were asked. 0 means to
-    /// use the stored id.
+    /// The id of the cluster. It comes from the first configuration or from members that were
+    /// asked. 0 means to use the stored id.
     pub cluster_id: ClusterId,
 }
 
@@ -141,7 +142,8 @@ pub struct Machine {
     applied: LogPosition,
     /// Whether the next entry has to store the id of the cluster.
     name_due: bool,
-    /// The work for each key of a deletion is deferred if there are about this many. This affects no outcome.
+    /// The work for each key of a deletion is deferred if there are about this many. This affects
+    /// no outcome.
     lazy_delete_keys_min: u64,
     /// The member and the start whose clients wait for outcomes here.
     responds_to: Option<(NodeId, u64)>,
@@ -165,8 +167,8 @@ pub struct Applied {
     pub outcomes: Vec<(RequestId, Outcome)>,
     /// The numbers of these commands by kind.
     pub counts: Vec<CommandCount>,
-    /// The membership changes and whether they were accepted. Raft must also learn of a rejected change, because
-    /// the entry is applied and the configuration stays the same.
+    /// The membership changes and whether they were accepted. Raft must also learn of a rejected
+    /// change, because the entry is applied and the configuration stays the same.
     pub conf: Vec<(Index, Result<ConfChange, Rejection>)>,
     /// The changes of leases for the leader's clock.
     pub leases: Vec<lease::Change>,
@@ -196,7 +198,8 @@ pub enum Changes {
 pub struct CommandCount {
     /// The kind of the commands.
     pub kind: &'static str,
-    /// Whether they were carried out. As in etcd, a compaction that was not necessary counts as carried out.
+    /// Whether they were carried out. As in etcd, a compaction that was not necessary counts as
+    /// carried out.
     pub ok: bool,
     /// The number of the commands.
     pub count: u64,
@@ -250,8 +253,8 @@ impl Machine {
         Ok(level::check("store", level::of_store(&self.storage()), supported)?)
     }
 
-    /// Names the start of this member. Only the outcomes of its own proposals contain keys, because nobody waits here for
-    /// those of other members or for replayed ones.
+    /// Names the start of this member. Only the outcomes of its own proposals contain keys, because
+    /// nobody waits here for those of other members or for replayed ones.
     pub fn respond_to(&mut self, member: NodeId, boot: u64) {
         self.responds_to = Some((member, boot));
     }
@@ -266,39 +269,40 @@ impl Machine {
         self.shared.read().conf_state.clone()
     }
 
-    /// Returns the member of etcd whose database the state comes from, as long as the cluster has not chosen a state. The
-    /// caller must not apply entries before that.
+    /// Returns the member of etcd whose database the state comes from, as long as the cluster has
+    /// not chosen a state. The caller must not apply entries before that.
     ///
-    /// NB: Members that read different positions of etcd's state must not apply the entries in between themselves,
-    /// because etcd may have applied them in another way.
+    /// NB: Members that read different positions of etcd's state must not apply the entries in
+    /// between themselves, because etcd may have applied them in another way.
     pub fn imported_from(&self) -> Option<NodeId> {
         self.shared.read().imported
     }
 
-    /// Tells whether the state comes from [`snapshot::Sender::placeholder`]. No entry may be applied
-    /// to it.
+    /// Tells whether the state comes from [`snapshot::Sender::placeholder`]. No entry may be
+    /// applied to it.
     pub fn is_placeholder(&self) -> bool {
         self.shared.read().is_placeholder
     }
 
-    /// Returns a reader for other threads. It always shows the current state, even after a snapshot was
-    /// installed.
+    /// Returns a reader for other threads. It always shows the current state, even after a snapshot
+    /// was installed.
     pub fn reader(&self) -> Reader {
         Reader::new(self.shared.clone())
     }
 
-    /// Returns the storage. The caller uses it for flushes and to find out which changes are durable.
+    /// Returns the storage. The caller uses it for flushes and to find out which changes are
+    /// durable.
     pub fn storage(&self) -> Storage {
         self.shared.read().store.storage().clone()
     }
 
-    /// Replaces the whole state by a received snapshot. Returns the old storage. The caller has to close and
-    /// delete it when its last reader is gone. The caller also has to call
+    /// Replaces the whole state by a received snapshot. Returns the old storage. The caller has to
+    /// close and delete it when its last reader is gone. The caller also has to call
     /// [`Hub::restore`](crate::watch::Hub::restore).
     ///
     /// # Errors
-    /// If the snapshot is not newer than the applied state, or if it belongs to another cluster. Then nothing
-    /// has changed.
+    /// If the snapshot is not newer than the applied state, or if it belongs to another cluster.
+    /// Then nothing has changed.
     pub fn install(&mut self, storage: Storage) -> Result<Storage, MachineError> {
         let snapshot = storage.applied();
         if snapshot.index <= self.applied.index {
@@ -312,7 +316,8 @@ impl Machine {
         Ok(old)
     }
 
-    /// Asserts the invariants of all parts, and that the stored tables are equal to the data in memory.
+    /// Asserts the invariants of all parts, and that the stored tables are equal to the data in
+    /// memory.
     pub fn check(&self) {
         let state = self.shared.read();
         assert_eq!(

@@ -44,8 +44,8 @@ impl Reader {
         Self { shared }
     }
 
-    /// Returns the key-value store. NB: Do not keep it for longer than one request, because an installed
-    /// snapshot replaces the store.
+    /// Returns the key-value store. NB: Do not keep it for longer than one request, because an
+    /// installed snapshot replaces the store.
     pub fn store(&self) -> Store {
         self.shared.read().store.clone()
     }
@@ -137,7 +137,8 @@ impl Reader {
         lease_keys(&self.store(), id)
     }
 
-    /// Tells whether the end of a lease would need more memory than `bytes_max`. It may pass all keys of the lease.
+    /// Tells whether the end of a lease would need more memory than `bytes_max`. It may pass all
+    /// keys of the lease.
     pub fn is_lease_heavier(&self, id: LeaseId, bytes_max: usize) -> bool {
         self.lease_end_bytes(id, bytes_max) > bytes_max
     }
@@ -156,7 +157,8 @@ impl Reader {
         }
     }
 
-    /// Adds up the keys of a lease, until the sum exceeds `most`. `weight` gets about the length of each key.
+    /// Adds up the keys of a lease, until the sum exceeds `most`. `weight` gets about the length of
+    /// each key.
     pub fn weigh_lease(&self, id: LeaseId, most: usize, weight: fn(usize) -> usize) -> usize {
         let (store, (from, to)) = (self.store(), lease::keys::rows(id));
         let (mut sum, mut after) = (0, None::<Vec<u8>>);
@@ -217,7 +219,8 @@ pub(super) fn lease_keys_up_to(store: &Store, id: LeaseId, most: u64) -> u64 {
     (0..=most).zip(rows).count() as u64
 }
 
-/// Returns the changes of leases when a range of keys is deleted. Returns `None` if more than `most` keys have a lease.
+/// Returns the changes of leases when a range of keys is deleted. Returns `None` if more than
+/// `most` keys have a lease.
 pub(super) fn leased_keys(
     store: &Store,
     range: &KeyRange,

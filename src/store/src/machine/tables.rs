@@ -1,6 +1,7 @@
 //! The small tables, which are completely in memory, and the lock for them.
 //!
-//! Only the thread that applies entries changes the tables. It holds the lock only for the moment of a change.
+//! Only the thread that applies entries changes the tables. It holds the lock only for the moment
+//! of a change.
 
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -20,7 +21,8 @@ use crate::storage::{Damage, Storage, Table, View, Write};
 /// In table `Cluster`: Raft's configuration, in etcd's JSON form.
 pub(super) const ROW_CONF_STATE: &[u8] = b"confState";
 
-/// In table `Cluster`: the member of etcd that the state comes from, until the cluster has chosen a state.
+/// In table `Cluster`: the member of etcd that the state comes from, until the cluster has chosen a
+/// state.
 const ROW_IMPORTED: &[u8] = b"imported";
 
 /// In table `Cluster`: marks an imported state that has only the members.
@@ -97,7 +99,8 @@ impl State {
         let is_placeholder = view.try_get(Table::Cluster, ROW_PLACEHOLDER)?.is_some();
         drop(view);
         level::check("cluster", membership.level(), FormatLevel::NEWEST)?;
-        // The store may come from a snapshot, or a crash may have come between the entry and the store's first commit at this level.
+        // The store may come from a snapshot, or a crash may have come between the entry and the
+        // store's first commit at this level.
         level::raise_store(store.storage(), membership.level());
         let (membership, auth) = (Arc::new(membership), Arc::new(auth));
         Ok(Self {
@@ -113,8 +116,8 @@ impl State {
         })
     }
 
-    /// Compares the stored id of the cluster with the expected one. Returns whether the id still has to be
-    /// stored.
+    /// Compares the stored id of the cluster with the expected one. Returns whether the id still
+    /// has to be stored.
     pub fn name(&mut self, asked: ClusterId) -> Result<bool, MachineError> {
         let stored = self.membership.cluster_id();
         if asked.0 == 0 || stored == asked {

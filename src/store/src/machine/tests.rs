@@ -1,5 +1,5 @@
-//! The tests of the machine share this setup: a machine with a real store in a temporary directory, and the log
-//! that it has applied. So a test can restart the machine and replay the log.
+//! The tests of the machine share this setup: a machine with a real store in a temporary directory,
+//! and the log that it has applied. So a test can restart the machine and replay the log.
 
 mod backups;
 mod compaction_race;
@@ -191,9 +191,8 @@ fn a_page_of_small_puts_reads_few_previous_values_at_once() {
     let later = applied.outcomes.iter().filter(|(_, it)| matches!(it, Outcome::Later(_)));
     assert_eq!((done, later.count()), (5, 4));
     for (_, outcome) in applied.outcomes {
-        assert!(
-            matches!(outcome.settled(), Outcome::Put { prev: Some(prev), .. } if prev.value.len() == 1 << 20)
-        );
+        assert!(matches!(outcome.settled(), Outcome::Put { prev: Some(prev), .. }
+                if prev.value.len() == 1 << 20));
     }
 }
 
@@ -362,7 +361,8 @@ fn the_machine_stops_before_an_entry_that_it_does_not_understand() {
     }
 }
 
-/// All machines delete the same keys. One of them does not end its transaction with that, so it cannot defer the work.
+/// All machines delete the same keys. One of them does not end its transaction with that, so it
+/// cannot defer the work.
 #[test]
 fn a_deferred_deletion_has_the_effect_of_an_ordinary_one() {
     let key = |n: u32| bytes(&format!("k{n:05}"));

@@ -6,15 +6,15 @@
 //! Counts  fence (a user key)       → crc ‖ live keys u32 BE
 //! ```
 //!
-//! - `crc` is a CRC-32C in little-endian order. It covers the key of the row in the table and everything after
-//!   the crc. So a damaged row, or a row under a wrong key, cannot be decoded.
+//! - `crc` is a CRC-32C in little-endian order. It covers the key of the row in the table and
+//!   everything after the crc. So a damaged row, or a row under a wrong key, cannot be decoded.
 //! - Other numbers are LEB128 varints. A row id is the main number followed by the sub number.
-//! - The protobuf part of a row is byte for byte what etcd stores: the fields are in the order of their tags,
-//!   and zeros are left out. HashKV and the backup file depend on this.
+//! - The protobuf part of a row is byte for byte what etcd stores: the fields are in the order of
+//!   their tags, and zeros are left out. HashKV and the backup file depend on this.
 //! - *Anchors* are shortcuts to old revisions. See [`Chain`].
 //!
-//! All input comes from a file, so nothing is trusted. A decoder returns `None` for everything that the encoder
-//! cannot have written.
+//! All input comes from a file, so nothing is trusted. A decoder returns `None` for everything that
+//! the encoder cannot have written.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_types::{LeaseId, Revision};
@@ -27,7 +27,8 @@ const FAN: u64 = 16;
 /// The maximum number of levels. It is enough for 16^15 updates of one key.
 const LEVELS: usize = 15;
 
-/// The least that precedes the protobuf part of a row: the checksum, the flags, the depth and the number of anchors.
+/// The least that precedes the protobuf part of a row: the checksum, the flags, the depth and the
+/// number of anchors.
 pub(super) const ROW_HEADER_BYTES_MIN: usize = 7;
 
 const TOMBSTONE: u8 = 1;
@@ -56,24 +57,25 @@ pub(super) fn parse_row_key(key: &[u8]) -> Option<RowId> {
 
 /// The position of a row in the chain of its key, with shortcuts to older rows.
 ///
-/// The rows of a key are a list from the newest to the oldest. `depth` counts them, beginning with 0 for the
-/// oldest. A row whose depth is a multiple of 16 is an anchor of level 1, a multiple of 256 is an anchor of
-/// level 2, and so on. An anchor contains the id of the previous anchor for each of its levels. A read at an
-/// old revision takes the longest shortcut that does not go too far. So it costs at most 16 lookups per level,
-/// instead of one per update.
+/// The rows of a key are a list from the newest to the oldest. `depth` counts them, beginning with
+/// 0 for the oldest. A row whose depth is a multiple of 16 is an anchor of level 1, a multiple of
+/// 256 is an anchor of level 2, and so on. An anchor contains the id of the previous anchor for
+/// each of its levels. A read at an old revision takes the longest shortcut that does not go too
+/// far. So it costs at most 16 lookups per level, instead of one per update.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct Chain {
     /// The number of older rows of the key.
     pub depth: u64,
-    /// In a row: the previous anchors of level 1, 2 and so on, for the levels on which this row is an anchor
-    /// itself. In `Keys`: the newest anchor of each level, which may be the newest row.
+    /// In a row: the previous anchors of level 1, 2 and so on, for the levels on which this row is
+    /// an anchor itself. In `Keys`: the newest anchor of each level, which may be the newest row.
     pub anchors: Anchors,
 }
 
 /// Row ids by level. Most keys have no anchors, so the list is usually not allocated.
 pub(super) type Anchors = Vec<RowId>;
 
-/// Returns the number of levels on which a row of this depth is an anchor. The first row of a key is no anchor.
+/// Returns the number of levels on which a row of this depth is an anchor. The first row of a key
+/// is no anchor.
 pub(super) fn levels_of(depth: u64) -> usize {
     if depth == 0 {
         return 0;
@@ -105,8 +107,8 @@ pub(super) struct KeyState {
 }
 
 impl KeyState {
-    /// Links a new row to this state. Returns the chain to store in the new row and the chain to store in
-    /// `Keys`.
+    /// Links a new row to this state. Returns the chain to store in the new row and the chain to
+    /// store in `Keys`.
     pub(super) fn link(&self, id: RowId) -> (Chain, Chain) {
         let depth = self.chain.depth + 1;
         let levels = levels_of(depth);
@@ -188,8 +190,8 @@ impl<'a> Row<'a> {
         })
     }
 
-    /// Tells whether the key existed before this row. It did if this row deletes the key or writes a version
-    /// above 1. Returns `None` if the row is damaged.
+    /// Tells whether the key existed before this row. It did if this row deletes the key or writes
+    /// a version above 1. Returns `None` if the row is damaged.
     pub(super) fn follows_living(&self) -> Option<bool> {
         Some(self.tombstone || Body::parse(self.body)?.version > 1)
     }
@@ -200,8 +202,9 @@ pub fn user_key(stored: &[u8]) -> Option<&[u8]> {
     Some(Body::parse(Row::decode_unchecked(stored)?.body)?.key)
 }
 
-/// Encodes a row. `kv` is what etcd would store, which is only the key for a tombstone. Returns the stored
-/// value and the places of key and value in it, so that the caller does not have to copy them.
+/// Encodes a row. `kv` is what etcd would store, which is only the key for a tombstone. Returns the
+/// stored value and the places of key and value in it, so that the caller does not have to copy
+/// them.
 pub(super) fn encode_row(
     id: RowId,
     tombstone: bool,
@@ -224,8 +227,8 @@ pub(super) fn encode_row(
     (add_checksum(&row_key(id), buf), fields)
 }
 
-/// Encodes the next row of a key. Returns what [`encode_row`] returns, and the new state of the key. `old` is its state before,
-/// if it has one.
+/// Encodes the next row of a key. Returns what [`encode_row`] returns, and the new state of the
+/// key. `old` is its state before, if it has one.
 pub(super) fn encode_next_row(
     id: RowId,
     old: Option<&KeyState>,
@@ -300,7 +303,8 @@ pub(super) struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// Decodes etcd's protobuf form. It only accepts the canonical form, because the encoder writes no other.
+    /// Decodes etcd's protobuf form. It only accepts the canonical form, because the encoder writes
+    /// no other.
     pub(super) fn parse(body: &'a [u8]) -> Option<Self> {
         let mut rest = body;
         let mut parsed = Body::default();
@@ -324,7 +328,8 @@ impl<'a> Body<'a> {
         Some(parsed)
     }
 
-    /// Makes a key-value pair that shares the bytes of `body`. `body` must be the bytes that were parsed.
+    /// Makes a key-value pair that shares the bytes of `body`. `body` must be the bytes that were
+    /// parsed.
     pub(super) fn to_key_value(self, body: &Bytes) -> KeyValue {
         let slice = |part: &[u8]| if part.is_empty() { Bytes::new() } else { body.slice_ref(part) };
         KeyValue {
@@ -545,7 +550,8 @@ mod tests {
 
         #[test]
         fn a_flipped_bit_or_another_key_never_reads(
-            id in row_id(), other in row_id(), kv in key_value(), at: prop::sample::Index, bit in 0..8u32,
+            id in row_id(), other in row_id(), kv in key_value(), at: prop::sample::Index, bit in
+                0..8u32,
         ) {
             let (stored, _) =
                 encode_row(id, false, None, &Chain::default(), &kv, &mut BytesMut::new());

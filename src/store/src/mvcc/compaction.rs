@@ -1,28 +1,30 @@
-//! *Physical compaction* removes the rows that no read can reach after a compaction. It works slowly in the background,
-//! and readers do not notice it.
+//! *Physical compaction* removes the rows that no read can reach after a compaction. It works
+//! slowly in the background, and readers do not notice it.
 //!
-//! A compaction takes effect when it is applied. From then on, reads below its revision are rejected. Physical compaction
-//! removes the rows later, one compaction after the other, in small steps on the storage worker. Each
-//! compaction has three phases:
+//! A compaction takes effect when it is applied. From then on, reads below its revision are
+//! rejected. Physical compaction removes the rows later, one compaction after the other, in small
+//! steps on the storage worker. Each compaction has three phases:
 //!
-//! 1. *Hash*: compute and store the hash that etcd would remember for this compaction, while all rows still
-//!    exist (see `hash.rs`).
-//! 2. *Delete*: read the rows between the previous compaction and this one once. Each row names the row that it
-//!    replaces, which is deleted. A tombstone is deleted too, together with its entry in `Keys`, unless the key
-//!    was written again. So the work depends on the number of rows between the two compactions, not on the size
-//!    of the store.
+//! 1. *Hash*: compute and store the hash that etcd would remember for this compaction, while all
+//!    rows still exist (see `hash.rs`).
+//! 2. *Delete*: read the rows between the previous compaction and this one once. Each row names the
+//!    row that it replaces, which is deleted. A tombstone is deleted too, together with its entry
+//!    in `Keys`, unless the key was written again. So the work depends on the number of rows
+//!    between the two compactions, not on the size of the store.
 //! 3. *Repack*: in a packed store, write the blocks anew that have lost many rows.
 //!
 //! Invariants
-//! - Only durable compactions are carried out physically. The compaction is read from LMDB itself, so all rows up to it are
-//!   in LMDB too, and a restart never returns to a state before it.
-//! - The rows of the compact revision itself stay until the next compaction, including tombstones, because a
-//!   watcher may still start there.
+//! - Only durable compactions are carried out physically. The compaction is read from LMDB itself,
+//!   so all rows up to it are in LMDB too, and a restart never returns to a state before it.
+//! - The rows of the compact revision itself stay until the next compaction, including tombstones,
+//!   because a watcher may still start there.
 //! - Steps can be repeated. After a crash, the current compaction starts again from its beginning.
-//! - The rows of a compaction are deleted only when its hash is stored, or when ten later compactions are
-//!   durable. Then nobody can ask for its hash any more, not even after a crash.
-//! - Each row is read before a later row causes its deletion, so the row that it replaces is never forgotten.
-//! - While a [`CompactionGuard`] exists, no step begins to delete. Its views wait for a step that has begun before.
+//! - The rows of a compaction are deleted only when its hash is stored, or when ten later
+//!   compactions are durable. Then nobody can ask for its hash any more, not even after a crash.
+//! - Each row is read before a later row causes its deletion, so the row that it replaces is never
+//!   forgotten.
+//! - While a [`CompactionGuard`] exists, no step begins to delete. Its views wait for a step that
+//!   has begun before.
 //! - While a [`Reading`] exists, the rows of its revision stay.
 //!   While a [`HistoryGuard`] exists, all rows from its revision on stay.
 
@@ -42,11 +44,13 @@ use super::store::{Inner, Store};
 use crate::command::RowId;
 use crate::storage::{RowKey, Table, TxnOutcome, View, Write, WriteTxn};
 
-/// In `Meta`, followed by the revision of a compaction that is not physically complete. The value is the previous
-/// compact revision. The key is written when the compaction is applied, and physical compaction removes it.
+/// In `Meta`, followed by the revision of a compaction that is not physically complete. The value
+/// is the previous compact revision. The key is written when the compaction is applied, and
+/// physical compaction removes it.
 const META_COMPACTION: &[u8] = b"mvcc/compaction/";
 
-/// In `Meta`, followed by the revision of a compaction. The value is its hash. Only physical compaction writes it.
+/// In `Meta`, followed by the revision of a compaction. The value is its hash. Only physical
+/// compaction writes it.
 const META_HASH: &[u8] = b"mvcc/hash/";
 
 /// In `Meta`: the last compaction that is physically complete. Only physical compaction writes it.
@@ -68,12 +72,13 @@ pub enum CompactionProgress {
     Idle,
     /// There is more to do.
     More,
-    /// There is more to do when there is no [`CompactionGuard`] any more, and no read at an older revision.
+    /// There is more to do when there is no [`CompactionGuard`] any more, and no read at an older
+    /// revision.
     Paused,
 }
 
-/// Prevents the deletion of compacted rows, for a reader that needs more than one view. Hold it only for a
-/// limited time.
+/// Prevents the deletion of compacted rows, for a reader that needs more than one view. Hold it
+/// only for a limited time.
 pub struct CompactionGuard {
     inner: Arc<Inner>,
     /// The last step that began to delete before this guard.
@@ -81,10 +86,11 @@ pub struct CompactionGuard {
 }
 
 impl CompactionGuard {
-    /// Opens a view. All such views have the same old rows. The first call may wait for the store's worker.
+    /// Opens a view. All such views have the same old rows. The first call may wait for the store's
+    /// worker.
     ///
-    /// NB: Copy rows only from these views. Otherwise, the copy could have a key's value without its tombstone. A hash needs no such
-    /// view, because it leaves out the compacted rows itself.
+    /// NB: Copy rows only from these views. Otherwise, the copy could have a key's value without
+    /// its tombstone. A hash needs no such view, because it leaves out the compacted rows itself.
     pub fn view(&self) -> View<'_> {
         self.deletion.wait();
         self.inner.storage.view()
@@ -97,8 +103,9 @@ impl Drop for CompactionGuard {
     }
 }
 
-/// Keeps the rows that are visible at one revision, for a read that needs more than one view. Only compactions beyond
-/// this revision wait for it. So new reads, which are at newer revisions, cannot delay an old compaction for ever.
+/// Keeps the rows that are visible at one revision, for a read that needs more than one view. Only
+/// compactions beyond this revision wait for it. So new reads, which are at newer revisions, cannot
+/// delay an old compaction for ever.
 pub(super) struct Reading {
     inner: Arc<Inner>,
     at: Revision,
@@ -128,7 +135,8 @@ impl Drop for Reading {
     }
 }
 
-/// Keeps the history from one revision on, even if a compaction passes it. Hold it only for a limited time.
+/// Keeps the history from one revision on, even if a compaction passes it. Hold it only for a
+/// limited time.
 pub struct HistoryGuard {
     _reading: Reading,
 }
@@ -136,7 +144,8 @@ pub struct HistoryGuard {
 /// The state of physical compaction.
 #[derive(Debug, Default)]
 pub(super) struct PhysicalCompaction {
-    /// The newest compaction of which some rows may be deleted. The history is complete from this revision on.
+    /// The newest compaction of which some rows may be deleted. The history is complete from this
+    /// revision on.
     deleting: Option<Revision>,
     /// The last step that has deleted rows, or still does.
     deletion: TxnOutcome,
@@ -196,7 +205,8 @@ impl PhysicalCompaction {
         self.pending.push_back((revision, previous));
     }
 
-    /// Asserts that the compactions up to the newest one, `compact`, follow each other without a gap.
+    /// Asserts that the compactions up to the newest one, `compact`, follow each other without a
+    /// gap.
     pub(super) fn check(&self, compact: Option<Revision>) {
         let newest =
             self.pending.back().map(|(revision, _)| *revision).or(self.finished_compaction);
@@ -212,13 +222,14 @@ impl PhysicalCompaction {
         assert!(self.work.is_none() || !self.pending.is_empty(), "rows are removed for nothing");
     }
 
-    /// Tells whether there may be buckets to merge. Returns true once after each physical compaction.
+    /// Tells whether there may be buckets to merge. Returns true once after each physical
+    /// compaction.
     pub(super) fn take_sweep(&mut self) -> bool {
         std::mem::take(&mut self.sweep)
     }
 
-    /// Returns the remembered hash for the compaction at exactly this revision. Only the latest compactions
-    /// have one.
+    /// Returns the remembered hash for the compaction at exactly this revision. Only the latest
+    /// compactions have one.
     pub(super) fn compaction_hash(&self, revision: i64) -> Option<Remembered> {
         let revision = Revision(revision);
         let newer = |other: &Revision| *other > revision;
@@ -246,8 +257,8 @@ pub(super) fn finished_compaction_in(view: &View<'_>) -> Result<Option<Revision>
     }
 }
 
-/// Reads the last compaction whose rows are all removed from a row of `Meta`. Returns `None` if the row
-/// contains something else.
+/// Reads the last compaction whose rows are all removed from a row of `Meta`. Returns `None` if the
+/// row contains something else.
 pub(super) fn finished_compaction_fact(
     key: &[u8],
     stored: &[u8],
@@ -255,8 +266,8 @@ pub(super) fn finished_compaction_fact(
     if key == META_FINISHED_COMPACTION { Ok(parse(key, stored)?.0) } else { Ok(None) }
 }
 
-/// Reads a compaction whose rows are not all removed from a row of `Meta`. Returns `None` if the row contains
-/// something else.
+/// Reads a compaction whose rows are not all removed from a row of `Meta`. Returns `None` if the
+/// row contains something else.
 pub(super) fn pending_fact(key: &[u8]) -> Result<Option<Revision>, Corruption> {
     key.starts_with(META_COMPACTION).then(|| suffix(META_COMPACTION, key)).transpose()
 }
@@ -273,13 +284,14 @@ impl Store {
         }
     }
 
-    /// Keeps the rows that are visible at a revision until the result is dropped. The caller makes sure that the
-    /// revision is not compacted yet.
+    /// Keeps the rows that are visible at a revision until the result is dropped. The caller makes
+    /// sure that the revision is not compacted yet.
     pub(super) fn reading(&self, at: Revision) -> Reading {
         Reading::new(&self.inner, at)
     }
 
-    /// Keeps the history from a revision on until the result is dropped. Returns `None` if some of it may be deleted already.
+    /// Keeps the history from a revision on until the result is dropped. Returns `None` if some of
+    /// it may be deleted already.
     pub fn guard_history(&self, from: Revision) -> Option<HistoryGuard> {
         // NB: The lock keeps the deletion from beginning between the check and the reading.
         let physical_compaction = self.inner.physical_compaction();
@@ -287,7 +299,8 @@ impl Store {
             .then(|| HistoryGuard { _reading: self.reading(from) })
     }
 
-    /// Returns the hashes of the latest compactions, as far as they are computed. The newest one comes first.
+    /// Returns the hashes of the latest compactions, as far as they are computed. The newest one
+    /// comes first.
     pub fn compaction_hashes(&self) -> Vec<HashKv> {
         self.inner.physical_compaction().hashes.values().rev().copied().collect()
     }
@@ -297,8 +310,8 @@ impl Store {
         !self.inner.physical_compaction().pending.is_empty()
     }
 
-    /// Returns the last compaction whose rows are all removed. A client that asked for a physical compaction
-    /// waits for it, but not for the readers of these rows.
+    /// Returns the last compaction whose rows are all removed. A client that asked for a physical
+    /// compaction waits for it, but not for the readers of these rows.
     pub fn finished_compaction(&self) -> Option<Revision> {
         self.inner.physical_compaction().finished_compaction
     }
@@ -319,8 +332,8 @@ impl Store {
         std::mem::take(&mut self.inner.physical_compaction().removed)
     }
 
-    /// Does one step of physical compaction in a maintenance transaction on the storage worker. It reads about `rows_max`
-    /// rows and deletes at most twice as many.
+    /// Does one step of physical compaction in a maintenance transaction on the storage worker. It
+    /// reads about `rows_max` rows and deletes at most twice as many.
     ///
     /// # Errors
     /// If the store is damaged. Nothing is removed from such a store any more.
@@ -333,7 +346,8 @@ impl Store {
         if let Some(damage) = self.storage().damage() {
             return Err(damage.clone().into());
         }
-        // NB: Take this lock before the lock of the compaction state, in the same order as a commit.
+        // NB: Take this lock before the lock of the compaction state, in the same order as a
+        // commit.
         let present = Present::of(&self.inner.published());
         let (target, previous, work) = {
             let mut physical_compaction = self.inner.physical_compaction();
@@ -345,13 +359,14 @@ impl Store {
             }
             let work = physical_compaction.work.take().filter(|_| !buggify!("compaction_restarts"));
             let work = work.unwrap_or_else(|| {
-                // NB: Only count durable compactions. Otherwise, a crash could undo the latest compaction. This
-                // one would then need a hash again, although half of its rows are deleted.
+                // NB: Only count durable compactions. Otherwise, a crash could undo the latest
+                // compaction. This one would then need a hash again, although half of its rows are
+                // deleted.
                 let later = physical_compaction.pending.get(HASHES_MAX);
                 let forgotten = later.is_some_and(|(later, _)| is_durable(txn, *later));
                 if forgotten || physical_compaction.hashes.contains_key(&target) {
-                    // Also read the rows of the previous compaction's own revision again, because they still
-                    // exist.
+                    // Also read the rows of the previous compaction's own revision again, because
+                    // they still exist.
                     Work::Delete(RowId::new(previous.unwrap_or_default(), 0))
                 } else {
                     Work::Hash(Box::new(Rows::new(previous, target, true, present)))

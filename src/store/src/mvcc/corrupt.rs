@@ -1,5 +1,6 @@
-//! Changes a value behind the back of a member. The checksum of the changed row is right, so only a comparison with
-//! other members finds the change. The tests of `maintenance/corruption.rs` need this.
+//! Changes a value behind the back of a member. The checksum of the changed row is right, so only a
+//! comparison with other members finds the change. The tests of `maintenance/corruption.rs` need
+//! this.
 
 use std::ops::Bound;
 
@@ -10,7 +11,8 @@ use super::read_view::decode_row;
 use crate::command::RowId;
 use crate::storage::{Storage, StorageError, Table};
 
-/// Changes the last byte of the newest value in a store's file. Returns the row, or `None` if there is no value.
+/// Changes the last byte of the newest value in a store's file. Returns the row, or `None` if there
+/// is no value.
 ///
 /// # Errors
 /// If the store cannot be written.

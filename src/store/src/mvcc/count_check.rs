@@ -1,17 +1,20 @@
 //! Compares a walk over the keys with the counts.
 //!
-//! If LMDB loses a key because of a damaged page, the table itself does not show it. But `counts.rs` knows how
-//! many keys exist between two fences. When a walk has passed a whole bucket, it must have found as many
-//! existing keys as are counted. This holds for any revision that the walk reads, because the newest states are
-//! counted. Otherwise, it is [`Corruption`], and the result of the walk is not used.
+//! If LMDB loses a key because of a damaged page, the table itself does not show it. But
+//! `counts.rs` knows how many keys exist between two fences. When a walk has passed a whole bucket,
+//! it must have found as many existing keys as are counted. This holds for any revision that the
+//! walk reads, because the newest states are counted. Otherwise, it is [`Corruption`], and the
+//! result of the walk is not used.
 //!
 //! Invariants
-//! - A [`CountCheck`] belongs to the same moment as the view of the walk (see `store.rs`), and to the same bounds.
-//! - A bucket is checked only when the walk has passed all of it. So the buckets at the ends of a range are not
-//!   checked, and neither is the bucket in which a limit ends the walk.
+//! - A [`CountCheck`] belongs to the same moment as the view of the walk (see `store.rs`), and to
+//!   the same bounds.
+//! - A bucket is checked only when the walk has passed all of it. So the buckets at the ends of a
+//!   range are not checked, and neither is the bucket in which a limit ends the walk.
 //!
-//! Left out: Ranges within one bucket (about fifty keys) and single keys are not checked. Reads of a write
-//! transaction are not checked either. For those, `storage` verifies the rows next to a search.
+//! Left out: Ranges within one bucket (about fifty keys) and single keys are not checked. Reads of
+//! a write transaction are not checked either. For those, `storage` verifies the rows next to a
+//! search.
 
 use bytes::Bytes;
 
@@ -20,8 +23,8 @@ use super::read_view::{Corruption, Direction};
 /// Some consecutive buckets in the order of a walk.
 #[derive(Debug, Default)]
 pub(super) struct CountCheck {
-    /// The start of each bucket in the direction of the walk, and the end of the last bucket, unless it is the
-    /// last of all.
+    /// The start of each bucket in the direction of the walk, and the end of the last bucket,
+    /// unless it is the last of all.
     pub bounds: Vec<Bytes>,
     /// The number of existing keys in each bucket.
     pub lives: Vec<u32>,

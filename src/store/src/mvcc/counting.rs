@@ -1,8 +1,9 @@
 //! Counts the keys of a range at a revision, without a walk over all of them if possible.
 //!
-//! The buckets of `counts.rs` give the current count. The changes since the requested revision lead from there to
-//! the count at that revision. `recent.rs` remembers the latest changes. Older ones are in the rows. If the range has
-//! fewer keys than there were revisions, a walk over the keys is faster.
+//! The buckets of `counts.rs` give the current count. The changes since the requested revision lead
+//! from there to the count at that revision. `recent.rs` remembers the latest changes. Older ones
+//! are in the rows. If the range has fewer keys than there were revisions, a walk over the keys is
+//! faster.
 //!
 //! Reading rows or keys can take long, so a [`Count`] advances in steps.
 
@@ -66,7 +67,8 @@ fn before(now: u64, gained: i64) -> u64 {
 }
 
 impl Count {
-    /// Starts to compute the count at an older revision. `now` is the count at the moment of `since`.
+    /// Starts to compute the count at an older revision. `now` is the count at the moment of
+    /// `since`.
     pub(super) fn at(range: &KeyRange, at: Revision, since: &Since, now: u64) -> Self {
         let gained = since.gained(range);
         if since.after <= at {

@@ -1,23 +1,25 @@
 //! Counts the keys of a range without a walk over all of them.
 //!
-//! *Fences* divide the key space into *buckets* of about 64 keys at most. The number of existing keys in each
-//! bucket is known exactly. To count a range, the code adds up the buckets that are completely in the range,
-//! and walks the keys of the buckets at its two ends. Buckets are combined in groups with a sum for each group,
-//! so adding up takes microseconds for any number of keys.
+//! *Fences* divide the key space into *buckets* of about 64 keys at most. The number of existing
+//! keys in each bucket is known exactly. To count a range, the code adds up the buckets that are
+//! completely in the range, and walks the keys of the buckets at its two ends. Buckets are combined
+//! in groups with a sum for each group, so adding up takes microseconds for any number of keys.
 //!
-//! Only the fences and counts are in memory, with one fence for about fifty keys. When an entry changes a
-//! count, its change set also contains the new count (table `Counts`). So after a restart, the counts are
-//! exactly those of the applied position, and nothing has to be counted again.
+//! Only the fences and counts are in memory, with one fence for about fifty keys. When an entry
+//! changes a count, its change set also contains the new count (table `Counts`). So after a
+//! restart, the counts are exactly those of the applied position, and nothing has to be counted
+//! again.
 //!
-//! The places of the fences differ between members, because they depend on when deleted keys were removed. They
-//! never affect a result. The counts themselves only change when entries are applied.
+//! The places of the fences differ between members, because they depend on when deleted keys were
+//! removed. They never affect a result. The counts themselves only change when entries are applied.
 //!
 //! Invariants (see [`Counts::check`])
 //! - Fences are strictly ascending. The first one is the empty key, so every key has a bucket.
-//! - No group is empty. The sum of a group is the sum of its buckets, and the total is the sum of the groups.
+//! - No group is empty. The sum of a group is the sum of its buckets, and the total is the sum of
+//!   the groups.
 //!
-//! Left out: The number of *dead* keys is only an estimate. These are deleted keys whose tombstone still
-//! exists. They only matter for the cost of walking a bucket, never for a count.
+//! Left out: The number of *dead* keys is only an estimate. These are deleted keys whose tombstone
+//! still exists. They only matter for the cost of walking a bucket, never for a count.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -33,18 +35,19 @@ use crate::command::RangeEnd;
 /// A bucket is split if it has more keys than this, including dead ones.
 pub(super) const BUCKET_KEYS_MAX: usize = 64;
 
-/// One split looks at the keys of this many full buckets at most. The rest stays one bucket, which is split next.
+/// One split looks at the keys of this many full buckets at most. The rest stays one bucket, which
+/// is split next.
 const SPLIT_BUCKETS_MAX: usize = 16;
 
 /// The most buckets that one entry splits.
 const SPLITS_MAX: usize = 16;
 
-/// An entry may split one bucket more for this many keys that it writes. So buckets are split faster than they grow, also
-/// if each key goes to another bucket.
+/// An entry may split one bucket more for this many keys that it writes. So buckets are split
+/// faster than they grow, also if each key goes to another bucket.
 const KEYS_PER_SPLIT: usize = 16;
 
-/// The most buckets whose keys one batch of a walk must find. The next ones are not verified, because they have few
-/// keys, or only dead ones.
+/// The most buckets whose keys one batch of a walk must find. The next ones are not verified,
+/// because they have few keys, or only dead ones.
 const COUNT_CHECK_BUCKETS_MAX: usize = 256;
 
 /// A group with this many buckets is split.
@@ -88,7 +91,8 @@ impl Sizes {
 struct PendingFences {
     /// The fences of buckets that may be too large.
     large: BTreeSet<Bytes>,
-    /// The fence of the last bucket that was split. The next one comes from behind it, so that every bucket has its turn.
+    /// The fence of the last bucket that was split. The next one comes from behind it, so that
+    /// every bucket has its turn.
     split: Bytes,
     /// The place where the search for buckets to merge continues, or `None` if there is no search.
     sweep: Option<Bytes>,
@@ -232,7 +236,8 @@ impl Counts {
         if to <= from {
             return 0;
         }
-        // The number of dead keys is unknown after a restart, but a bucket usually has as many keys as this.
+        // The number of dead keys is unknown after a restart, but a bucket usually has as many keys
+        // as this.
         let buckets = if from.0 == to.0 {
             to.1 - from.1
         } else {
@@ -243,8 +248,8 @@ impl Counts {
         self.sum(from, to).max(u64::try_from(keys).unwrap_or(u64::MAX))
     }
 
-    /// Returns the number of keys in each bucket that a walk between two bounds must find. It stops when the
-    /// sum reaches `keys_max`, because the walk ends there.
+    /// Returns the number of keys in each bucket that a walk between two bounds must find. It stops
+    /// when the sum reaches `keys_max`, because the walk ends there.
     pub(super) fn count_check(
         &self,
         from: Bound<&[u8]>,
@@ -253,7 +258,8 @@ impl Counts {
         keys_max: usize,
     ) -> CountCheck {
         let mut count_check = CountCheck::default();
-        // The first bucket that begins within the range, and the bucket that contains the end of the range.
+        // The first bucket that begins within the range, and the bucket that contains the end of
+        // the range.
         let first = match from {
             // No key is empty, and `"\0"` is the first possible key.
             Bound::Unbounded | Bound::Included([] | [0]) => Some((0, 0)),
@@ -307,7 +313,8 @@ impl Counts {
         count_check
     }
 
-    /// Returns the first bucket whose fence is greater than the key, or equal to it if `equal` is set.
+    /// Returns the first bucket whose fence is greater than the key, or equal to it if `equal` is
+    /// set.
     fn begins_at(&self, key: &[u8], equal: bool) -> Option<(usize, usize)> {
         let at = self.locate(key);
         if equal && self.bucket(at).fence[..] == *key { Some(at) } else { self.after(at) }
@@ -324,8 +331,8 @@ impl Counts {
             + live(&self.groups[to.0].buckets[..to.1])
     }
 
-    /// Returns the new numbers of the buckets after changes of some keys. The keys must be in ascending order,
-    /// with one change for each.
+    /// Returns the new numbers of the buckets after changes of some keys. The keys must be in
+    /// ascending order, with one change for each.
     pub(super) fn changes<'a>(
         &self,
         deltas: impl Iterator<Item = (&'a Bytes, Delta)>,
@@ -333,8 +340,8 @@ impl Counts {
         let mut changes: Vec<Change> = Vec::new();
         let mut end: Option<&Bytes> = None;
         for (key, delta) in deltas {
-            // The keys are in ascending order, so a key before the next fence is in the same bucket as the
-            // previous key.
+            // The keys are in ascending order, so a key before the next fence is in the same bucket
+            // as the previous key.
             if changes.is_empty() || end.is_some_and(|end| key >= end) {
                 let at = self.locate(key);
                 let bucket = self.bucket(at);
@@ -353,8 +360,9 @@ impl Counts {
         Ok(changes)
     }
 
-    /// Returns the new numbers of the buckets after the deletion of a range, and the number of deleted keys. `count` counts
-    /// the existing keys of a part of a bucket. `start` must be before `end`.
+    /// Returns the new numbers of the buckets after the deletion of a range, and the number of
+    /// deleted keys. `count` counts the existing keys of a part of a bucket. `start` must be before
+    /// `end`.
     pub(super) fn without(
         &self,
         start: &Bytes,
@@ -428,12 +436,14 @@ impl Counts {
         Some(self.stretch(self.locate(&fence)))
     }
 
-    /// Splits the bucket with this fence and adds the result to `changes`. `keys` must contain the first
-    /// [`split_look`](Self::split_look) keys of the bucket after `changes` in ascending order, each with whether it exists.
-    /// If the bucket has more keys, returns the fence of the last piece, which may be too large.
+    /// Splits the bucket with this fence and adds the result to `changes`. `keys` must contain the
+    /// first [`split_look`](Self::split_look) keys of the bucket after `changes` in ascending
+    /// order, each with whether it exists. If the bucket has more keys, returns the fence of the
+    /// last piece, which may be too large.
     ///
     /// # Errors
-    /// If the count of the bucket cannot be the number of its existing keys. Then the counts were wrong.
+    /// If the count of the bucket cannot be the number of its existing keys. Then the counts were
+    /// wrong.
     pub(super) fn split(
         &self,
         changes: &mut Vec<Change>,
@@ -482,8 +492,8 @@ impl Counts {
         self.sizes.bucket * SPLIT_BUCKETS_MAX
     }
 
-    /// Removes the change of a bucket from `changes` and returns its numbers. If there is no change, it returns
-    /// the current numbers.
+    /// Removes the change of a bucket from `changes` and returns its numbers. If there is no
+    /// change, it returns the current numbers.
     fn take_numbers(&self, changes: &mut Vec<Change>, fence: &Bytes) -> Numbers {
         if let Some(at) = changes.iter().position(|change| change.fence == *fence) {
             return changes.remove(at).now.expect("the bucket is there");
@@ -493,14 +503,14 @@ impl Counts {
         Numbers { live: bucket.live, dead: bucket.dead }
     }
 
-    /// Starts a search for buckets to merge, which [`next_small`](Self::next_small) continues. Call this after
-    /// dead keys were removed.
+    /// Starts a search for buckets to merge, which [`next_small`](Self::next_small) continues. Call
+    /// this after dead keys were removed.
     pub(super) fn start_sweep(&self) {
         self.pending_fences().sweep = Some(Bytes::new());
     }
 
-    /// Continues the search with the next few buckets. If a bucket may be merged into the previous one, returns
-    /// both fences and the end of the second bucket.
+    /// Continues the search with the next few buckets. If a bucket may be merged into the previous
+    /// one, returns both fences and the end of the second bucket.
     pub(super) fn next_small(&self) -> Option<(Bytes, Bytes, RangeEnd)> {
         const LOOKS: usize = 32;
         let mut pending_fences = self.pending_fences();
@@ -512,8 +522,8 @@ impl Counts {
             if usize::try_from(small).is_ok_and(|small| small <= self.sizes.merged()) {
                 let (left, right) = (left.fence.clone(), right.fence.clone());
                 let (_, end) = self.stretch(next);
-                // If the buckets are merged, this fence does not exist any more. The search then continues in
-                // the left bucket.
+                // If the buckets are merged, this fence does not exist any more. The search then
+                // continues in the left bucket.
                 pending_fences.sweep = Some(right.clone());
                 return Some((left, right, end));
             }
@@ -523,8 +533,9 @@ impl Counts {
         None
     }
 
-    /// Merges two neighbours if they have few keys after `changes`, and adds the result to `changes`. `keys` is
-    /// the number of keys in both, which the caller has counted up to [`merge_look`](Self::merge_look).
+    /// Merges two neighbours if they have few keys after `changes`, and adds the result to
+    /// `changes`. `keys` is the number of keys in both, which the caller has counted up to
+    /// [`merge_look`](Self::merge_look).
     pub(super) fn merge(
         &self,
         changes: &mut Vec<Change>,
@@ -826,8 +837,9 @@ mod tests {
         world.check_all();
     }
 
-    /// Large transactions add keys in all buckets. With one split for each of them, the last buckets had grown to hundreds of
-    /// thousands of keys, and the next write split one of these at once.
+    /// Large transactions add keys in all buckets. With one split for each of them, the last
+    /// buckets had grown to hundreds of thousands of keys, and the next write split one of these at
+    /// once.
     #[test]
     fn buckets_stay_small_when_each_write_adds_keys_everywhere() {
         let mut world = World::default();

@@ -1,7 +1,8 @@
 //! Converts rows to etcd's form and back, for backups.
 //!
-//! The value of a row in etcd is the protobuf message of the key and its value. Our rows contain the same message, byte
-//! for byte. They also contain links to older rows of the key, which are built again when a row is restored.
+//! The value of a row in etcd is the protobuf message of the key and its value. Our rows contain
+//! the same message, byte for byte. They also contain links to older rows of the key, which are
+//! built again when a row is restored.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_types::{LeaseId, Revision};
@@ -52,7 +53,8 @@ impl<'a> EtcdRow<'a> {
         Ok(Self { key: etcd_row_key(id, false), tombstone: false, value: &[], room })
     }
 
-    /// Returns the row without a key of a store that has one ([`StoredFacts::keyless`](super::StoredFacts::keyless)).
+    /// Returns the row without a key of a store that has one
+    /// ([`StoredFacts::keyless`](super::StoredFacts::keyless)).
     pub fn keyless(revision: Revision) -> Self {
         let key = etcd_row_key(RowId::new(revision, 0), false);
         Self { key, tombstone: false, value: &[], room: 0 }
@@ -88,8 +90,8 @@ pub struct RowImport {
     pub lease: LeaseId,
 }
 
-/// Adds rows from etcd in ascending order. It also completes their last compaction, because etcd may have stopped in
-/// the middle of it, and our store would report the missing rows as damage.
+/// Adds rows from etcd in ascending order. It also completes their last compaction, because etcd
+/// may have stopped in the middle of it, and our store would report the missing rows as damage.
 #[derive(Debug)]
 pub struct RowImporter {
     buffer: BytesMut,
@@ -192,8 +194,8 @@ fn check(
     if follows || id.main <= compact { Ok(()) } else { Err(EtcdRowError::Order) }
 }
 
-/// Returns the rows of table `Meta` for a store whose last compaction is complete. `keyless` is the revision of the row
-/// without a key, if there is one.
+/// Returns the rows of table `Meta` for a store whose last compaction is complete. `keyless` is the
+/// revision of the row without a key, if there is one.
 pub fn facts(
     revision: Revision,
     compact: Option<Revision>,

@@ -1,31 +1,35 @@
-//! HashKV: one number for the whole key space up to a revision. It is equal to the number that etcd computes.
+//! HashKV: one number for the whole key space up to a revision. It is equal to the number that etcd
+//! computes.
 //!
-//! The hash is CRC-32C over `key` (the name of etcd's bucket), followed by the key and value of each row in the
-//! order of revisions, as etcd stores them. Some rows are left out. With the compact revision C and the
-//! requested revision R, these are:
+//! The hash is CRC-32C over `key` (the name of etcd's bucket), followed by the key and value of
+//! each row in the order of revisions, as etcd stores them. Some rows are left out. With the
+//! compact revision C and the requested revision R, these are:
 //! - rows above R;
 //! - tombstones at or below C;
-//! - rows at or below C for which there is a newer row of the same key up to R. This rule does not apply if no
-//!   key exists at R. The set of rows to keep is then empty, and etcd treats an empty set like "keep all".
+//! - rows at or below C for which there is a newer row of the same key up to R. This rule does not
+//!   apply if no key exists at R. The set of rows to keep is then empty, and etcd treats an empty
+//!   set like "keep all".
 //!
-//! Members remove compacted rows at different times. So the hash is computed *as if the removal for C were
-//! complete*. Each row names the row that it replaces, so the code knows which rows to leave out.
+//! Members remove compacted rows at different times. So the hash is computed *as if the removal for
+//! C were complete*. Each row names the row that it replaces, so the code knows which rows to leave
+//! out.
 //!
-//! A store from a backup that was restored with `--bump-revision` has one more row, without key and value
-//! (`store.rs`). It counts like the row of a key that exists.
+//! A store from a backup that was restored with `--bump-revision` has one more row, without key and
+//! value (`store.rs`). It counts like the row of a key that exists.
 //!
-//! etcd remembers up to ten hashes that it computed during compactions. It responds to a request for exactly such a
-//! revision from memory. This hash covers the rows that existed before the compaction, and its compact revision
-//! is the previous one. etcd's memory is local and lost at a restart. It also skips a compaction that came
-//! before the previous one was finished.
+//! etcd remembers up to ten hashes that it computed during compactions. It responds to a request
+//! for exactly such a revision from memory. This hash covers the rows that existed before the
+//! compaction, and its compact revision is the previous one. etcd's memory is local and lost at a
+//! restart. It also skips a compaction that came before the previous one was finished.
 //!
-//! Mainstay derives these hashes from the log alone, as if each compaction finished at once. It computes a hash
-//! before it removes the first row of the compaction, or earlier on request, and stores it in the tables. So
-//! all members always give the same result. It is the result of an etcd that has not restarted since and whose
-//! compactions did not overlap.
+//! Mainstay derives these hashes from the log alone, as if each compaction finished at once. It
+//! computes a hash before it removes the first row of the compaction, or earlier on request, and
+//! stores it in the tables. So all members always give the same result. It is the result of an etcd
+//! that has not restarted since and whose compactions did not overlap.
 //!
-//! A hash also finds missing rows. The scan continues to the newest revision, and the number of keys that exist
-//! according to the rows must be equal to the counted number (see `counts.rs`). Otherwise, it is [`Corruption`].
+//! A hash also finds missing rows. The scan continues to the newest revision, and the number of
+//! keys that exist according to the rows must be equal to the counted number (see `counts.rs`).
+//! Otherwise, it is [`Corruption`].
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -59,8 +63,9 @@ fn seed() -> u32 {
 }
 
 impl Store {
-    /// Hashes the key space at a revision, or at the current one for 0. Like etcd, it uses the remembered
-    /// hashes of compactions. It reads every row. [`hash_job`](Self::hash_job) does the same in steps.
+    /// Hashes the key space at a revision, or at the current one for 0. Like etcd, it uses the
+    /// remembered hashes of compactions. It reads every row. [`hash_job`](Self::hash_job) does the
+    /// same in steps.
     ///
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
@@ -73,7 +78,8 @@ impl Store {
         }
     }
 
-    /// Starts to hash the key space at a revision. No compacted rows are removed until the job is dropped.
+    /// Starts to hash the key space at a revision. No compacted rows are removed until the job is
+    /// dropped.
     ///
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`].
@@ -87,8 +93,8 @@ impl Store {
         }
     }
 
-    /// Starts to hash the key space at a revision with the current compact revision. Members compare these
-    /// hashes with each other, so it ignores the hashes that etcd would remember.
+    /// Starts to hash the key space at a revision with the current compact revision. Members
+    /// compare these hashes with each other, so it ignores the hashes that etcd would remember.
     ///
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`].
@@ -97,17 +103,20 @@ impl Store {
         self.plain_hash_job(revision, hold)
     }
 
-    /// Starts to compute the remembered hash of the compaction at exactly this revision. Returns `None` if this
-    /// member does not know such a compaction, or not any more. Members compare these hashes with each other, too.
+    /// Starts to compute the remembered hash of the compaction at exactly this revision. Returns
+    /// `None` if this member does not know such a compaction, or not any more. Members compare
+    /// these hashes with each other, too.
     pub fn compaction_hash_job(&self, revision: i64) -> Option<HashJob> {
         let hold = self.hold_compaction();
         let (present, remembered) = self.remembered(revision);
         Some(self.remembered_job(remembered?, present, hold))
     }
 
-    /// Looks for the remembered hash of a compaction. Also returns the number of keys at the same moment.
+    /// Looks for the remembered hash of a compaction. Also returns the number of keys at the same
+    /// moment.
     ///
-    /// NB: Without the lock, a compaction could come in between that is newer than the counted keys.
+    /// NB: Without the lock, a compaction could come in between that is newer than the counted
+    /// keys.
     fn remembered(&self, revision: i64) -> (Present, Option<Remembered>) {
         let published = self.inner.published();
         (Present::of(&published), self.inner.physical_compaction().compaction_hash(revision))
@@ -221,13 +230,14 @@ pub(super) fn step_weight(stored: &[u8]) -> usize {
     1 + stored.len() / (8 << 10)
 }
 
-/// The scan of the rows. The first pass finds out which rows were replaced by later ones. The second pass
-/// computes the hash.
+/// The scan of the rows. The first pass finds out which rows were replaced by later ones. The
+/// second pass computes the hash.
 #[derive(Debug)]
 pub(super) struct Rows {
     compact: Option<Revision>,
     revision: Revision,
-    /// Whether the hash is for a compaction. Then the rows to keep also include the tombstones at its revision.
+    /// Whether the hash is for a compaction. Then the rows to keep also include the tombstones at
+    /// its revision.
     compaction: bool,
     /// Rows at or below `compact` that compaction removes.
     gone: Vec<RowId>,
@@ -242,11 +252,11 @@ pub(super) struct Rows {
     alive: i64,
     /// The number of keys created after `revision`, minus the number of deleted ones.
     gained: i64,
-    /// Whether the rows to keep include one that is not the row of an existing key: a tombstone at the revision of the
-    /// compaction, or the row without a key.
+    /// Whether the rows to keep include one that is not the row of an existing key: a tombstone at
+    /// the revision of the compaction, or the row without a key.
     keeps_other: bool,
-    /// The hash without the replaced rows, and the hash with them. The latter counts if there are no rows to
-    /// keep, which is known only at the end.
+    /// The hash without the replaced rows, and the hash with them. The latter counts if there are
+    /// no rows to keep, which is known only at the end.
     keeping: u32,
     keeping_all: u32,
 }
@@ -292,10 +302,11 @@ impl Rows {
     /// Continues the scan. Tells whether it is complete.
     pub(super) fn step(&mut self, inner: &Inner, rows_max: usize) -> Result<bool, Corruption> {
         let entered = inner.enter();
-        // Rows below `finished_compaction` only replace rows that are already removed. But rows of the revision `finished_compaction`
-        // itself may replace each other and still exist. NB: Read `finished_compaction` from the view, not from the compaction's state.
-        // Physical compaction is ahead of the view by its uncommitted transaction, so rows that are still in the view
-        // would count as removed.
+        // Rows below `finished_compaction` only replace rows that are already removed. But rows of
+        // the revision `finished_compaction` itself may replace each other and still exist. NB:
+        // Read `finished_compaction` from the view, not from the compaction's state. Physical
+        // compaction is ahead of the view by its uncommitted transaction, so rows that are still in
+        // the view would count as removed.
         let start = match self.next {
             Some(next) => next,
             None if self.learning => {
@@ -406,7 +417,8 @@ fn change_of(id: RowId, row: &codec::Row<'_>) -> Result<i64, Corruption> {
     Ok(i64::from(version == 1))
 }
 
-/// Returns the key of a row as etcd stores it: main number, `_`, sub number, and `t` for a tombstone.
+/// Returns the key of a row as etcd stores it: main number, `_`, sub number, and `t` for a
+/// tombstone.
 pub fn etcd_row_key(id: RowId, tombstone: bool) -> [u8; 18] {
     let mut key = [0; 18];
     let main = u64::try_from(id.main.0).expect("revisions of rows are positive");

@@ -1,16 +1,18 @@
 //! The events in their order, for unsynced watchers, and the state of a key before an event.
 //!
-//! The rows are the history. A batch starts at a revision and contains whole revisions. So a watcher that reads
-//! one batch after the other sees each revision exactly once.
+//! The rows are the history. A batch starts at a revision and contains whole revisions. So a
+//! watcher that reads one batch after the other sees each revision exactly once.
 //!
 //! Invariants
-//! - A batch contains all events from its start up to but not including `next`. It has at least one revision,
-//!   unless there is none left.
-//! - Above the compact revision, each revision has rows, and their sub numbers have no gap. Otherwise, the
-//!   store is damaged. At the compact revision itself, all rows still exist. Each of them is either the newest
-//!   of its key, or a tombstone. Tombstones stay until the next compaction for this reason.
-//! - The compact revision comes from the view of the batch. So a start below it is always rejected, and a later
-//!   compaction cannot remove rows while the batch is read. Only [`Store::retained_history`] reads below it, under a guard.
+//! - A batch contains all events from its start up to but not including `next`. It has at least one
+//!   revision, unless there is none left.
+//! - Above the compact revision, each revision has rows, and their sub numbers have no gap.
+//!   Otherwise, the store is damaged. At the compact revision itself, all rows still exist. Each of
+//!   them is either the newest of its key, or a tombstone. Tombstones stay until the next
+//!   compaction for this reason.
+//! - The compact revision comes from the view of the batch. So a start below it is always rejected,
+//!   and a later compaction cannot remove rows while the batch is read. Only
+//!   [`Store::retained_history`] reads below it, under a guard.
 
 use std::ops::Bound;
 
@@ -37,7 +39,8 @@ impl Default for Budget {
     }
 }
 
-/// No further revision begins after this many events, because an event needs much more memory than a short key.
+/// No further revision begins after this many events, because an event needs much more memory than
+/// a short key.
 const EVENTS_MAX: usize = 4096;
 
 /// A part of the history.
@@ -47,7 +50,8 @@ pub struct HistoryBatch {
     pub revisions: Vec<(Revision, Vec<Event>)>,
     /// The start of the next batch.
     pub next: Revision,
-    /// The revision of the store when the batch was read. If `next` is higher, there is nothing left to read.
+    /// The revision of the store when the batch was read. If `next` is higher, there is nothing
+    /// left to read.
     pub upto: Revision,
 }
 
@@ -55,7 +59,8 @@ impl Store {
     /// Reads the history from a revision on.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`] with the compact revision if `from` is below it. [`Rejection::Damaged`].
+    /// [`Rejection::Compacted`] with the compact revision if `from` is below it.
+    /// [`Rejection::Damaged`].
     pub fn history(&self, from: Revision, budget: Budget) -> Result<HistoryBatch, Rejection> {
         let mut revisions: Vec<(Revision, Vec<Event>)> = Vec::new();
         let (next, upto) =
@@ -66,8 +71,8 @@ impl Store {
         Ok(HistoryBatch { revisions, next, upto })
     }
 
-    /// Like [`Store::history`], but it also reads compacted revisions as long as all their rows exist. It passes on each event
-    /// at once, and returns the start of the next batch.
+    /// Like [`Store::history`], but it also reads compacted revisions as long as all their rows
+    /// exist. It passes on each event at once, and returns the start of the next batch.
     ///
     /// # Errors
     /// As [`Store::history`].
@@ -135,8 +140,8 @@ impl Store {
         Ok((upto.next(), upto))
     }
 
-    /// Returns the state of a key at the revision before an event. Returns `None` if the key did not exist
-    /// then, or if that revision is compacted.
+    /// Returns the state of a key at the revision before an event. Returns `None` if the key did
+    /// not exist then, or if that revision is compacted.
     ///
     /// # Errors
     /// [`Rejection::Damaged`].
@@ -168,7 +173,8 @@ fn previous_in(
         };
         let row = decode_row(id, data.as_slice())?;
         if id.main == event.revision() {
-            // The same transaction wrote the key before. Watchers get the state before the whole transaction.
+            // The same transaction wrote the key before. Watchers get the state before the whole
+            // transaction.
             prev = row.prev;
             lived = row.follows_living().ok_or(Corruption::Row(id))?;
         } else if row.tombstone {
@@ -198,8 +204,8 @@ fn next_event(
     Ok((id, event))
 }
 
-/// Checks the place of a row that follows `last`. Above the compact revision, revisions have no gap, and the sub numbers
-/// of their rows begin with 0 and have no gap.
+/// Checks the place of a row that follows `last`. Above the compact revision, revisions have no
+/// gap, and the sub numbers of their rows begin with 0 and have no gap.
 pub(super) fn check_place(
     id: RowId,
     last: Option<RowId>,

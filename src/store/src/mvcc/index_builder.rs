@@ -1,11 +1,12 @@
 //! Builds the index from rows that come from a peer's snapshot or from a backup.
 //!
-//! Only the rows are transferred, exactly as they are stored. `Keys` and `Counts` are computed from them. The
-//! rows must be in ascending order. Each row costs one lookup, and the memory does not depend on the number of
-//! keys.
+//! Only the rows are transferred, exactly as they are stored. `Keys` and `Counts` are computed from
+//! them. The rows must be in ascending order. Each row costs one lookup, and the memory does not
+//! depend on the number of keys.
 //!
-//! Compaction may have removed the beginning of a key's chain. So this index may have fewer shortcuts to old
-//! rows than the sender's index. Reads of old revisions then take more steps, but their results are the same.
+//! Compaction may have removed the beginning of a key's chain. So this index may have fewer
+//! shortcuts to old rows than the sender's index. Reads of old revisions then take more steps, but
+//! their results are the same.
 //!
 //! The bytes are not trusted. Invalid bytes are [`Corruption`], and the caller has to reject them.
 

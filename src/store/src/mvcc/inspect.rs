@@ -1,8 +1,8 @@
-//! Decodes the stored rows of a stopped member for tools that read its tables directly. They show what is
-//! stored, not what a client would read.
+//! Decodes the stored rows of a stopped member for tools that read its tables directly. They show
+//! what is stored, not what a client would read.
 //!
-//! The bytes are not trusted, so invalid bytes are [`Corruption`]. Nothing here writes, and nothing compares one
-//! row with another. The caller has to do that.
+//! The bytes are not trusted, so invalid bytes are [`Corruption`]. Nothing here writes, and nothing
+//! compares one row with another. The caller has to do that.
 
 use bytes::Bytes;
 use mainstay_types::{LeaseId, Revision};
@@ -98,8 +98,8 @@ impl StoredKey {
     }
 }
 
-/// Decodes a row of table `Counts`. Returns the first key of a bucket and the number of existing keys in it.
-/// The first bucket begins with the empty key.
+/// Decodes a row of table `Counts`. Returns the first key of a bucket and the number of existing
+/// keys in it. The first bucket begins with the empty key.
 ///
 /// # Errors
 /// If this program cannot have written the row.
@@ -118,7 +118,8 @@ pub struct StoredFacts {
     pub revision: Option<Revision>,
     /// The compact revision, or `None` before the first compaction.
     pub compact: Option<Revision>,
-    /// The revision of the row without a key, which etcd's tool adds for `--bump-revision`. `None` if there is none.
+    /// The revision of the row without a key, which etcd's tool adds for `--bump-revision`. `None`
+    /// if there is none.
     pub keyless: Option<Revision>,
     /// The last compaction whose rows are all removed.
     pub finished_compaction: Option<Revision>,

@@ -14,7 +14,8 @@ use crate::command::{KeyRange, KeyValue, LongRange, Range, RangeChunk, Rejection
 /// In a transaction, a range with more keys than this is read later.
 const LONG_KEYS: u64 = 1000;
 
-/// A transaction reads about this many bytes of its response at once. The rest is read later, while the client takes it.
+/// A transaction reads about this many bytes of its response at once. The rest is read later, while
+/// the client takes it.
 const INLINE_BYTES: usize = 256 << 10;
 
 /// The bytes that one transaction may still read at once.
@@ -79,7 +80,8 @@ impl LongRead {
         }
     }
 
-    /// Lets the read see only the first rows of its revision. Its [`Reading`] must keep the revision before.
+    /// Lets the read see only the first rows of its revision. Its [`Reading`] must keep the
+    /// revision before.
     pub(super) fn within(self, rows: u32) -> Self {
         Self { rows, ..self }
     }

@@ -1,10 +1,10 @@
 //! Keys and values in many versions. This is etcd's data model on top of the tables of `storage`.
 //!
-//! **The idea.** Every change of a key writes a *row*, which is identified by its *revision*. A revision has a
-//! main number, which counts the entries that changed something, and a sub number, which counts the changes of
-//! one entry. Rows never change, and a delete writes a *tombstone* row. A read at a revision sees the newest
-//! row of each key up to that revision. A compaction at a revision gives up all rows that only older reads can
-//! see.
+//! **The idea.** Every change of a key writes a *row*, which is identified by its *revision*. A
+//! revision has a main number, which counts the entries that changed something, and a sub number,
+//! which counts the changes of one entry. Rows never change, and a delete writes a *tombstone* row.
+//! A read at a revision sees the newest row of each key up to that revision. A compaction at a
+//! revision gives up all rows that only older reads can see.
 //!
 //! **What is stored** (`codec` has the encodings):
 //!
@@ -15,11 +15,12 @@
 //! | `Counts` | the number of existing keys in each part of the key space |
 //! | `Meta` | the current and the compact revision, and the progress of physical compaction |
 //!
-//! Rows are written in ascending order, which is the fastest order for LMDB. It is also the order that
-//! watchers, hashes and backups need. `Keys` is the index. It contains only the newest state of each key, so it
-//! is small and is written once per change. To find an older state, a read follows the key's chain of rows,
-//! which has shortcuts (see [`codec`]'s `Chain`). No part of the index has to be in memory. A start reads none
-//! of it except the counts, which have one row for about fifty keys.
+//! Rows are written in ascending order, which is the fastest order for LMDB. It is also the order
+//! that watchers, hashes and backups need. `Keys` is the index. It contains only the newest state
+//! of each key, so it is small and is written once per change. To find an older state, a read
+//! follows the key's chain of rows, which has shortcuts (see [`codec`]'s `Chain`). No part of the
+//! index has to be in memory. A start reads none of it except the counts, which have one row for
+//! about fifty keys.
 //!
 //! | file | content |
 //! |---|---|
@@ -35,23 +36,26 @@
 //! | `inspect` | decodes stored rows for tools that read the tables of a stopped member |
 //!
 //! **Invariants**
-//! - The current revision is stored. It cannot be derived from the newest row, because compaction may remove
-//!   that row.
-//! - All changes of one entry have the same revision. An entry without changes does not increase the revision.
-//! - A read sees one revision. It is rejected if this revision is compacted, even if that happens during the
-//!   read.
-//! - Some data differs between members: which compacted rows are already removed, where the fences of the
-//!   counts are, and how chains are linked. This data never affects a result, a hash or a revision.
-//! - Every row and every entry of the index has a checksum, which also covers its key. A wrong checksum is
-//!   [`Corruption`]. The read fails, and nothing is served from the damaged data.
-//! - Missing data is damage too. Above the compact revision, each revision must have rows. The chain of a key
-//!   names its rows. If a read needs a row that is missing, the row must have been a tombstone that compaction
-//!   removed. A walk over keys and a hash must find as many keys as are counted. If a lookup of a single key
-//!   finds nothing, `storage` verifies the rows next to it.
+//! - The current revision is stored. It cannot be derived from the newest row, because compaction
+//!   may remove that row.
+//! - All changes of one entry have the same revision. An entry without changes does not increase
+//!   the revision.
+//! - A read sees one revision. It is rejected if this revision is compacted, even if that happens
+//!   during the read.
+//! - Some data differs between members: which compacted rows are already removed, where the fences
+//!   of the counts are, and how chains are linked. This data never affects a result, a hash or a
+//!   revision.
+//! - Every row and every entry of the index has a checksum, which also covers its key. A wrong
+//!   checksum is [`Corruption`]. The read fails, and nothing is served from the damaged data.
+//! - Missing data is damage too. Above the compact revision, each revision must have rows. The
+//!   chain of a key names its rows. If a read needs a row that is missing, the row must have been a
+//!   tombstone that compaction removed. A walk over keys and a hash must find as many keys as are
+//!   counted. If a lookup of a single key finds nothing, `storage` verifies the rows next to it.
 //!
-//! **Left out.** Permissions. Leases, except that each key has the number of its lease. Watchers, which read
-//! [`Store::history`]. The validation of requests (empty keys, too many operations, duplicate keys in a
-//! transaction) is the task of `api`. Applying an invalid request is still safe.
+//! **Left out.** Permissions. Leases, except that each key has the number of its lease. Watchers,
+//! which read [`Store::history`]. The validation of requests (empty keys, too many operations,
+//! duplicate keys in a transaction) is the task of `api`. Applying an invalid request is still
+//! safe.
 
 mod codec;
 mod compaction;

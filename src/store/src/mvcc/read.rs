@@ -1,15 +1,16 @@
 //! Ranges: etcd's read with all its options.
 //!
-//! A read consists of *batches*. Each batch has its own short view, so a long list does not keep old pages in use. All
-//! batches read the same revision. `scan.rs` has the walk over the keys, and `counting.rs` the count. A few batches
-//! are a *chunk* ([`Begun::next_chunk`]). A read with more than one batch can continue as a [`LongRead`], which pauses
-//! between its chunks.
+//! A read consists of *batches*. Each batch has its own short view, so a long list does not keep
+//! old pages in use. All batches read the same revision. `scan.rs` has the walk over the keys, and
+//! `counting.rs` the count. A few batches are a *chunk* ([`Begun::next_chunk`]). A read with more
+//! than one batch can continue as a [`LongRead`], which pauses between its chunks.
 //!
-//! A write reads only single keys for its response. Its other reads follow after the commit (`write/response.rs`).
+//! A write reads only single keys for its response. Its other reads follow after the commit
+//! (`write/response.rs`).
 //!
-//! A compaction beyond this revision can come between two batches. If the client asked for this revision, it
-//! gets an error. If it asked for the newest revision, the read starts again. A [`LongRead`] is not disturbed,
-//! because the rows that it needs stay until it ends.
+//! A compaction beyond this revision can come between two batches. If the client asked for this
+//! revision, it gets an error. If it asked for the newest revision, the read starts again. A
+//! [`LongRead`] is not disturbed, because the rows that it needs stay until it ends.
 
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
@@ -25,8 +26,8 @@ fn keys_in_view() -> usize {
     buggify!("read_takes_one_key", 1, BATCH_KEYS)
 }
 
-/// The number of batches in one chunk of a read. They take a few milliseconds. A chunk also ends after
-/// [`BATCH_BYTES`].
+/// The number of batches in one chunk of a read. They take a few milliseconds. A chunk also ends
+/// after [`BATCH_BYTES`].
 const CHUNK_BATCHES: usize = 8;
 
 /// The maximum number of keys of a sorted result in one chunk.
@@ -128,7 +129,8 @@ impl Store {
         Ok(scan.read_sorted(request, &entered.read_view(at), SORTED_KEYS, BATCH_BYTES)?)
     }
 
-    /// Repeats a read of the newest revision when a compaction goes beyond it. Returns `None` after [`Retry::Elsewhere`].
+    /// Repeats a read of the newest revision when a compaction goes beyond it. Returns `None` after
+    /// [`Retry::Elsewhere`].
     pub(super) fn again<T>(
         &self,
         mut read: impl FnMut() -> Result<T, Retry>,
@@ -160,8 +162,8 @@ impl Store {
         }
     }
 
-    /// Starts a read and reads its first batch. A short read is then complete. The caller should continue a
-    /// long one on a thread where it delays nobody.
+    /// Starts a read and reads its first batch. A short read is then complete. The caller should
+    /// continue a long one on a thread where it delays nobody.
     ///
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
@@ -169,7 +171,8 @@ impl Store {
         blocking(self.read_in_mode(request, ReadMode::Blocking))
     }
 
-    /// Like [`Store::read`], but returns `None` if the read would first have to complete a deferred deletion.
+    /// Like [`Store::read`], but returns `None` if the read would first have to complete a deferred
+    /// deletion.
     ///
     /// # Errors
     /// As [`Store::read`].
@@ -200,8 +203,8 @@ impl Store {
         })
     }
 
-    /// Reads at a valid revision. The caller has checked it and still holds the lock. `current` is the current
-    /// revision that the response contains.
+    /// Reads at a valid revision. The caller has checked it and still holds the lock. `current` is
+    /// the current revision that the response contains.
     pub(super) fn range_with(
         &self,
         request: &Range,
@@ -275,13 +278,14 @@ pub(super) struct Begun {
     pub scan: Scan,
     /// The data to count the whole range, and its number of keys at the moment of the first batch.
     counting: Option<(Counting, u64)>,
-    /// The count of the range, and whether there are more keys than the limit. They are known when the walk has
-    /// reached its end for the first time.
+    /// The count of the range, and whether there are more keys than the limit. They are known when
+    /// the walk has reached its end for the first time.
     total: Option<(Count, bool)>,
 }
 
 impl Begun {
-    /// Reads on for a few milliseconds. All reads advance with this method. Some pause after it, and others do not.
+    /// Reads on for a few milliseconds. All reads advance with this method. Some pause after it,
+    /// and others do not.
     pub(super) fn next_chunk(
         &mut self,
         store: &Store,
@@ -357,7 +361,8 @@ pub(super) enum ReadMode {
 impl ReadMode {
     /// Ends a non-blocking read whose keys are deferred.
     ///
-    /// NB: Call this under the lock with which the read takes its view. Otherwise, a deletion can come in between.
+    /// NB: Call this under the lock with which the read takes its view. Otherwise, a deletion can
+    /// come in between.
     pub(super) fn permits(self, is_deferred: impl FnOnce() -> bool) -> Result<(), Retry> {
         if self == Self::NonBlocking && is_deferred() { Err(Retry::Elsewhere) } else { Ok(()) }
     }

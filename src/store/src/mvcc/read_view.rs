@@ -1,15 +1,15 @@
 //! Reads the keys as they were at one revision, within one view.
 //!
-//! A [`ReadView`] combines a view, the uncommitted writes of a transaction, and a revision. `Keys` has the newest
-//! row of each key. If that row is newer than the read view's revision, the key's chain leads to the row that was
-//! the newest at that revision.
+//! A [`ReadView`] combines a view, the uncommitted writes of a transaction, and a revision. `Keys`
+//! has the newest row of each key. If that row is newer than the read view's revision, the key's
+//! chain leads to the row that was the newest at that revision.
 //!
 //! Invariants
-//! - The revision of a read view is at or above the compact revision that was published when the view was taken. So
-//!   all rows above the revision exist. If the newest row at the revision is missing, compaction removed it as
-//!   a tombstone, so the key did not exist then.
-//! - A row with a wrong checksum is [`Corruption`], and so is a missing row that compaction cannot have removed.
-//!   Neither leads to a result.
+//! - The revision of a read view is at or above the compact revision that was published when the
+//!   view was taken. So all rows above the revision exist. If the newest row at the revision is
+//!   missing, compaction removed it as a tombstone, so the key did not exist then.
+//! - A row with a wrong checksum is [`Corruption`], and so is a missing row that compaction cannot
+//!   have removed. Neither leads to a result.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -90,7 +90,8 @@ pub(super) struct Pending {
     pub keys: BTreeMap<Bytes, PendingKey>,
     /// The new rows by sub-revision.
     pub rows: Vec<(RowId, Bytes)>,
-    /// The key of the last lookup in the view, and its state there. Most transactions compare a key and then write it.
+    /// The key of the last lookup in the view, and its state there. Most transactions compare a key
+    /// and then write it.
     last_read: RefCell<Option<(Vec<u8>, Option<KeyState>)>>,
 }
 
@@ -132,7 +133,8 @@ pub(super) struct ReadView<'v, 's> {
     pub view: &'v View<'s>,
     pub pending: Option<&'v Pending>,
     pub at: Revision,
-    /// The number of rows of this revision that are visible. A transaction's reads see only its earlier writes.
+    /// The number of rows of this revision that are visible. A transaction's reads see only its
+    /// earlier writes.
     pub rows: u32,
     /// The compact revision when the view was taken.
     pub compact: Option<Revision>,
@@ -204,8 +206,8 @@ impl<'v> ReadView<'v, '_> {
             return Ok((!state.tombstone).then(|| Found::in_index(id, create, version, lease)));
         }
         let beyond = |id: &&RowId| **id >= end;
-        // The oldest anchor that is still newer than the revision. The list is ordered from the newest to the
-        // oldest.
+        // The oldest anchor that is still newer than the revision. The list is ordered from the
+        // newest to the oldest.
         let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
         let (next, data) = loop {
             let data = self.row_data(here)?.ok_or(Corruption::MissingRow(here))?;
@@ -232,9 +234,9 @@ impl<'v> ReadView<'v, '_> {
         Ok(Some(Found { id: next, create, version, lease, row: Some(data) }))
     }
 
-    /// Decides whether a missing row is damage. The row was the newest one of its key at a readable revision.
-    /// Compaction only removes such a row if it is a tombstone. `lived` tells whether the next row of the key
-    /// says that the key existed, so that this row was no tombstone.
+    /// Decides whether a missing row is damage. The row was the newest one of its key at a readable
+    /// revision. Compaction only removes such a row if it is a tombstone. `lived` tells whether the
+    /// next row of the key says that the key existed, so that this row was no tombstone.
     pub(super) fn compacted_away(&self, id: RowId, lived: bool) -> Result<(), Corruption> {
         match self.compact {
             Some(compact) if id.main <= compact && !lived => Ok(()),
@@ -279,8 +281,8 @@ impl<'v> ReadView<'v, '_> {
         Ok(read(Body::parse(row.body).ok_or(Corruption::Row(found.id))?.value))
     }
 
-    /// Walks the entries of `Keys` between two bounds, including the transaction's own writes. It also visits
-    /// keys that do not exist at the read view's revision.
+    /// Walks the entries of `Keys` between two bounds, including the transaction's own writes. It
+    /// also visits keys that do not exist at the read view's revision.
     pub(super) fn walk(
         &self,
         from: Bound<&[u8]>,
@@ -332,8 +334,9 @@ impl<'v> ReadView<'v, '_> {
         Ok(())
     }
 
-    /// Walks the keys of a range that exist at the read view's revision. It passes at most `keys_max` keys, including
-    /// those that do not exist. If there may be more, it returns the last one of them.
+    /// Walks the keys of a range that exist at the read view's revision. It passes at most
+    /// `keys_max` keys, including those that do not exist. If there may be more, it returns the
+    /// last one of them.
     pub(super) fn walk_living(
         &self,
         range: &KeyRange,
@@ -387,8 +390,8 @@ impl<'v> ReadView<'v, '_> {
     }
 }
 
-/// Copies keys and values out of LMDB's map, with one allocation for many of them. Bytes from the overlay are
-/// shared instead.
+/// Copies keys and values out of LMDB's map, with one allocation for many of them. Bytes from the
+/// overlay are shared instead.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Copier {
     buf: BytesMut,
@@ -403,7 +406,8 @@ impl Copier {
     pub(super) fn keep(&mut self, bytes: &[u8]) -> Bytes {
         self.bytes += bytes.len();
         if self.buf.capacity() < bytes.len() {
-            // A single lookup allocates only what it needs. A long list allocates larger and larger blocks.
+            // A single lookup allocates only what it needs. A long list allocates larger and larger
+            // blocks.
             self.buf.reserve(bytes.len().max(self.bytes.min(Self::CHUNK)));
         }
         self.buf.extend_from_slice(bytes);
@@ -425,9 +429,9 @@ impl Copier {
     }
 }
 
-/// Checks the order of rows during a scan. Above the last compaction, each revision must have rows, and within
-/// a revision, no earlier row may be missing. If the last rows of a revision are missing, this check does not
-/// notice it. The index does.
+/// Checks the order of rows during a scan. Above the last compaction, each revision must have rows,
+/// and within a revision, no earlier row may be missing. If the last rows of a revision are
+/// missing, this check does not notice it. The index does.
 #[derive(Clone, Copy, Debug)]
 pub struct GapCheck {
     /// Up to this revision, rows may be missing.
@@ -436,8 +440,8 @@ pub struct GapCheck {
 }
 
 impl GapCheck {
-    /// Creates the check for a scan that begins at or below `solid`, or right above it. All rows above `solid`
-    /// must exist.
+    /// Creates the check for a scan that begins at or below `solid`, or right above it. All rows
+    /// above `solid` must exist.
     pub fn above(solid: Revision) -> Self {
         // The first revision is that of an empty store.
         Self { solid: solid.max(Revision(1)), last: None }

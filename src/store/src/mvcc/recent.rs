@@ -1,14 +1,15 @@
-//! The most recently created and deleted keys. With them, a count at a slightly older revision is computed from
-//! the current count.
+//! The most recently created and deleted keys. With them, a count at a slightly older revision is
+//! computed from the current count.
 //!
-//! Clients that read a list in pages use the revision of the first page for all pages. So they often ask for
-//! counts at slightly old revisions. Such a count is the current one, minus the keys created since, plus the
-//! keys deleted since. Updates of existing keys do not matter, so they are not stored.
+//! Clients that read a list in pages use the revision of the first page for all pages. So they
+//! often ask for counts at slightly old revisions. Such a count is the current one, minus the keys
+//! created since, plus the keys deleted since. Updates of existing keys do not matter, so they are
+//! not stored.
 //!
 //! Invariants
 //! - All changes above [`floor`](Recent::floor) are stored.
-//! - The number of changes and the bytes of their keys are limited. When a limit is reached, the oldest changes
-//!   are removed, and the floor rises.
+//! - The number of changes and the bytes of their keys are limited. When a limit is reached, the
+//!   oldest changes are removed, and the floor rises.
 //! - Full blocks never change. So a reader can keep references to them and count without a lock.
 
 use std::collections::VecDeque;
@@ -25,7 +26,8 @@ const BLOCKS_MAX: usize = 64;
 /// The maximum number of stored changes.
 const CHANGES_MAX: usize = BLOCK * BLOCKS_MAX;
 
-/// The maximum bytes of their keys. It is enough for all changes if the keys have the usual lengths.
+/// The maximum bytes of their keys. It is enough for all changes if the keys have the usual
+/// lengths.
 const KEY_BYTES_MAX: usize = 4 << 20;
 
 /// A created key (+1) or a deleted key (−1).
@@ -41,7 +43,8 @@ pub(super) struct Change {
 pub(super) enum Changes {
     /// All of them.
     All(Vec<Change>),
-    /// There are more than can be stored. This is the number of created keys minus the number of deleted keys.
+    /// There are more than can be stored. This is the number of created keys minus the number of
+    /// deleted keys.
     TooMany(i64),
 }
 
@@ -166,8 +169,9 @@ impl Recent {
         self.active.clear();
     }
 
-    /// Returns the changes in `range` above `revision`, or above the floor if that is higher. This function
-    /// counts the changes of the active block. The reader counts those of the full blocks later.
+    /// Returns the changes in `range` above `revision`, or above the floor if that is higher. This
+    /// function counts the changes of the active block. The reader counts those of the full blocks
+    /// later.
     pub(super) fn since(&self, revision: Revision, range: &KeyRange) -> Since {
         let after = revision.max(self.floor);
         let first = self

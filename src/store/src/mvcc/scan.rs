@@ -1,7 +1,7 @@
 //! The walk of a read. It collects keys in batches, each with a short view of its own.
 //!
-//! The order of steps is: filters, then sort, then limit. If the result is in the order of the keys, the walk stops at
-//! the limit, plus one key to find out whether there are more.
+//! The order of steps is: filters, then sort, then limit. If the result is in the order of the
+//! keys, the walk stops at the limit, plus one key to find out whether there are more.
 
 use bytes::Bytes;
 
@@ -50,8 +50,8 @@ fn is_filtered(request: &Range) -> bool {
 }
 
 impl Scan {
-    /// Starts a walk. If the result has another order than the keys, about `sorting_bytes` of it stay in memory at
-    /// a time.
+    /// Starts a walk. If the result has another order than the keys, about `sorting_bytes` of it
+    /// stay in memory at a time.
     pub(super) fn new(request: &Range, sorting_bytes: usize) -> Self {
         let filtered = is_filtered(request);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
@@ -99,7 +99,8 @@ impl Scan {
         self.matched >= self.want
     }
 
-    /// Tells whether the result leaves out keys because of its limit. This is certain at the end of the walk.
+    /// Tells whether the result leaves out keys because of its limit. This is certain at the end of
+    /// the walk.
     pub(super) fn has_more(&self, request: &Range) -> bool {
         usize::try_from(request.limit).is_ok_and(|limit| limit > 0 && self.matched > limit)
     }
@@ -119,7 +120,8 @@ impl Scan {
         counts.count_check(from, to, self.direction, BATCH_KEYS.min(left))
     }
 
-    /// Reads the next keys in a read view. It passes at most `keys_max` keys, and stops after about `bytes_max` bytes.
+    /// Reads the next keys in a read view. It passes at most `keys_max` keys, and stops after about
+    /// `bytes_max` bytes.
     pub(super) fn step(
         &mut self,
         request: &Range,
@@ -157,7 +159,8 @@ impl Scan {
         Ok(())
     }
 
-    /// Adds a key to the result. If the result has another order than the walk, its row is read later.
+    /// Adds a key to the result. If the result has another order than the walk, its row is read
+    /// later.
     fn keep<'v>(
         &mut self,
         request: &Range,
@@ -207,8 +210,8 @@ impl Scan {
         kvs
     }
 
-    /// Reads the next keys of a [sorted](Self::is_sorted) result, at most `keys_max`. It stops after about `bytes_max`
-    /// bytes. There are none before the walk is done.
+    /// Reads the next keys of a [sorted](Self::is_sorted) result, at most `keys_max`. It stops
+    /// after about `bytes_max` bytes. There are none before the walk is done.
     pub(super) fn read_sorted(
         &mut self,
         request: &Range,
@@ -237,7 +240,8 @@ impl Scan {
         Ok(kvs)
     }
 
-    /// Reads the first rows of a [sorted](Self::is_sorted) result in advance. Only they show whether it is small.
+    /// Reads the first rows of a [sorted](Self::is_sorted) result in advance. Only they show
+    /// whether it is small.
     pub(super) fn read_ahead(
         &mut self,
         request: &Range,
@@ -254,8 +258,8 @@ impl Scan {
         KeyValue::weight(&self.kvs)
     }
 
-    /// Starts to walk the range again for the next part of a sorted result. Returns `false` if the result is
-    /// complete.
+    /// Starts to walk the range again for the next part of a sorted result. Returns `false` if the
+    /// result is complete.
     pub(super) fn next_round(&mut self) -> bool {
         let again = self.selection.as_mut().is_some_and(|selection| selection.next_round());
         if again {

@@ -1,15 +1,16 @@
 //! Sorts the keys of a read by another field than the key, in limited memory.
 //!
-//! A walk finds the keys of a range in their own order. A [`Selection`] keeps an [`Entry`] for each of those that come first
-//! in the requested order. It has the field, but not the whole row. The row is read when the result needs it. A request
-//! with a limit needs no more than that.
+//! A walk finds the keys of a range in their own order. A [`Selection`] keeps an [`Entry`] for each
+//! of those that come first in the requested order. It has the field, but not the whole row. The
+//! row is read when the result needs it. A request with a limit needs no more than that.
 //!
-//! Without a limit, the entries may need more memory than there is for them. Then the read walks the range several times.
-//! Each *round* gives out the next part of the result, after the last key of the round before. So a sorted list of
-//! any length costs time, but not more memory.
+//! Without a limit, the entries may need more memory than there is for them. Then the read walks
+//! the range several times. Each *round* gives out the next part of the result, after the last key
+//! of the round before. So a sorted list of any length costs time, but not more memory.
 //!
 //! Invariants
-//! - The order is total, because keys with equal fields stay in the order of the walk. So rounds neither repeat nor skip a key.
+//! - The order is total, because keys with equal fields stay in the order of the walk. So rounds
+//!   neither repeat nor skip a key.
 //! - All rounds see the same keys in the same order, because a read stays at its revision.
 
 use std::cmp::Ordering;
@@ -28,7 +29,8 @@ pub(super) struct Order {
 /// The data that determines the place of a key in the result.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place<'v> {
-    /// The field. For a value, these are its first bytes as a number, which settles most comparisons.
+    /// The field. For a value, these are its first bytes as a number, which settles most
+    /// comparisons.
     number: i64,
     /// The value, if it is the field.
     value: &'v [u8],
@@ -78,8 +80,8 @@ impl Order {
         keys.min(entries_max(limit)).saturating_mul(size_of::<Entry>()).min(2 * bytes_max)
     }
 
-    /// Returns the place of the `nth` key of the walk. The value is only necessary if the order [needs
-    /// it](Order::needs_values).
+    /// Returns the place of the `nth` key of the walk. The value is only necessary if the order
+    /// [needs it](Order::needs_values).
     pub(super) fn place<'v>(self, nth: usize, found: &Found<'_>, value: &'v [u8]) -> Place<'v> {
         let number = match self.target {
             SortTarget::Key => 0,
@@ -122,7 +124,8 @@ pub(super) struct Selection {
     order: Order,
     /// How many more keys the result can have.
     left: usize,
-    /// How many bytes of entries stay in memory after the others were dropped. Twice as much is possible before that.
+    /// How many bytes of entries stay in memory after the others were dropped. Twice as much is
+    /// possible before that.
     bytes_max: usize,
     kept: Vec<Entry>,
     bytes: usize,
@@ -199,7 +202,8 @@ impl Selection {
         self.upto = self.kept.last().cloned();
     }
 
-    /// Returns the row of the next key of the result, after the walk of a round. Returns `None` at the end of the round.
+    /// Returns the row of the next key of the result, after the walk of a round. Returns `None` at
+    /// the end of the round.
     pub(super) fn next(&mut self) -> Option<RowId> {
         if self.next.as_slice().is_empty() {
             self.sort_next();
@@ -215,7 +219,8 @@ impl Selection {
         let order = self.order;
         let compare = |a: &Entry, b: &Entry| order.compare_entries(a, b);
         if count < self.kept.len() {
-            // The next keys of the result go to the end, where they are taken without moving the others.
+            // The next keys of the result go to the end, where they are taken without moving the
+            // others.
             let others = self.kept.len() - count;
             self.kept.select_nth_unstable_by(others, |a, b| compare(b, a));
         }
@@ -226,7 +231,8 @@ impl Selection {
         self.after = next.pop();
     }
 
-    /// Starts the next round after everything was [taken](Self::next). Returns `false` if the result is complete.
+    /// Starts the next round after everything was [taken](Self::next). Returns `false` if the
+    /// result is complete.
     pub(super) fn next_round(&mut self) -> bool {
         (self.kept, self.bytes, self.upto) = (Vec::new(), 0, None);
         std::mem::take(&mut self.is_partial) && self.left > 0
@@ -253,7 +259,8 @@ mod tests {
         (found, vec![field % 5; usize::from(field) * 3])
     }
 
-    /// Reads everything in rounds. Returns the result, the number of rounds, and the most bytes that were kept.
+    /// Reads everything in rounds. Returns the result, the number of rounds, and the most bytes
+    /// that were kept.
     fn select(keys: &[Key], mut selection: Selection) -> (Vec<RowId>, usize, usize) {
         let (mut result, mut rounds, mut most) = (Vec::new(), 0, 0);
         loop {
@@ -280,8 +287,10 @@ mod tests {
             bytes_max in prop_oneof![Just(0usize), 500..50_000usize, Just(usize::MAX)],
             descending in any::<bool>(),
         ) {
-            let keys: Vec<_> = (0..).zip(&fields).map(|(number, field)| key(number, *field)).collect();
-            for target in [SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value] {
+            let keys: Vec<_> =
+                (0..).zip(&fields).map(|(number, field)| key(number, *field)).collect();
+            for target in
+                [SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value] {
                 let mut sorted: Vec<_> = keys.iter().collect();
                 sorted.sort_by(|a, b| {
                     let ((a, a_value), (b, b_value)) = if descending { (b, a) } else { (a, b) };

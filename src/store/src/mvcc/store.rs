@@ -1,9 +1,9 @@
 //! The handle of the store: how a new state is published, and how readers get a consistent view.
 //!
-//! One thread applies entries and writes. Any number of threads read. In addition to the tables, readers need
-//! the current and the compact revision, the counts, and the recently created and deleted keys. They are in
-//! [`Published`] behind one lock. A writer changes them together with the tables, and a reader takes its view
-//! under the same lock. So both belong to the same moment.
+//! One thread applies entries and writes. Any number of threads read. In addition to the tables,
+//! readers need the current and the compact revision, the counts, and the recently created and
+//! deleted keys. They are in [`Published`] behind one lock. A writer changes them together with the
+//! tables, and a reader takes its view under the same lock. So both belong to the same moment.
 //!
 //! NB: A reader holds this lock only until it has its view, because the writer waits for it.
 
@@ -27,13 +27,15 @@ use crate::storage::{ChangeSet, Damage, Deferred, Storage, StorageError, Table, 
 /// In `Meta`: the current revision as a big-endian i64.
 pub(super) const META_REVISION: &[u8] = b"mvcc/revision";
 
-/// In `Meta`: the compact revision as a big-endian i64. It does not exist before the first compaction.
+/// In `Meta`: the compact revision as a big-endian i64. It does not exist before the first
+/// compaction.
 pub(super) const META_COMPACT: &[u8] = b"mvcc/compact";
 
 /// In `Meta`: the revision of the row without a key, as a big-endian i64. Most stores have none.
 ///
-/// With `--bump-revision`, etcd's tool adds a row without key and value at the new revision. No read finds the row, and no
-/// compaction removes it, but HashKV and backups contain it. So it is not in table `Rows`, and this fact stands for it.
+/// With `--bump-revision`, etcd's tool adds a row without key and value at the new revision. No
+/// read finds the row, and no compaction removes it, but HashKV and backups contain it. So it is
+/// not in table `Rows`, and this fact stands for it.
 pub(super) const META_KEYLESS: &[u8] = b"mvcc/keyless";
 
 /// The revision of an empty store.
@@ -65,8 +67,8 @@ pub struct Store {
 pub(super) struct Inner {
     pub storage: Storage,
     pub published: RwLock<Published>,
-    /// Copies of the published revisions, for callers that need no matching view. −1 means that there was no
-    /// compaction.
+    /// Copies of the published revisions, for callers that need no matching view. −1 means that
+    /// there was no compaction.
     revision: AtomicI64,
     compact: AtomicI64,
     pub physical_compaction: Mutex<PhysicalCompaction>,
@@ -88,7 +90,8 @@ pub(super) struct Published {
     pub recent: Recent,
 }
 
-/// The changes of [`Published`] that belong to a change set. [`Store::commit`] publishes both together.
+/// The changes of [`Published`] that belong to a change set. [`Store::commit`] publishes both
+/// together.
 #[derive(Debug, Default)]
 #[must_use = "a change set of the store is committed together with this"]
 pub struct Publish {
@@ -104,7 +107,8 @@ pub struct Publish {
 }
 
 impl Publish {
-    /// Makes it without changes, for a change set that begins with the entry `first` at the revision `base`.
+    /// Makes it without changes, for a change set that begins with the entry `first` at the
+    /// revision `base`.
     pub(super) fn new(first: LogPosition, base: Revision) -> Self {
         Self { first, base, ..Self::default() }
     }
@@ -227,8 +231,8 @@ impl Store {
         self.inner.published().counts.total()
     }
 
-    /// Estimates how many keys a read of a range passes, without reading any of them. This includes deleted keys that
-    /// no compaction has removed.
+    /// Estimates how many keys a read of a range passes, without reading any of them. This includes
+    /// deleted keys that no compaction has removed.
     pub fn about(&self, range: &KeyRange) -> u64 {
         match range {
             KeyRange::One(_) => 1,
@@ -249,8 +253,8 @@ impl Store {
         compared + ops.sum::<u64>()
     }
 
-    /// Tells whether a read of a range would first have to complete a deletion. This may take seconds, so a thread on which
-    /// others depend must leave it to another one.
+    /// Tells whether a read of a range would first have to complete a deletion. This may take
+    /// seconds, so a thread on which others depend must leave it to another one.
     #[inline]
     pub fn is_deferred(&self, range: &KeyRange) -> bool {
         if self.inner.storage.unfinished() == 0 || range.is_empty() {
@@ -290,14 +294,16 @@ impl Store {
         self.inner.halted.get()
     }
 
-    /// Applies a change set to the tables and publishes the new revision, counts and so on. The set comes from
-    /// [`Writer::finish`](super::Writer::finish), and the machine has added its own writes.
+    /// Applies a change set to the tables and publishes the new revision, counts and so on. The set
+    /// comes from [`Writer::finish`](super::Writer::finish), and the machine has added its own
+    /// writes.
     pub fn commit(&self, set: ChangeSet, publish: Publish) {
         self.commit_with(set, publish, || ());
     }
 
-    /// Like [`commit`](Self::commit), but changes other state at the same moment. `change` runs after the long part of the work, and
-    /// returns the guard of that state's lock. The store releases it when readers see the change set.
+    /// Like [`commit`](Self::commit), but changes other state at the same moment. `change` runs
+    /// after the long part of the work, and returns the guard of that state's lock. The store
+    /// releases it when readers see the change set.
     pub(crate) fn commit_with<G>(
         &self,
         set: ChangeSet,
@@ -316,7 +322,8 @@ impl Store {
         let after = published.counts.total();
         assert!(
             before.checked_add_signed(gained) == Some(after),
-            "{after} keys are counted after {position}, but there were {before}, and {gained} were added"
+            "{after} keys are counted after {position}, but there were {before}, and {gained} \
+             were added"
         );
         self.inner.storage.put_in_force(publish.first, prepared, publish.deferred);
         match publish.recent {
@@ -337,8 +344,8 @@ impl Store {
         }
     }
 
-    /// Asserts the invariants. It also asserts that the stored revisions and counts are equal to the published
-    /// ones. It reads all counts, so only tests and simulations should call it.
+    /// Asserts the invariants. It also asserts that the stored revisions and counts are equal to
+    /// the published ones. It reads all counts, so only tests and simulations should call it.
     pub fn check(&self) {
         let published = self.inner.published();
         let Published { revision, compact, counts, recent } = &*published;
@@ -463,7 +470,8 @@ fn stored_counts(view: &View<'_>) -> Result<Counts, Corruption> {
         let (fence, stored) = entry?;
         let damaged = || Corruption::Count(Bytes::copy_from_slice(&fence));
         let live = codec::decode_count(&fence, &stored).ok_or_else(damaged)?;
-        // The first fence is the empty key. It is stored as `"\0"`, because a table cannot have an empty key.
+        // The first fence is the empty key. It is stored as `"\0"`, because a table cannot have an
+        // empty key.
         let fence: &[u8] = if fence[..] == [0] { &[] } else { &fence };
         buckets.push((Bytes::copy_from_slice(fence), live));
     }

@@ -1,17 +1,18 @@
 //! Transactions: which branch runs, and whether it is allowed.
 //!
-//! The whole path is decided before anything is written. The compares of the outer transaction come first, then
-//! those of each nested transaction in the branch that will run. All of them see the state before the
-//! transaction. Then every operation on the path is checked: keys that must exist, leases, and revisions to
-//! read. Only then does the branch run. So an operation that would fail leaves nothing half done.
+//! The whole path is decided before anything is written. The compares of the outer transaction come
+//! first, then those of each nested transaction in the branch that will run. All of them see the
+//! state before the transaction. Then every operation on the path is checked: keys that must exist,
+//! leases, and revisions to read. Only then does the branch run. So an operation that would fail
+//! leaves nothing half done.
 //!
 //! These quirks are the same as in etcd:
-//! - A compare of values is never true for a missing key. Other compares treat the numbers of a missing key as
-//!   0.
-//! - An operand of the wrong kind counts as zero or empty. An unknown relation is always true. If the target is
-//!   unknown, both sides are equal.
-//! - A range in a transaction may have a negative revision. This number is compared with the compact revision
-//!   (−1 if there is none), and after that it means "newest".
+//! - A compare of values is never true for a missing key. Other compares treat the numbers of a
+//!   missing key as 0.
+//! - An operand of the wrong kind counts as zero or empty. An unknown relation is always true. If
+//!   the target is unknown, both sides are equal.
+//! - A range in a transaction may have a negative revision. This number is compared with the
+//!   compact revision (−1 if there is none), and after that it means "newest".
 
 use std::cmp::Ordering;
 
@@ -42,8 +43,8 @@ pub(super) struct Path {
 pub(super) trait ReadViews {
     /// Returns a read view of the current state.
     fn read_view(&self) -> ReadView<'_, '_>;
-    /// Replaces the view by a new one of the same state. This comes after each batch of keys, because a view keeps old pages
-    /// in use.
+    /// Replaces the view by a new one of the same state. This comes after each batch of keys,
+    /// because a view keeps old pages in use.
     fn rest(&mut self);
 }
 
@@ -109,7 +110,8 @@ pub(super) fn check_range(
     Ok(())
 }
 
-/// Tells whether a compare is true for every key of its range. An empty range counts as a missing key.
+/// Tells whether a compare is true for every key of its range. An empty range counts as a missing
+/// key.
 fn holds(read_views: &mut dyn ReadViews, compare: &Compare) -> Result<bool, Corruption> {
     let (mut any, mut all) = (false, true);
     let mut after: Option<Bytes> = None;
@@ -210,8 +212,8 @@ impl Store {
     /// Runs a transaction that only reads. All reads see the same revision.
     ///
     /// # Errors
-    /// [`Rejection::FutureRevision`] or [`Rejection::Compacted`] for a range that cannot be read, and
-    /// [`Rejection::Damaged`].
+    /// [`Rejection::FutureRevision`] or [`Rejection::Compacted`] for a range that cannot be read,
+    /// and [`Rejection::Damaged`].
     ///
     /// # Panics
     /// If the transaction has a write. Such a transaction must go through the log.
@@ -219,7 +221,8 @@ impl Store {
         blocking(self.txn_in_mode(txn, ReadMode::Blocking))
     }
 
-    /// Like [`Store::txn_read_only`], but returns `None` if a read would first have to complete a deferred deletion.
+    /// Like [`Store::txn_read_only`], but returns `None` if a read would first have to complete a
+    /// deferred deletion.
     ///
     /// # Errors
     /// As [`Store::txn_read_only`].
@@ -233,8 +236,8 @@ impl Store {
             let published = self.inner.published();
             mode.permits(|| self.is_txn_deferred(txn))?;
             let (current, compact) = (published.revision, published.compact);
-            // The compares of single keys need only one view. Others begin under the lock, so that no compaction can come
-            // before them.
+            // The compares of single keys need only one view. Others begin under the lock, so that
+            // no compaction can come before them.
             let reading = (!txn.has_only_single_keys()).then(|| self.reading(current));
             let entered = self.inner.enter_with(published);
             let mut before = StateBefore { store: self, entered: Some(entered), at: current };
@@ -274,8 +277,8 @@ impl Store {
         Ok(TxnOutcome { revision: Revision(0), succeeded, compared, responses })
     }
 
-    /// Reads a range as if `current` were the current revision. If the range is long, or the response is already large, the
-    /// caller reads it later.
+    /// Reads a range as if `current` were the current revision. If the range is long, or the
+    /// response is already large, the caller reads it later.
     fn range_pinned(
         &self,
         request: &Range,

@@ -1,12 +1,13 @@
-//! Collects the changes of one log entry, or of a group of entries (`write/group.rs`), in one change set.
+//! Collects the changes of one log entry, or of a group of entries (`write/group.rs`), in one
+//! change set.
 //!
-//! A [`Writer`] buffers rows, new states of keys, and events. Its operations also read from the buffer, so a
-//! transaction sees its own writes. Nobody else sees anything before the change set is committed. A rejected
-//! operation removes everything that it had buffered.
+//! A [`Writer`] buffers rows, new states of keys, and events. Its operations also read from the
+//! buffer, so a transaction sees its own writes. Nobody else sees anything before the change set is
+//! committed. A rejected operation removes everything that it had buffered.
 //!
 //! Invariants
-//! - All changes of one entry have the same revision, which is the current one plus one. Their sub numbers
-//!   begin with 0.
+//! - All changes of one entry have the same revision, which is the current one plus one. Their sub
+//!   numbers begin with 0.
 //! - A rejected operation leaves the writer unchanged.
 //! - An entry that changes no key does not increase the revision.
 //! - Damage is not an outcome. If an entry meets damage, the writer halts the store. Otherwise,
@@ -75,7 +76,8 @@ pub struct LeaseChange {
 pub struct Finished {
     /// The writes. The machine adds its own.
     pub set: ChangeSet,
-    /// The events of the last entry, unless [`Writer::pause`] has returned them. Empty if no key changed.
+    /// The events of the last entry, unless [`Writer::pause`] has returned them. Empty if no key
+    /// changed.
     pub events: Vec<Event>,
     /// A lazily deleted range, whose events are not listed.
     pub lazily_deleted: Option<LazyDeleted>,
@@ -112,13 +114,14 @@ pub struct Writer<'s> {
 }
 
 impl Store {
-    /// Starts the writes of one entry. Only the thread that applies entries may call it, for one entry at a
-    /// time.
+    /// Starts the writes of one entry. Only the thread that applies entries may call it, for one
+    /// entry at a time.
     pub fn writer(&self, position: LogPosition) -> Writer<'_> {
         self.deferring_writer(position, &|_| None)
     }
 
-    /// As [`Store::writer`], but the last change of the entry may be a deletion whose work is deferred.
+    /// As [`Store::writer`], but the last change of the entry may be a deletion whose work is
+    /// deferred.
     pub fn deferring_writer<'s>(&'s self, position: LogPosition, defer: Defer<'s>) -> Writer<'s> {
         let entered = self.enter();
         Writer {
@@ -191,8 +194,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Deletes those of the keys that exist, in the given order, and returns their number. This is for the keys
-    /// of a lease, which the caller passes in byte order.
+    /// Deletes those of the keys that exist, in the given order, and returns their number. This is
+    /// for the keys of a lease, which the caller passes in byte order.
     pub fn delete_keys<'k>(&mut self, keys: impl IntoIterator<Item = &'k Bytes>) -> u64 {
         self.delete_each(keys).unwrap_or_else(|damage| {
             self.store.halt(damage);
@@ -219,7 +222,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Compacts the history below a revision. Readers notice this at once. The rows are removed later.
+    /// Compacts the history below a revision. Readers notice this at once. The rows are removed
+    /// later.
     pub fn compact(&mut self, revision: i64) -> Outcome {
         let compact = self.compaction.map_or(self.compact, |(now, _)| Some(now));
         if revision <= compact.map_or(-1, |compact| compact.0) {
@@ -233,8 +237,8 @@ impl Writer<'_> {
         Outcome::Compact { revision: self.revision() }
     }
 
-    /// Ends the writes of the entry. Returns its changes, its events and the data to publish. This also ends
-    /// the view of the writer.
+    /// Ends the writes of the entry. Returns its changes, its events and the data to publish. This
+    /// also ends the view of the writer.
     pub fn finish(mut self) -> Finished {
         let revision = self.revision();
         let changed = revision != self.group.base;
@@ -319,13 +323,14 @@ impl Writer<'_> {
             let gone = create.0 == 0 && *version == 0;
             assert!(
                 if *tombstone { gone } else { exists },
-                "key {key:?} has version {version} since {create} in row {id}, tombstone {tombstone}"
+                "key {key:?} has version {version} since {create} in row {id}, tombstone \
+                 {tombstone}"
             );
         }
     }
 
-    /// Returns the effect of this entry on the counts. The writer also maintains the buckets: it splits
-    /// buckets that are too large, or merges two small ones.
+    /// Returns the effect of this entry on the counts. The writer also maintains the buckets: it
+    /// splits buckets that are too large, or merges two small ones.
     fn counted(&mut self) -> Result<(Vec<counts::Change>, recent::Changes), Corruption> {
         let many = self.pending.keys.len() > BATCH_KEYS;
         if many {
@@ -344,7 +349,8 @@ impl Writer<'_> {
             published.counts.start_sweep();
         }
         let mut changes = published.counts.changes(deltas())?;
-        // The maintenance of the buckets reads their keys, and nobody should wait for a deferred deletion.
+        // The maintenance of the buckets reads their keys, and nobody should wait for a deferred
+        // deletion.
         if self.store.storage().unfinished() > 0 {
             return Ok((changes, recent));
         }
@@ -397,9 +403,11 @@ impl Writer<'_> {
         }
     }
 
-    /// Drops the view and opens a new one. Both show the same state, because only this writer changes it.
+    /// Drops the view and opens a new one. Both show the same state, because only this writer
+    /// changes it.
     ///
-    /// An entry that reads many keys calls this after each batch of them, because a view keeps old pages in use.
+    /// An entry that reads many keys calls this after each batch of them, because a view keeps old
+    /// pages in use.
     fn rest(&mut self) {
         self.view = None;
         self.view = Some(self.store.storage().view());
@@ -415,7 +423,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes a key. If `reads_prev` is set, it returns the previous state to a waiting client that has asked for it.
+    /// Writes a key. If `reads_prev` is set, it returns the previous state to a waiting client that
+    /// has asked for it.
     fn do_put(&mut self, put: &Put, reads_prev: bool) -> Result<Option<KeyValue>, Failure> {
         let prev_kv = put.prev_kv && reads_prev && self.allowance.is_some();
         if put.key.is_empty() {
@@ -537,7 +546,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Buffers the row and the event of a change. Returns the key and its new state, which the caller has to buffer.
+    /// Buffers the row and the event of a change. Returns the key and its new state, which the
+    /// caller has to buffer.
     fn change(
         &mut self,
         old: Option<&KeyState>,
@@ -549,7 +559,8 @@ impl Writer<'_> {
         let id = RowId::new(main, sub);
         let prev = old.map(|old| old.id);
         let (row, fields, state) = next_row(id, old, tombstone, &kv, &mut self.buf)?;
-        // From here on, use the row's copy of the key, so that the buffer of the entry can be freed.
+        // From here on, use the row's copy of the key, so that the buffer of the entry can be
+        // freed.
         let key = row.slice(fields.key);
         let value = if fields.value.is_empty() { Bytes::new() } else { row.slice(fields.value) };
         self.events.push(if tombstone {
@@ -562,7 +573,8 @@ impl Writer<'_> {
     }
 }
 
-/// Encodes the next row of a key, as [`codec::encode_next_row`] does. The newest row of the key must be older.
+/// Encodes the next row of a key, as [`codec::encode_next_row`] does. The newest row of the key
+/// must be older.
 fn next_row(
     id: RowId,
     old: Option<&KeyState>,
@@ -621,8 +633,8 @@ fn check_lease(put: &Put, leases: &dyn LeaseLookup) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks a put before its transaction runs. In a transaction, the missing key is reported before the missing
-/// lease.
+/// Checks a put before its transaction runs. In a transaction, the missing key is reported before
+/// the missing lease.
 fn check_put(
     read_view: &ReadView<'_, '_>,
     put: &Put,

@@ -1,12 +1,14 @@
-//! Fills a new store from a snapshot of a peer, from a backup, or from another store that is being compacted.
+//! Fills a new store from a snapshot of a peer, from a backup, or from another store that is being
+//! compacted.
 //!
-//! The data goes to a separate directory in transactions of limited size. Until the load is finished, the store
-//! contains a mark, and opening it returns [`StorageError::Incomplete`]. The last transaction removes the mark
-//! and writes the applied position.
+//! The data goes to a separate directory in transactions of limited size. Until the load is
+//! finished, the store contains a mark, and opening it returns [`StorageError::Incomplete`]. The
+//! last transaction removes the mark and writes the applied position.
 //!
-//! LMDB syncs only the last transaction, which covers all earlier ones. Nobody opens an unfinished store after a crash, so
-//! it may be damaged then. The disk writes the pages of each transaction while the next one is prepared. A busy log on the same
-//! disk would wait for them: 9 to 18 ms instead of 2 to 5 ms. So a load beside such a log writes them in small steps.
+//! LMDB syncs only the last transaction, which covers all earlier ones. Nobody opens an unfinished
+//! store after a crash, so it may be damaged then. The disk writes the pages of each transaction
+//! while the next one is prepared. A busy log on the same disk would wait for them: 9 to 18 ms
+//! instead of 2 to 5 ms. So a load beside such a log writes them in small steps.
 //!
 //! A load that must survive a restart makes *checkpoints*. From the first one on, each transaction
 //! is synced, and the caller decides where it ends. The mark then says how far the load has come.
@@ -23,8 +25,8 @@ use super::overlay::{Memtable, Write, check_write};
 use super::schema::{META_LOADED, META_LOADING, Table};
 use super::{SentBlock, Storage, StorageOptions};
 
-/// A store that is being filled. If it is dropped before it is finished, the caller has to delete its
-/// directory.
+/// A store that is being filled. If it is dropped before it is finished, the caller has to delete
+/// its directory.
 pub struct BulkLoader {
     storage: Storage,
     /// The data that is not written yet.
@@ -39,7 +41,8 @@ pub struct BulkLoader {
     unsynced: bool,
     /// Whether clients wait for a log on the same disk.
     pub(super) is_beside_log: bool,
-    /// The keys that were added to [`Table::Keys`]. Most rows are the first of their key, and this saves their lookups.
+    /// The keys that were added to [`Table::Keys`]. Most rows are the first of their key, and this
+    /// saves their lookups.
     seen: Option<BloomFilter>,
     /// Whether an earlier loader has added keys, which `seen` lacks.
     is_resumed: bool,
@@ -129,7 +132,8 @@ impl BulkLoader {
         self
     }
 
-    /// Adds a write. If a key is written twice, the later write wins. Ascending keys are the fastest.
+    /// Adds a write. If a key is written twice, the later write wins. Ascending keys are the
+    /// fastest.
     ///
     /// The data comes from outside, so an invalid write is an error, not a panic.
     pub fn add(&mut self, write: Write) -> Result<(), StorageError> {
@@ -212,8 +216,8 @@ impl BulkLoader {
         Ok(view.try_scan(Table::Rows, only, only).next().transpose()?.is_some())
     }
 
-    /// Writes the collected data. Returns the unfinished store, so that the caller can read the data that it
-    /// has added.
+    /// Writes the collected data. Returns the unfinished store, so that the caller can read the
+    /// data that it has added.
     pub fn written(&mut self) -> Result<&Storage, StorageError> {
         self.write(|_| ())?;
         Ok(&self.storage)

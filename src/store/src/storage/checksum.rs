@@ -1,12 +1,14 @@
-//! The checksum at the end of a physical row. LMDB has no checksums, and a disk can return wrong data.
+//! The checksum at the end of a physical row. LMDB has no checksums, and a disk can return wrong
+//! data.
 //!
 //! ```text
 //! value | CRC-32C over: the table's number, the physical key, the value   (little-endian)
 //! ```
-//! - All rows have a checksum, except those that `mvcc` writes to [`Table::Rows`], [`Table::Keys`] and
-//!   [`Table::Counts`] under short keys. These have a checksum of their own, which `mvcc` verifies when it
-//!   decodes them. They are read so often that a second checksum would be too expensive. A row of long keys
-//!   (see `long_keys.rs`) has a checksum in every table, because `mvcc` does not know its format.
+//! - All rows have a checksum, except those that `mvcc` writes to [`Table::Rows`], [`Table::Keys`]
+//!   and [`Table::Counts`] under short keys. These have a checksum of their own, which `mvcc`
+//!   verifies when it decodes them. They are read so often that a second checksum would be too
+//!   expensive. A row of long keys (see `long_keys.rs`) has a checksum in every table, because
+//!   `mvcc` does not know its format.
 //! - The checksum covers the table and the key, so a row in the wrong place is invalid.
 //! - The checksum is at the end. So a reader can borrow the value directly from LMDB's map.
 
@@ -21,7 +23,8 @@ fn checksum(table: Table, key: &[u8], value: &[u8]) -> [u8; LEN] {
     crc32c::crc32c_append(crc, value).to_le_bytes()
 }
 
-/// Tells whether a row without a checksum is intact. `mvcc` begins its value with a CRC-32C of the key and the rest of the value.
+/// Tells whether a row without a checksum is intact. `mvcc` begins its value with a CRC-32C of the
+/// key and the rest of the value.
 pub(super) fn has_own_checksum(key: &[u8], stored: &[u8]) -> bool {
     stored.split_first_chunk::<LEN>().is_some_and(|(found, rest)| {
         *found == crc32c::crc32c_append(crc32c::crc32c(key), rest).to_le_bytes()

@@ -1,23 +1,25 @@
 //! Writes that are computed later.
 //!
-//! The deletion of many keys writes a row for each of them, and no other entry should wait for that. All these rows follow
-//! from the state before the deletion. So a change set may have a *deferred* part. It only says which parts of the tables
-//! change, and has a function that computes the writes:
+//! The deletion of many keys writes a row for each of them, and no other entry should wait for
+//! that. All these rows follow from the state before the deletion. So a change set may have a
+//! *deferred* part. It only says which parts of the tables change, and has a function that computes
+//! the writes:
 //!
 //! ```text
 //!   view ──→ [ …, 1 MB, deferred, the rest of its change set, new ]
 //!                        └─→ parts of tables + function + the state before
 //! ```
 //!
-//! The first reader that needs one of these writes computes all of them. If there is none, the worker does it before it
-//! stores them.
+//! The first reader that needs one of these writes computes all of them. If there is none, the
+//! worker does it before it stores them.
 //!
 //! Invariants:
-//! - The writes depend only on the state before the change set. So it does not matter who computes them, and when.
+//! - The writes depend only on the state before the change set. So it does not matter who computes
+//!   them, and when.
 //! - All writes are within the stated parts. So a read of anything else does not wait.
 //!
-//! NB: A thread on which others depend must not read such a part. It asks [`Storage::is_deferred`](super::Storage) at the
-//! moment of its view.
+//! NB: A thread on which others depend must not read such a part. It asks
+//! [`Storage::is_deferred`](super::Storage) at the moment of its view.
 
 use std::fmt;
 use std::ops::Bound;

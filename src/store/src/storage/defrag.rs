@@ -1,10 +1,12 @@
 //! Defragmentation: a compact copy replaces the store while the store is in use.
 //!
-//! LMDB uses free pages again but never returns them, so its file does not shrink. A copy has no free pages.
+//! LMDB uses free pages again but never returns them, so its file does not shrink. A copy has no
+//! free pages.
 //!
-//! **How it works.** The copy is a new environment in a directory of its own. It is filled piece by piece, in the order
-//! of the tables and keys. The *cursor* is the last copied key. Between two pieces, the store writes its batches as
-//! always. They belong to the copy as well, so it also gets their changes:
+//! **How it works.** The copy is a new environment in a directory of its own. It is filled piece by
+//! piece, in the order of the tables and keys. The *cursor* is the last copied key. Between two
+//! pieces, the store writes its batches as always. They belong to the copy as well, so it also gets
+//! their changes:
 //! - Changes up to the cursor are written to the copy, together with the next piece.
 //! - Changes behind the cursor are not needed. A later piece reads them from the store.
 //!
@@ -12,24 +14,28 @@
 //!   store:   piece | batch | piece | batch | … | last batches, then the switch
 //!   copy:    piece |       | piece + changes up to the cursor | …
 //! ```
-//! When the cursor is behind the last key, one job writes the last changes, switches the generation on disk
-//! (`generations.rs`), and exchanges the environment under the overlay.
+//! When the cursor is behind the last key, one job writes the last changes, switches the generation
+//! on disk (`generations.rs`), and exchanges the environment under the overlay.
 //!
 //! **Invariants**
-//! - The worker that runs the flush jobs also runs every function here. So no commit comes between the last changes
-//!   and the switch.
-//! - The copy stands at the position of the store's last commit when the switch begins. So a restart finds the same
-//!   entries in the old generation and in the new one, and the log has all entries behind them.
-//! - The copy cannot be opened before it is complete. It has the mark of an unfinished load until its last commit.
-//! - If the copy fails, the store continues without it. Only a failed switch stops the store, because nobody knows
-//!   which generation a restart would find.
-//! - A snapshot that is being installed ends the copy ([`Storage::end_copy`]), and no new one begins until it is in
-//!   use. Otherwise, the copy of the old store could replace the installed one.
+//! - The worker that runs the flush jobs also runs every function here. So no commit comes between
+//!   the last changes and the switch.
+//! - The copy stands at the position of the store's last commit when the switch begins. So a
+//!   restart finds the same entries in the old generation and in the new one, and the log has all
+//!   entries behind them.
+//! - The copy cannot be opened before it is complete. It has the mark of an unfinished load until
+//!   its last commit.
+//! - If the copy fails, the store continues without it. Only a failed switch stops the store,
+//!   because nobody knows which generation a restart would find.
+//! - A snapshot that is being installed ends the copy ([`Storage::end_copy`]), and no new one
+//!   begins until it is in use. Otherwise, the copy of the old store could replace the installed
+//!   one.
 //! - Each row is verified before it is copied.
 //! - The copy has as many rows as the store. This finds rows that a damaged page hides from a scan.
 //!
-//! **Cost.** Only the swap of the environments takes the lock that readers and writers need, for a few pointers. A piece
-//! is at least twice as large as the changes since the last one, so the copy ends however much is written.
+//! **Cost.** Only the swap of the environments takes the lock that readers and writers need, for a
+//! few pointers. A piece is at least twice as large as the changes since the last one, so the copy
+//! ends however much is written.
 
 use std::io;
 use std::ops::Bound;
@@ -180,8 +186,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Copies about `bytes_max` bytes, or more if much was written since the last piece. After an error, there is no copy
-    /// any more.
+    /// Copies about `bytes_max` bytes, or more if much was written since the last piece. After an
+    /// error, there is no copy any more.
     pub fn copy_piece(&self, bytes_max: usize) -> Result<Copied, StorageError> {
         self.shared.check_poison()?;
         if self.repack_for_copy().inspect_err(|_| self.abandon_copy())? {
@@ -218,10 +224,11 @@ impl Storage {
         Ok(next.is_some())
     }
 
-    /// Replaces the store with its complete copy. `prepare` and `switch` must make the directory of the copy the current
-    /// generation. A failure of `prepare` changes nothing.
+    /// Replaces the store with its complete copy. `prepare` and `switch` must make the directory of
+    /// the copy the current generation. A failure of `prepare` changes nothing.
     ///
-    /// Returns an object to wait until the old environment is closed. Its directory may be deleted then.
+    /// Returns an object to wait until the old environment is closed. Its directory may be deleted
+    /// then.
     ///
     /// # Panics
     /// If the copy is not complete.
@@ -259,12 +266,14 @@ impl Storage {
         Ok(self.replace_lmdb(copy))
     }
 
-    /// Gives up an unfinished copy, if there is one. The caller deletes its directory when it is closed.
+    /// Gives up an unfinished copy, if there is one. The caller deletes its directory when it is
+    /// closed.
     pub fn abandon_copy(&self) {
         drop(self.shared.defrag().take());
     }
 
-    /// Ends the copy, because another store will replace this one. There is no new copy before [`Storage::install`].
+    /// Ends the copy, because another store will replace this one. There is no new copy before
+    /// [`Storage::install`].
     pub fn end_copy(&self) {
         *self.shared.defrag() = Defrag::Barred;
     }

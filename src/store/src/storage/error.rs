@@ -75,7 +75,8 @@ pub enum StorageError {
     },
     /// The store has another format version.
     #[error(
-        "the store in {} has format version {found}, which this program does not support. Start the release that wrote it",
+        "the store in {} has format version {found}, which this program does not support. Start \
+         the release that wrote it",
         dir.display()
     )]
     Version {
@@ -106,14 +107,14 @@ pub enum StorageError {
     Corruption(String),
     /// The store has used its whole reserved address space.
     #[error(
-        "the store has used all addresses that were reserved for it; start again without a limit on the \
-         address space of the process (`ulimit -v`, `LimitAS=`), or with a higher one"
+        "the store has used all addresses that were reserved for it; start again without a limit \
+         on the address space of the process (`ulimit -v`, `LimitAS=`), or with a higher one"
     )]
     MapFull,
     /// The process has too few addresses for a store.
     #[error(
-        "a store needs {needed} bytes of address space, and the process has fewer; raise its limit \
-         (`ulimit -v`, `LimitAS=`)"
+        "a store needs {needed} bytes of address space, and the process has fewer; raise its \
+         limit (`ulimit -v`, `LimitAS=`)"
     )]
     AddressSpace {
         /// The address space that this store needs, or the smallest one for any store.
@@ -125,8 +126,8 @@ pub enum StorageError {
     /// Another error of LMDB.
     #[error("LMDB: {0}")]
     Engine(String),
-    /// An earlier write failed. Only a restart can find out what is on disk, so the store rejects all writes
-    /// until then.
+    /// An earlier write failed. Only a restart can find out what is on disk, so the store rejects
+    /// all writes until then.
     #[error("the store rejects all writes after an earlier failure: {0}")]
     Poisoned(String),
 }

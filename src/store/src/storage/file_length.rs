@@ -1,13 +1,16 @@
 //! Finds out whether LMDB's file was cut off.
 //!
-//! LMDB maps its file into memory and reads every page there. If the file ends before a page, the kernel ends the process with
-//! a signal (SIGBUS). So a store checks the length before it opens the file.
+//! LMDB maps its file into memory and reads every page there. If the file ends before a page, the
+//! kernel ends the process with a signal (SIGBUS). So a store checks the length before it opens the
+//! file.
 //!
-//! The newer meta page states the number of pages. A complete file can still be shorter. One transaction may take pages from
-//! the end and free them again, and LMDB does not write such pages. They are in its list of free pages, and LMDB never reads
-//! them. So if pages are missing, this module looks for them in that list.
+//! The newer meta page states the number of pages. A complete file can still be shorter. One
+//! transaction may take pages from the end and free them again, and LMDB does not write such pages.
+//! They are in its list of free pages, and LMDB never reads them. So if pages are missing, this
+//! module looks for them in that list.
 //!
-//! The forms are those of LMDB for 64-bit machines, with the byte order of the machine. On other machines, nothing is checked.
+//! The forms are those of LMDB for 64-bit machines, with the byte order of the machine. On other
+//! machines, nothing is checked.
 //!
 //! ```text
 //!   page      number u64, 2 bytes, flags u16, end of the offsets u16, 2 bytes; then an offset u16 for each node
@@ -106,7 +109,8 @@ impl Meta {
         self.pages.saturating_mul(self.page_bytes)
     }
 
-    /// Counts the free pages from a page on. Returns `None` if the list of free pages is incomplete or damaged.
+    /// Counts the free pages from a page on. Returns `None` if the list of free pages is incomplete
+    /// or damaged.
     fn free_pages(&self, file: &File, first: u64) -> Option<u64> {
         let (mut found, mut unread) = (0, self.pages);
         let mut next = Vec::from_iter(Some(self.free_root).filter(|&root| root != NO_PAGE));
@@ -233,7 +237,8 @@ mod tests {
         let change = |change: fn(&mut crate::storage::WriteTxn<'_>)| {
             storage.maintenance(change).expect("written");
         };
-        // Each commit leaves a few free pages for later ones. A large value does not fit between them.
+        // Each commit leaves a few free pages for later ones. A large value does not fit between
+        // them.
         for _ in 0..5 {
             change(|txn| txn.put(Table::Keys, b"small", b"1"));
         }

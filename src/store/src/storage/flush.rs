@@ -12,8 +12,8 @@ use super::{Committed, OpenStore, WriteTxn};
 
 /// Writes one closed batch. Run it on the worker that owns all write transactions.
 ///
-/// If the job is dropped before it has run, its batch stays in the overlay, and no later batch begins. Reads
-/// are still correct. This happens only when the node stops.
+/// If the job is dropped before it has run, its batch stays in the overlay, and no later batch
+/// begins. Reads are still correct. This happens only when the node stops.
 pub struct FlushJob {
     shared: Arc<OpenStore>,
     batch: Layers,
@@ -32,15 +32,16 @@ impl FlushJob {
         self.position
     }
 
-    /// Writes the batch and its applied position in one synced transaction. Then it removes the batch from the
-    /// overlay. After an error, nothing of the batch is stored, and the store rejects all further writes.
+    /// Writes the batch and its applied position in one synced transaction. Then it removes the
+    /// batch from the overlay. After an error, nothing of the batch is stored, and the store
+    /// rejects all further writes.
     pub fn run(self) -> Result<LogPosition, StorageError> {
         self.shared.check_poison()?;
         let (lmdb, previous) = {
             let state = self.shared.read();
             if !state.overlay.is_frozen(&self.batch) {
-                // Another store was installed after this batch began, so the batch belongs to a store that is
-                // gone.
+                // Another store was installed after this batch began, so the batch belongs to a
+                // store that is gone.
                 return Ok(self.position);
             }
             (state.lmdb.clone(), state.durable)

@@ -1,19 +1,22 @@
-//! Stores which of several directories contains the current store, and switches atomically from one to another.
+//! Stores which of several directories contains the current store, and switches atomically from one
+//! to another.
 //!
 //! ```text
 //! store/CURRENT               the name of the current generation, with a checksum
 //! store/0000000000000003/     an LMDB environment
 //! store/0000000000000004/     an environment that is being filled, or an old one after a switch
 //! ```
-//! A snapshot, a backup or a compacted copy is built in a directory of its own and made durable there. Then a
-//! rename replaces `CURRENT`. After a crash at any point, either the old or the new generation is current.
-//! Other generations are deleted at the next start, or when the caller has closed the old environment.
-//! An unfinished generation with a *label* survives a start, because its transfer can be continued.
+//! A snapshot, a backup or a compacted copy is built in a directory of its own and made durable
+//! there. Then a rename replaces `CURRENT`. After a crash at any point, either the old or the new
+//! generation is current. Other generations are deleted at the next start, or when the caller has
+//! closed the old environment. An unfinished generation with a *label* survives a start, because
+//! its transfer can be continued.
 //!
-//! The functions keep no state. A directory belongs to one member, and the member does one switch at a time.
+//! The functions keep no state. A directory belongs to one member, and the member does one switch
+//! at a time.
 //!
-//! NB: Without `CURRENT`, nothing is deleted. Either the first generation was never finished, or the file was
-//! lost. Only the caller knows whether there should be a store.
+//! NB: Without `CURRENT`, nothing is deleted. Either the first generation was never finished, or
+//! the file was lost. Only the caller knows whether there should be a store.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -54,8 +57,8 @@ pub fn peek(disk: &dyn Disk, dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(read_current(disk, dir)?.map(|number| path(dir, number)))
 }
 
-/// Creates an empty directory for a new generation, and its parent if necessary. If the directory above is new
-/// too, the caller has to make it durable.
+/// Creates an empty directory for a new generation, and its parent if necessary. If the directory
+/// above is new too, the caller has to make it durable.
 pub fn fresh(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     disk.create_dir_all(dir)?;
     let mut number = list(disk, dir)?.last().map_or(1, |last| last + 1);
@@ -63,15 +66,16 @@ pub fn fresh(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
         let path = path(dir, number);
         match disk.create_dir(&path) {
             Ok(()) => return Ok(path),
-            // A snapshot may arrive while the store is being defragmented, and both need a directory.
+            // A snapshot may arrive while the store is being defragmented, and both need a
+            // directory.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Makes a generation the current one. Its files must be durable. A restart then uses the new generation, and
-/// the old one stays on disk until it is deleted.
+/// Makes a generation the current one. Its files must be durable. A restart then uses the new
+/// generation, and the old one stays on disk until it is deleted.
 pub fn switch(disk: &dyn Disk, dir: &Path, to: &Path) -> io::Result<()> {
     prepare(disk, dir, to)?;
     switch_prepared(disk, dir)
@@ -88,7 +92,8 @@ pub fn prepare(disk: &dyn Disk, dir: &Path, to: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Makes the prepared generation the current one. If this fails, only a restart can find out which one is current.
+/// Makes the prepared generation the current one. If this fails, only a restart can find out which
+/// one is current.
 pub fn switch_prepared(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.rename(&dir.join(NEXT), &dir.join(CURRENT))?;
     disk.sync_dir(dir)

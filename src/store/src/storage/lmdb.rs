@@ -1,43 +1,48 @@
 //! Stores the tables in LMDB. Only this module and `neighbours.rs` use heed.
 //!
-//! One directory is one LMDB environment, and each [`Table`] is one LMDB database in it. Every commit is
-//! synced. LMDB's pages have no checksums, and LMDB chooses between its two meta pages by their transaction
-//! numbers. Without a sync, a power loss could therefore leave a root that refers to pages that were never
-//! written. There are two exceptions. [`StorageOptions::unsynced`] turns syncs off, for clusters whose data may be lost. A store that
-//! is being filled syncs only its last commit (`bulk.rs`).
+//! One directory is one LMDB environment, and each [`Table`] is one LMDB database in it. Every
+//! commit is synced. LMDB's pages have no checksums, and LMDB chooses between its two meta pages by
+//! their transaction numbers. Without a sync, a power loss could therefore leave a root that refers
+//! to pages that were never written. There are two exceptions. [`StorageOptions::unsynced`] turns
+//! syncs off, for clusters whose data may be lost. A store that is being filled syncs only its last
+//! commit (`bulk.rs`).
 //!
-//! **Long keys.** LMDB's keys have at most 511 bytes, but logical keys have no limit. A logical key of up to
-//! 510 bytes is its own physical key. Several longer keys share a row (`long_keys.rs`), whose physical key is
-//! their first 511 bytes.
+//! **Long keys.** LMDB's keys have at most 511 bytes, but logical keys have no limit. A logical key
+//! of up to 510 bytes is its own physical key. Several longer keys share a row (`long_keys.rs`),
+//! whose physical key is their first 511 bytes.
 //!
-//! This keeps the order. A short key that is the beginning of long keys has fewer than 511 bytes, so it sorts
-//! before their row. Any other short key differs from the long keys within its own length. Reads and scans only
-//! show logical keys.
+//! This keeps the order. A short key that is the beginning of long keys has fewer than 511 bytes,
+//! so it sorts before their row. Any other short key differs from the long keys within its own
+//! length. Reads and scans only show logical keys.
 //!
-//! **Damage.** Rows get a checksum when they are written, and it is verified when they are read (`checksum.rs` says
-//! which rows). Three more checks find rows that are missing or outdated:
-//! - Opening a store verifies that no page has two owners, and that the branch pages are intact (`pages.rs`).
-//! - A lookup that finds nothing, the ends of a scan, and a write verify the rows next to them (`neighbours.rs`).
-//! - A scan verifies each page that it enters, and that keys are strictly ascending. A scan of a whole table or
-//!   layer also compares the number of rows with the stated one.
+//! **Damage.** Rows get a checksum when they are written, and it is verified when they are read
+//! (`checksum.rs` says which rows). Three more checks find rows that are missing or outdated:
+//! - Opening a store verifies that no page has two owners, and that the branch pages are intact
+//!   (`pages.rs`).
+//! - A lookup that finds nothing, the ends of a scan, and a write verify the rows next to them
+//!   (`neighbours.rs`).
+//! - A scan verifies each page that it enters, and that keys are strictly ascending. A scan of a
+//!   whole table or layer also compares the number of rows with the stated one.
 //!
 //! These cases remain:
-//! - The structure of a branch page or of the free list is damaged while the store is open. The next start notices it.
-//! - The offset of a row in a leaf leads to an old copy of the same row, and a lookup finds that copy. Scans and writes
-//!   notice it, and so does a start if the table is small.
+//! - The structure of a branch page or of the free list is damaged while the store is open. The
+//!   next start notices it.
+//! - The offset of a row in a leaf leads to an old copy of the same row, and a lookup finds that
+//!   copy. Scans and writes notice it, and so does a start if the table is small.
 //! - The disk loses a write, so that a page is old but consistent in itself. No single read notices
 //!   that, but `lmdb/digests.rs` and `machine/verify.rs` do.
 //! - A damaged offset leads outside the file, which kills the process with a signal.
 //!
-//! **Read transactions** are pooled, because beginning one costs more than a lookup. A pooled transaction sees
-//! the newest commit. When a new commit becomes visible, [`Lmdb::forget_old_readers`] empties the pool. So an
-//! idle transaction never keeps old pages in use.
+//! **Read transactions** are pooled, because beginning one costs more than a lookup. A pooled
+//! transaction sees the newest commit. When a new commit becomes visible,
+//! [`Lmdb::forget_old_readers`] empties the pool. So an idle transaction never keeps old pages in
+//! use.
 //!
 //! Invariants:
-//! - One call on one thread begins, uses and commits a write transaction. (If another thread commits it, LMDB
-//!   reports success, but all later write transactions hang.)
-//! - A borrowed key or value does not outlive its transaction. Data that was borrowed from a write transaction
-//!   is never passed back to it as an argument.
+//! - One call on one thread begins, uses and commits a write transaction. (If another thread
+//!   commits it, LMDB reports success, but all later write transactions hang.)
+//! - A borrowed key or value does not outlive its transaction. Data that was borrowed from a write
+//!   transaction is never passed back to it as an argument.
 #![allow(unsafe_code)]
 
 mod cursor;
@@ -70,7 +75,8 @@ use super::pages::Trees;
 use super::schema::Table;
 use super::writeback::{begin_writeback, writeback};
 
-/// The longest logical key that is its own physical key. LMDB's longest physical key has one byte more.
+/// The longest logical key that is its own physical key. LMDB's longest physical key has one byte
+/// more.
 const PLAIN_KEY_MAX: usize = ROW_KEY_MAX - 1;
 
 /// The name of the database for the layers of the long keys of all tables.
@@ -97,9 +103,11 @@ pub(super) struct Lmdb {
     pool: Mutex<Pool>,
     /// The number of read transactions, with the idle ones.
     begun: Arc<AtomicUsize>,
-    /// The size of the [`INDEXES`] and of the layers of long keys, at the last call of [`Lmdb::used_bytes`].
+    /// The size of the [`INDEXES`] and of the layers of long keys, at the last call of
+    /// [`Lmdb::used_bytes`].
     index_bytes: AtomicUsize,
-    /// Whether the kernel's read-ahead is off. Then large values and scans of the history ask for their pages.
+    /// Whether the kernel's read-ahead is off. Then large values and scans of the history ask for
+    /// their pages.
     is_random: AtomicBool,
 }
 
@@ -127,14 +135,16 @@ impl Map {
         let txn = env.read_txn()?;
         if let Some((key, _)) = meta.first(&txn)? {
             let page = key.as_ptr().map_addr(|at| at & !(page_bytes - 1));
-            // SAFETY: a read transaction returns keys in the map, and the map consists of whole, aligned pages.
+            // SAFETY: a read transaction returns keys in the map, and the map consists of whole,
+            // aligned pages.
             let number = unsafe { page.cast::<usize>().read_unaligned() };
             (map.start, map.len) = (page.addr() - number * page_bytes, env.info().map_size);
         }
         Ok(map)
     }
 
-    /// Starts to read the pages of a value, and at least `bytes_min` from its beginning. Returns their addresses.
+    /// Starts to read the pages of a value, and at least `bytes_min` from its beginning. Returns
+    /// their addresses.
     fn read_ahead(self, value: &[u8], bytes_min: usize) -> Range<usize> {
         let start = value.as_ptr().addr();
         let ahead = start - start % machine_page_bytes()..start + value.len().max(bytes_min);
@@ -145,7 +155,8 @@ impl Map {
         ahead
     }
 
-    /// Gives the kernel advice about reading a part of the map. A failure only costs time, so it is ignored.
+    /// Gives the kernel advice about reading a part of the map. A failure only costs time, so it is
+    /// ignored.
     fn advise(self, address: usize, len: usize, advice: libc::c_int) {
         let offset = address.wrapping_sub(self.start);
         if offset < self.len {
@@ -160,8 +171,8 @@ impl Map {
         }
     }
 
-    /// Returns the number and the bytes of the page that contains a key from LMDB. Returns `None` if the key is not in
-    /// the map, because a write transaction has changed its page.
+    /// Returns the number and the bytes of the page that contains a key from LMDB. Returns `None`
+    /// if the key is not in the map, because a write transaction has changed its page.
     #[inline]
     pub(super) fn page_of(self, key: &[u8]) -> Option<(u64, &[u8])> {
         let offset = key.as_ptr().addr().wrapping_sub(self.start);
@@ -170,7 +181,8 @@ impl Map {
         }
         let number = offset >> self.page_shift;
         let page = key.as_ptr().with_addr(self.start + (number << self.page_shift));
-        // SAFETY: the page is in the map, and LMDB does not change it while a key in it is borrowed.
+        // SAFETY: the page is in the map, and LMDB does not change it while a key in it is
+        // borrowed.
         Some((number as u64, unsafe { std::slice::from_raw_parts(page, 1 << self.page_shift) }))
     }
 }
@@ -234,11 +246,12 @@ impl Lmdb {
         options.map_size(map_bytes).max_readers(asked.max_readers);
         options.max_dbs(u32::try_from(Table::COUNT).expect("a handful of tables") + 1);
         if asked.unsynced {
-            // SAFETY: the flag only weakens durability. It does not affect any other memory or file.
+            // SAFETY: the flag only weakens durability. It does not affect any other memory or
+            // file.
             unsafe { options.flags(EnvFlags::NO_SYNC) };
         }
-        // SAFETY: only LMDB changes the files of the environment, because the caller holds the lock on the data
-        // directory, and heed refuses to open a path twice in one process.
+        // SAFETY: only LMDB changes the files of the environment, because the caller holds the lock
+        // on the data directory, and heed refuses to open a path twice in one process.
         let env = unsafe { options.open(dir) }.map_err(|e| open_error(dir, map_bytes, e))?;
         if env.max_key_size() != ROW_KEY_MAX {
             return Err(StorageError::Engine(format!(
@@ -246,7 +259,8 @@ impl Lmdb {
                 env.max_key_size()
             )));
         }
-        // A reader whose process was killed keeps its slot and its pages in use until they are released here.
+        // A reader whose process was killed keeps its slot and its pages in use until they are
+        // released here.
         env.clear_stale_readers()?;
         if env.unnamed_database_stat().entries == 0 {
             return Ok(Found::Empty(Blank { env, opaque_rows: asked.opaque_rows }));
@@ -330,7 +344,8 @@ impl Lmdb {
 
     /// Returns a read transaction for the newest commit.
     pub(super) fn new_reader(&self) -> Result<ReadTxn, StorageError> {
-        // Reads the number first. So if a commit is announced meanwhile, the transaction will not return to the pool.
+        // Reads the number first. So if a commit is announced meanwhile, the transaction will not
+        // return to the pool.
         let commits = self.pool().commits;
         let txn = self.env.clone().static_read_txn()?;
         Ok(ReadTxn { memo: OnceCell::new(), txn, commits, _begun: Begun::new(&self.begun) })
@@ -342,7 +357,8 @@ impl Lmdb {
         self.begun.load(Ordering::Relaxed).saturating_sub(idle)
     }
 
-    /// Puts a read transaction back into the pool, or ends it if a commit was announced since it began.
+    /// Puts a read transaction back into the pool, or ends it if a commit was announced since it
+    /// began.
     pub(super) fn give_back(&self, txn: ReadTxn) {
         let mut pool = self.pool();
         assert!(txn.commits <= pool.commits, "a reader of another environment is returned");
@@ -463,7 +479,8 @@ impl Lmdb {
         Ok(self.db(table).len(&txn)?)
     }
 
-    /// Returns the bytes of the pages in use, which count for the quota. Free pages in the file do not count.
+    /// Returns the bytes of the pages in use, which count for the quota. Free pages in the file do
+    /// not count.
     pub(super) fn used_bytes(&self) -> Result<u64, StorageError> {
         let txn = self.env.read_txn()?;
         let mut pages = 2; // LMDB's own two meta pages.
@@ -495,15 +512,17 @@ impl Lmdb {
         }
     }
 
-    /// Determines whether commits wait for the disk. Without that, a power loss may destroy the store. Nobody else may use
-    /// the store during this call.
+    /// Determines whether commits wait for the disk. Without that, a power loss may destroy the
+    /// store. Nobody else may use the store during this call.
     pub(super) fn sync_commits(&self, synced: bool) -> Result<(), StorageError> {
         let mode = if synced { FlagSetMode::Disable } else { FlagSetMode::Enable };
-        // SAFETY: the flag only weakens durability, and the caller makes sure that no other thread changes flags.
+        // SAFETY: the flag only weakens durability, and the caller makes sure that no other thread
+        // changes flags.
         Ok(unsafe { self.env.set_flags(EnvFlags::NO_SYNC, mode) }?)
     }
 
-    /// Writes the changed pages to the disk: in small steps, or else in the background. See `writeback.rs`.
+    /// Writes the changed pages to the disk: in small steps, or else in the background. See
+    /// `writeback.rs`.
     pub(super) fn writeback(&self, is_stepwise: bool) {
         if let Ok(file) = std::fs::File::open(super::data_file(self.dir())) {
             if is_stepwise { writeback(&file) } else { begin_writeback(&file) }
@@ -537,7 +556,8 @@ impl Lmdb {
         outlive_views(|| Arc::strong_count(&self) > 1);
     }
 
-    /// Returns an object to wait until the environment is closed. That happens when its last user drops it.
+    /// Returns an object to wait until the environment is closed. That happens when its last user
+    /// drops it.
     pub(super) fn closing(&self) -> Closing {
         Closing(self.env.clone().prepare_for_closing())
     }
@@ -607,10 +627,11 @@ impl Blank {
     }
 }
 
-/// Returns an object to wait until the environment in a directory is closed. Returns `None` if this process has
-/// not opened it.
+/// Returns an object to wait until the environment in a directory is closed. Returns `None` if this
+/// process has not opened it.
 ///
-/// NB: The library knows an environment by its canonical path only, and the directory may be given by another one.
+/// NB: The library knows an environment by its canonical path only, and the directory may be given
+/// by another one.
 pub fn closing(dir: &Path) -> Option<Closing> {
     heed::env_closing_event(dir.canonicalize().ok()?).map(Closing)
 }
@@ -624,7 +645,8 @@ impl Closing {
         self.0.wait_timeout(std::time::Duration::ZERO)
     }
 
-    /// Waits until the environment is closed, which requires that all handles, views and jobs are dropped.
+    /// Waits until the environment is closed, which requires that all handles, views and jobs are
+    /// dropped.
     pub fn wait(&self) {
         self.0.wait();
     }

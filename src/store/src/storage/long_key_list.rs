@@ -5,10 +5,10 @@
 //! entry: key length: u32 | the whole key | value
 //! ```
 //! - The ends count from the beginning of the first entry.
-//! - An entry contains the whole key, although all keys of a row have the same beginning. So a scan can return
-//!   the key without copying it out of LMDB's map.
-//! - The list has one checksum (`checksum.rs`). Every read still checks its bounds. So a damaged list is
-//!   [`StorageError::Corruption`], and never a panic or a wrong slice of memory.
+//! - An entry contains the whole key, although all keys of a row have the same beginning. So a scan
+//!   can return the key without copying it out of LMDB's map.
+//! - The list has one checksum (`checksum.rs`). Every read still checks its bounds. So a damaged
+//!   list is [`StorageError::Corruption`], and never a panic or a wrong slice of memory.
 
 use std::ops::Range;
 

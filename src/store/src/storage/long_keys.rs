@@ -1,10 +1,11 @@
 //! Keys that are too long for LMDB: which rows hold them, and how a write changes those rows.
 //!
-//! LMDB takes keys of up to 511 bytes. A key of 510 bytes or fewer is stored as it is. A longer one is a *long
-//! key*. All long keys with the same first 511 bytes share one row of their table, and those bytes are the
-//! row's key. The row has one of two forms:
+//! LMDB takes keys of up to 511 bytes. A key of 510 bytes or fewer is stored as it is. A longer one
+//! is a *long key*. All long keys with the same first 511 bytes share one row of their table, and
+//! those bytes are the row's key. The row has one of two forms:
 //! - a *list* of the long keys with their values (`long_key_list.rs`);
-//! - a *layer*: the number of a set of further rows, which divide the long keys by their next bytes.
+//! - a *layer*: the number of a set of further rows, which divide the long keys by their next
+//!   bytes.
 //!
 //! ```text
 //! table       k…k (511 bytes)      → layer 7, 3 rows
@@ -12,25 +13,28 @@
 //!             7 | b…b (503 bytes)  → list: k…kb…b, k…kb…bc
 //!             7 | d…d (503 bytes)  → layer 9, 20 rows
 //! ```
-//! The rows of all layers are in one LMDB database. A row's key begins there with the number of its layer (8
-//! bytes, big-endian). The next bytes of its long keys follow, 503 at most. If there are 503, longer keys share
-//! the row, as in the table. So LMDB itself keeps the keys of a layer in order, however many there are.
+//! The rows of all layers are in one LMDB database. A row's key begins there with the number of its
+//! layer (8 bytes, big-endian). The next bytes of its long keys follow, 503 at most. If there are
+//! 503, longer keys share the row, as in the table. So LMDB itself keeps the keys of a layer in
+//! order, however many there are.
 //!
-//! A row begins as a list. When a write makes a list of several keys longer than [`LIST_BYTES_MAX`], that write
-//! turns the list into a layer. A layer stays until its last key is deleted.
+//! A row begins as a list. When a write makes a list of several keys longer than
+//! [`LIST_BYTES_MAX`], that write turns the list into a layer. A layer stays until its last key is
+//! deleted.
 //!
 //! **Invariants**
 //! - A row of a layer whose own key has fewer than 511 bytes is a list of exactly one key.
-//! - A layer has at least one row. The row that names the layer says how many it has, so that a walk notices if
-//!   one is missing.
+//! - A layer has at least one row. The row that names the layer says how many it has, so that a
+//!   walk notices if one is missing.
 //! - A new layer has a higher number than all others.
 //!
-//! **Cost.** A put reads one row for every 503 bytes that its key shares with enough others. It writes the new
-//! entry, at most [`LIST_BYTES_MAX`] of its neighbours, and the number of rows of one layer. That holds however
-//! many keys share the beginning. There are two exceptions:
-//! - The put that turns a list into a layer also writes a row for every 503 bytes that the keys of the list share.
-//! - A key that is alone in its row may be longer than [`LIST_BYTES_MAX`]. It is written again when a second
-//!   key comes into its row. That happens at most once for each 503 bytes of its length.
+//! **Cost.** A put reads one row for every 503 bytes that its key shares with enough others. It
+//! writes the new entry, at most [`LIST_BYTES_MAX`] of its neighbours, and the number of rows of
+//! one layer. That holds however many keys share the beginning. There are two exceptions:
+//! - The put that turns a list into a layer also writes a row for every 503 bytes that the keys of
+//!   the list share.
+//! - A key that is alone in its row may be longer than [`LIST_BYTES_MAX`]. It is written again when
+//!   a second key comes into its row. That happens at most once for each 503 bytes of its length.
 
 use super::error::StorageError;
 use super::long_key_list::{self, LongKeyList, corruption};
@@ -39,12 +43,13 @@ use super::schema::Table;
 /// The longest key that LMDB takes. A logical key of this length is a long key already.
 pub(super) const ROW_KEY_MAX: usize = 511;
 
-/// The maximum number of bytes of its long keys that the key of a layer's row contains. They follow the number
-/// of the layer.
+/// The maximum number of bytes of its long keys that the key of a layer's row contains. They follow
+/// the number of the layer.
 const NEXT_MAX: usize = ROW_KEY_MAX - size_of::<u64>();
 
-/// A list of several keys is no longer than this. So its row takes a part of one LMDB page. LMDB puts longer
-/// values on pages of their own, which a transaction cannot use again after it has replaced the value.
+/// A list of several keys is no longer than this. So its row takes a part of one LMDB page. LMDB
+/// puts longer values on pages of their own, which a transaction cannot use again after it has
+/// replaced the value.
 const LIST_BYTES_MAX: usize = 1500;
 
 /// The place of one row that holds long keys.
@@ -87,7 +92,8 @@ pub(super) struct Layer {
 }
 
 impl Layer {
-    /// The first bytes of a stored layer. A list begins with its number of entries, which is never as high.
+    /// The first bytes of a stored layer. A list begins with its number of entries, which is never
+    /// as high.
     const MARK: [u8; 4] = [0xff; 4];
 
     fn store(self) -> Vec<u8> {
@@ -146,8 +152,8 @@ pub(super) fn set(
     key: &[u8],
     value: Option<&[u8]>,
 ) -> Result<(), StorageError> {
-    // The layers on the way to the key's row. NB: This is not a recursion, because a key can lead through
-    // thousands of layers.
+    // The layers on the way to the key's row. NB: This is not a recursion, because a key can lead
+    // through thousands of layers.
     let mut above = Vec::new();
     let mut place = Place::top(key);
     let (existed, list) = loop {
@@ -172,8 +178,8 @@ pub(super) fn set(
         }
         None => 0,
     };
-    // The layer has one row more or less. If it has none left, it is removed, and the layer above has one row
-    // less.
+    // The layer has one row more or less. If it has none left, it is removed, and the layer above
+    // has one row less.
     while change != 0
         && let Some((place, layer)) = above.pop()
     {

@@ -1,17 +1,20 @@
 //! How much address space a store reserves.
 //!
-//! LMDB maps its file into memory, and the file cannot grow beyond the map. The reserved addresses cost no memory. But a process does
-//! not always have many of them: some kernels for ARM give it 512 GiB, and an operator may set a limit (`ulimit -v`, `LimitAS=`).
+//! LMDB maps its file into memory, and the file cannot grow beyond the map. The reserved addresses
+//! cost no memory. But a process does not always have many of them: some kernels for ARM give it
+//! 512 GiB, and an operator may set a limit (`ulimit -v`, `LimitAS=`).
 //!
-//! LMDB could make the map larger only while no thread reads, and a slow reader would then stop all writes. So a store gets its
-//! map once, when it is opened. It is large enough for these reasons:
-//! - A store gets a quarter of all addresses, up to [`StorageOptions::map_bytes`](super::StorageOptions). A member has up to
-//!   three stores at the same time: the current one, one that is being filled, and an old one that somebody still reads.
-//!   The last quarter is for everything else.
+//! LMDB could make the map larger only while no thread reads, and a slow reader would then stop all
+//! writes. So a store gets its map once, when it is opened. It is large enough for these reasons:
+//! - A store gets a quarter of all addresses, up to
+//!   [`StorageOptions::map_bytes`](super::StorageOptions). A member has up to three stores at the
+//!   same time: the current one, one that is being filled, and an old one that somebody still
+//!   reads. The last quarter is for everything else.
 //! - All stores get the same size, so the copy of a store has the same space.
 //! - A store whose data needs more than that gets the size of its data and a quarter more.
-//! - A member treats the end of the map like a quota ([`Storage::bytes_max`](super::Storage::bytes_max)), so it rejects writes
-//!   before a commit fails. After a restart or a defragmentation, the store has a new map.
+//! - A member treats the end of the map like a quota
+//!   ([`Storage::bytes_max`](super::Storage::bytes_max)), so it rejects writes before a commit
+//!   fails. After a restart or a defragmentation, the store has a new map.
 
 use mainstay_runtime::address_bytes_max;
 
@@ -20,7 +23,8 @@ use super::error::StorageError;
 /// The number of parts into which the address space is divided.
 const PARTS: usize = 4;
 
-/// A smaller map is useless, because a batch of the store may have some megabytes, and its old pages are still in use.
+/// A smaller map is useless, because a batch of the store may have some megabytes, and its old
+/// pages are still in use.
 const MAP_BYTES_MIN: usize = 64 << 20;
 
 /// A multiple of every page size.

@@ -1,17 +1,19 @@
 //! The store of a member: ordered tables in LMDB, with the newest changes in memory.
 //!
-//! **The idea.** The Raft log is the source of truth, and the store is the result of applying it. Each log
-//! entry or group of entries yields one [`ChangeSet`]. It is merged into an *overlay* in memory and can be read at once. In the
-//! background, the store writes runs of whole change sets to LMDB. Each run is one synced transaction that also
-//! contains the position of its last entry. So after a crash, the store is exactly at the state after some
-//! entry, and the member replays the later entries from the log.
+//! **The idea.** The Raft log is the source of truth, and the store is the result of applying it.
+//! Each log entry or group of entries yields one [`ChangeSet`]. It is merged into an *overlay* in
+//! memory and can be read at once. In the background, the store writes runs of whole change sets to
+//! LMDB. Each run is one synced transaction that also contains the position of its last entry. So
+//! after a crash, the store is exactly at the state after some entry, and the member replays the
+//! later entries from the log.
 //!
 //! ```text
 //!   apply(change set) ─► overlay ──begin_flush──► frozen ──FlushJob::run──► LMDB
 //!   view()  reads        overlay      over        frozen        over        LMDB
 //! ```
 //!
-//! A store is *plain* or *packed*. `packed/mod.rs` describes how the latter compresses rows and writes its indexes late.
+//! A store is *plain* or *packed*. `packed/mod.rs` describes how the latter compresses rows and
+//! writes its indexes late.
 //!
 //! **Where a key can be.** `packed` is a layer above `lmdb`, which does not know it. A view asks
 //! these places in order. The first one that knows the key, or its deletion, is right:
@@ -26,30 +28,34 @@
 //! Only the first two places hide older values. No key is in both of the last two.
 //!
 //! **Vocabulary.**
-//! - *Applied* is the position of the newest change set. *Durable* is the position of the last commit.
-//! - A *generation* of the overlay is a merged run of change sets. The oldest ones are *frozen* while they are written.
-//! - The *trim floor* is the index up to which the log is not needed any more. It is the position of the
-//!   second-last commit, so the store can lose its last commit and still recover.
+//! - *Applied* is the position of the newest change set. *Durable* is the position of the last
+//!   commit.
+//! - A *generation* of the overlay is a merged run of change sets. The oldest ones are *frozen*
+//!   while they are written.
+//! - The *trim floor* is the index up to which the log is not needed any more. It is the position
+//!   of the second-last commit, so the store can lose its last commit and still recover.
 //!
 //! **Guarantees.**
-//! - The positions of change sets have no gaps. A gap means that an entry was lost, so the store panics.
+//! - The positions of change sets have no gaps. A gap means that an entry was lost, so the store
+//!   panics.
 //! - A view shows whole change sets only, and all up to [`View::applied`].
-//! - LMDB always contains whole change sets up to the stored position, never a part of a change set.
+//! - LMDB always contains whole change sets up to the stored position, never a part of a change
+//!   set.
 //! - A generation leaves the overlay only under the write lock, after its commit is visible.
 //! - A read or a maintenance transaction that meets damage fails, and [`Storage::damage`] keeps the
 //!   first finding. The store goes on.
 //! - After a failed flush, write or sync, nothing more is written ([`StorageError::Poisoned`]).
 //!   Views continue to work with the existing data. Only a restart can find out what is on disk.
-//! - Opening a store reads only the small tables ([`Table::SMALL`]), the structure of the trees (`pages.rs`) and the
-//!   journal. Damage in these is an error.
+//! - Opening a store reads only the small tables ([`Table::SMALL`]), the structure of the trees
+//!   (`pages.rs`) and the journal. Damage in these is an error.
 //!
-//! **Threads.** [`Storage`] is a handle that can be shared. One thread must make all calls of `apply` and
-//! `begin_flush`. One worker must run all calls of [`FlushJob::run`] and [`Storage::maintenance`]. Views can be
-//! used on any thread.
+//! **Threads.** [`Storage`] is a handle that can be shared. One thread must make all calls of
+//! `apply` and `begin_flush`. One worker must run all calls of [`FlushJob::run`] and
+//! [`Storage::maintenance`]. Views can be used on any thread.
 //!
-//! **Left out.** Checksums of pages. LMDB has none, so the rows have their own (see `checksum.rs` and `mvcc`).
-//! `lmdb.rs` lists the damage that remains unnoticed. There is also only one environment, and readers cannot
-//! write.
+//! **Left out.** Checksums of pages. LMDB has none, so the rows have their own (see `checksum.rs`
+//! and `mvcc`). `lmdb.rs` lists the damage that remains unnoticed. There is also only one
+//! environment, and readers cannot write.
 
 mod bloom;
 mod bulk;
@@ -124,17 +130,21 @@ pub struct StorageOptions {
     pub map_bytes: usize,
     /// The size of the data that a new store will get, as far as it is known.
     pub data_bytes: u64,
-    /// A bulk load ends a transaction before it changes more than this size of index pages, which it keeps in memory.
+    /// A bulk load ends a transaction before it changes more than this size of index pages, which
+    /// it keeps in memory.
     pub dirty_bytes_max: usize,
     /// Whether a new store is packed. An existing one keeps its format.
     pub is_packed: bool,
-    /// The memory of a packed store for decompressed rows and for its change buffer. Each gets half.
+    /// The memory of a packed store for decompressed rows and for its change buffer. Each gets
+    /// half.
     pub cache_bytes: usize,
     /// The most views that may be held at the same time by all threads.
     pub max_readers: u32,
-    /// Whether the kernel decides when a commit reaches the disk. A power loss may then destroy the store.
+    /// Whether the kernel decides when a commit reaches the disk. A power loss may then destroy the
+    /// store.
     pub unsynced: bool,
-    /// Whether the values of `mvcc`'s tables may be any bytes, without its checksum. The tests of storage use this.
+    /// Whether the values of `mvcc`'s tables may be any bytes, without its checksum. The tests of
+    /// storage use this.
     pub opaque_rows: bool,
     /// A value to keep until the environment is closed, such as the lock on the data directory.
     pub keep: Option<Box<dyn Any + Send + Sync>>,
@@ -159,8 +169,8 @@ impl Default for StorageOptions {
     }
 }
 
-/// A handle to the store of one member. Clones share the store. The environment is closed when the last handle,
-/// view or job is dropped.
+/// A handle to the store of one member. Clones share the store. The environment is closed when the
+/// last handle, view or job is dropped.
 #[derive(Clone)]
 pub struct Storage {
     shared: Arc<OpenStore>,
@@ -199,7 +209,8 @@ struct State {
     /// The position at which a bulk load completed this store, if there was one.
     loaded: Option<LogPosition>,
     used_bytes: u64,
-    /// `None` in a plain store. It is set before the first packed commit, because a view may see a commit early.
+    /// `None` in a plain store. It is set before the first packed commit, because a view may see a
+    /// commit early.
     packed: Option<Arc<Packed>>,
     lmdb: Arc<Lmdb>,
     /// NB: Declared after `lmdb`, so that the environment is closed before the lock is released.
@@ -207,7 +218,8 @@ struct State {
 }
 
 impl State {
-    /// Lets the next views see a commit. Returns the old change buffer, which takes a while to free.
+    /// Lets the next views see a commit. Returns the old change buffer, which takes a while to
+    /// free.
     fn announce(&mut self, committed: Committed) -> Option<Arc<Packed>> {
         self.used_bytes = committed.used_bytes;
         self.lmdb.forget_old_readers();
@@ -235,11 +247,13 @@ pub enum Prepared {
 }
 
 impl Storage {
-    /// Opens the store in a directory. It reads a few rows, but never a whole table that can be large.
+    /// Opens the store in a directory. It reads a few rows, but never a whole table that can be
+    /// large.
     ///
-    /// Returns an error if the directory does not contain a complete store of this format version. If there is
-    /// no store at all, the error is [`StorageError::Missing`]. The caller has to interpret it: if the log has
-    /// entries, the store was lost. If the file lacks pages, the error is [`StorageError::CutOff`].
+    /// Returns an error if the directory does not contain a complete store of this format version.
+    /// If there is no store at all, the error is [`StorageError::Missing`]. The caller has to
+    /// interpret it: if the log has entries, the store was lost. If the file lacks pages, the error
+    /// is [`StorageError::CutOff`].
     pub fn open(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
         Self::open_with(dir, options, false)
     }
@@ -258,7 +272,8 @@ impl Storage {
         }
     }
 
-    /// Creates an empty store, and its directory if necessary. Its position is before the first entry.
+    /// Creates an empty store, and its directory if necessary. Its position is before the first
+    /// entry.
     pub fn create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
         Self::create_with(dir, options, false)
     }
@@ -356,7 +371,8 @@ impl Storage {
         Ok(storage)
     }
 
-    /// Makes the store a packed one with its next commit. From then on, each commit converts some old rows. There is no way back.
+    /// Makes the store a packed one with its next commit. From then on, each commit converts some
+    /// old rows. There is no way back.
     pub fn pack(&self) {
         if self.shared.read().packed.is_none() {
             self.shared.write().packed.get_or_insert_with(|| Arc::new(Packed::wanted()));
@@ -370,8 +386,8 @@ impl Storage {
         self.shared.user_key.get_or_init(|| user_key);
     }
 
-    /// Sets the usual size of new blocks, from which the other sizes of the packed format follow. With small ones, a test needs
-    /// few rows. The size is not stored.
+    /// Sets the usual size of new blocks, from which the other sizes of the packed format follow.
+    /// With small ones, a test needs few rows. The size is not stored.
     pub fn set_block_bytes(&self, bytes: usize) {
         self.shared.block_bytes.store(bytes, Ordering::Relaxed);
         self.shared
@@ -386,7 +402,8 @@ impl Storage {
         self.shared.read().packed.is_some()
     }
 
-    /// Tells whether old rows or keys wait to be packed. Any call of [`Storage::maintenance`] packs some.
+    /// Tells whether old rows or keys wait to be packed. Any call of [`Storage::maintenance`] packs
+    /// some.
     pub fn is_converting(&self) -> bool {
         self.shared.read().packed.as_deref().is_some_and(Packed::is_converting)
     }
@@ -410,7 +427,8 @@ impl Storage {
         self.shared.cache_bytes.load(Ordering::Relaxed)
     }
 
-    /// Sets the limits for the next commits. A conversion of rows waits while the disk is nearly full.
+    /// Sets the limits for the next commits. A conversion of rows waits while the disk is nearly
+    /// full.
     pub fn fit_space(&self, space: Space) {
         *self.shared.space.lock().expect("it is only copied") = space;
     }
@@ -431,16 +449,17 @@ impl Storage {
         self.shared.read().durable
     }
 
-    /// Returns the index up to which the log may be trimmed. It is the index of the second-last commit.
+    /// Returns the index up to which the log may be trimmed. It is the index of the second-last
+    /// commit.
     pub fn trim_floor(&self) -> Index {
         self.shared.read().before.index
     }
 
-    /// Returns the position at which a bulk load completed this store, or `None` if the store began empty. A
-    /// bulk load comes from a peer's snapshot or from a backup.
+    /// Returns the position at which a bulk load completed this store, or `None` if the store began
+    /// empty. A bulk load comes from a peer's snapshot or from a backup.
     ///
-    /// If the store is still exactly at this position, it may be ahead of the log, because the mark of the log
-    /// moves later. If any other store is ahead of its log, the end of the log was lost.
+    /// If the store is still exactly at this position, it may be ahead of the log, because the mark
+    /// of the log moves later. If any other store is ahead of its log, the end of the log was lost.
     pub fn loaded(&self) -> Option<LogPosition> {
         self.shared.read().loaded
     }
@@ -486,8 +505,8 @@ impl Storage {
         self.apply_all([set]);
     }
 
-    /// Prepares a change set for [`Storage::put_in_force`]. This takes most of the time for a large one, and views can
-    /// still be opened.
+    /// Prepares a change set for [`Storage::put_in_force`]. This takes most of the time for a large
+    /// one, and views can still be opened.
     pub fn prepare(&self, set: ChangeSet) -> Prepared {
         if set.writes.len() < buggify!("store_merges_before", 0, LARGE_SET) {
             return Prepared::Small(set);
@@ -497,8 +516,8 @@ impl Storage {
         Prepared::Large(generation)
     }
 
-    /// Returns the deferred part of the next change set. `compute` returns its writes, which must be within the parts of the
-    /// tables. `bytes` is about their size in memory.
+    /// Returns the deferred part of the next change set. `compute` returns its writes, which must
+    /// be within the parts of the tables. `bytes` is about their size in memory.
     pub fn defer(
         &self,
         parts: Vec<Part>,
@@ -514,19 +533,21 @@ impl Storage {
         self.shared.unfinished.count()
     }
 
-    /// Tells whether a read between two keys would first have to compute a deferred part. This may take seconds.
+    /// Tells whether a read between two keys would first have to compute a deferred part. This may
+    /// take seconds.
     #[inline]
     pub fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         self.unfinished() > 0 && self.shared.read().overlay.is_deferred(table, from, to)
     }
 
-    /// Keeps the current state for a later view. It keeps old data in memory and in LMDB's file until then.
+    /// Keeps the current state for a later view. It keeps old data in memory and in LMDB's file
+    /// until then.
     pub fn keep_view(&self) -> KeptView {
         KeptView::new(&self.shared)
     }
 
-    /// Adds a prepared change set to the overlay, with its deferred part. Views that are opened from now on see both.
-    /// The set has the changes of all entries from `first` to its position.
+    /// Adds a prepared change set to the overlay, with its deferred part. Views that are opened
+    /// from now on see both. The set has the changes of all entries from `first` to its position.
     ///
     /// # Panics
     /// If `first` does not follow the previous change set, or if a key is empty.
@@ -561,8 +582,8 @@ impl Storage {
         }
     }
 
-    /// Opens a consistent view of all tables. No change waits for its end. But it keeps old data in memory and in LMDB's file, so
-    /// hold it only briefly.
+    /// Opens a consistent view of all tables. No change waits for its end. But it keeps old data in
+    /// memory and in LMDB's file, so hold it only briefly.
     #[inline]
     pub fn view(&self) -> View<'_> {
         View::new(&self.shared)
@@ -580,35 +601,38 @@ impl Storage {
         state.overlay.unwritten(state.lmdb.index_bytes() + key_bytes)
     }
 
-    /// Returns the size of the tables that find keys and leases without compression, as of the last commit.
+    /// Returns the size of the tables that find keys and leases without compression, as of the last
+    /// commit.
     pub fn index_bytes(&self) -> usize {
         let state = self.shared.read();
         let packed = |it: &Packed| it.buffer.memory() + it.key_bytes.expanded as usize;
         state.lmdb.index_bytes() + state.packed.as_deref().map_or(0, packed)
     }
 
-    /// Turns the kernel's read-ahead off if the data does not fit into a page cache of this size. Call it regularly, because
-    /// the data grows, and a defragmentation replaces the file.
+    /// Turns the kernel's read-ahead off if the data does not fit into a page cache of this size.
+    /// Call it regularly, because the data grows, and a defragmentation replaces the file.
     ///
-    /// The kernel reads up to several megabytes around each missing page. That warms a large cache quickly. In a small cache, it
-    /// evicts the pages that the same request needs next.
+    /// The kernel reads up to several megabytes around each missing page. That warms a large cache
+    /// quickly. In a small cache, it evicts the pages that the same request needs next.
     pub fn fit_read_ahead(&self, cache_bytes: usize) {
         let state = self.shared.read();
         state.lmdb.advise(state.used_bytes > cache_bytes as u64);
     }
 
-    /// Freezes the overlay and returns the job that writes it. Returns `None` if there is nothing to
-    /// write, or if the previous job is not finished. If the store is poisoned, the job returns the error.
+    /// Freezes the overlay and returns the job that writes it. Returns `None` if there is nothing
+    /// to write, or if the previous job is not finished. If the store is poisoned, the job returns
+    /// the error.
     pub fn begin_flush(&self) -> Option<FlushJob> {
         let batch = self.shared.write().overlay.freeze()?;
         Some(FlushJob::new(self.shared.clone(), batch))
     }
 
-    /// Changes LMDB directly in one synced transaction. Call it on the worker that runs the flush jobs.
+    /// Changes LMDB directly in one synced transaction. Call it on the worker that runs the flush
+    /// jobs.
     ///
-    /// Use this only for limited physical work that no reader at a valid revision can notice. The transaction
-    /// sees LMDB without the overlay. A caller that deletes a row must make sure that no overlay entry depends
-    /// on this row.
+    /// Use this only for limited physical work that no reader at a valid revision can notice. The
+    /// transaction sees LMDB without the overlay. A caller that deletes a row must make sure that
+    /// no overlay entry depends on this row.
     pub fn maintenance<R>(
         &self,
         f: impl FnOnce(&mut WriteTxn<'_>) -> R,
@@ -617,11 +641,13 @@ impl Storage {
         self.shared.maintenance(f)
     }
 
-    /// Replaces the whole store by `other`, which was filled from a snapshot. All clones of this handle use the
-    /// new store. Call it on the worker that runs the flush jobs. It drops the overlay, and open views keep the old data. A
-    /// flush job that began earlier does nothing any more.
+    /// Replaces the whole store by `other`, which was filled from a snapshot. All clones of this
+    /// handle use the new store. Call it on the worker that runs the flush jobs. It drops the
+    /// overlay, and open views keep the old data. A flush job that began earlier does nothing any
+    /// more.
     ///
-    /// Returns an object to wait until the old environment is closed. Its directory may be deleted then.
+    /// Returns an object to wait until the old environment is closed. Its directory may be deleted
+    /// then.
     ///
     /// # Panics
     /// If `other` has more than one handle, or if its position is before that of this store.
@@ -675,8 +701,8 @@ impl Storage {
         self.shared.read().used_bytes
     }
 
-    /// Returns the bytes in use from which on the store accepts no further data, because its address space ends. The rest is for
-    /// deletions, and for old pages that are not free yet.
+    /// Returns the bytes in use from which on the store accepts no further data, because its
+    /// address space ends. The rest is for deletions, and for old pages that are not free yet.
     pub fn bytes_max(&self) -> u64 {
         let map = self.shared.read().lmdb.map_bytes();
         map - map / 8
@@ -720,8 +746,8 @@ impl Storage {
         self.shared.read().lmdb.dir().to_owned()
     }
 
-    /// Drops this handle and returns an object to wait until the environment is closed. A path can be opened
-    /// again only after that.
+    /// Drops this handle and returns an object to wait until the environment is closed. A path can
+    /// be opened again only after that.
     pub fn close(self) -> Closing {
         let state = self.shared.read();
         let closing = state.lmdb.closing();
@@ -800,7 +826,8 @@ impl OpenStore {
         }
     }
 
-    /// Sweeps the change buffer in commits of their own, until a commit of these memtables can do the rest.
+    /// Sweeps the change buffer in commits of their own, until a commit of these memtables can do
+    /// the rest.
     fn sweep_before(&self, layers: &[&Memtable]) -> Result<(), StorageError> {
         loop {
             let state = self.read();
@@ -858,7 +885,8 @@ impl OpenStore {
         Ok((result, Committed { used_bytes: lmdb.used_bytes()?, packed }))
     }
 
-    /// Removes the frozen part of the overlay. Every view that is opened from now on sees its commit.
+    /// Removes the frozen part of the overlay. Every view that is opened from now on sees its
+    /// commit.
     fn batch_is_durable(&self, batch: &Layers, position: LogPosition, committed: Committed) {
         let mut state = self.write();
         assert!(
@@ -888,8 +916,9 @@ const LOCK_HEADER_BYTES_MAX: usize = 4096;
 
 /// Creates LMDB's lock file if there is none, with disk space for every reader.
 ///
-/// LMDB writes to this file through a memory map, and creates it without any space. On a full disk, the first write to a
-/// page of the map would end the process with a signal. This function returns an error instead.
+/// LMDB writes to this file through a memory map, and creates it without any space. On a full disk,
+/// the first write to a page of the map would end the process with a signal. This function returns
+/// an error instead.
 fn allocate_lock_file(dir: &Path, max_readers: u32) -> Result<(), StorageError> {
     let path = dir.join("lock.mdb");
     let len = LOCK_HEADER_BYTES_MAX + max_readers as usize * LOCK_READER_BYTES;

@@ -1,13 +1,15 @@
 //! Verifies that a search in LMDB has ended at the right place.
 //!
-//! A checksum proves that a row is right, but not that a key is absent. A damaged key misleads the binary search, which then
-//! misses that key and others. But a misled search ends next to the entry that misled it. So the result is right if:
+//! A checksum proves that a row is right, but not that a key is absent. A damaged key misleads the
+//! binary search, which then misses that key and others. But a misled search ends next to the entry
+//! that misled it. So the result is right if:
 //! - the rows on both sides have valid checksums, which cover their keys;
 //! - the key lies between them, which fails after a wrong turn in a branch page;
 //! - their pages are intact, so that no row between them is hidden (`pages.rs`).
 //!
-//! This check runs after a lookup that finds nothing, at both ends of a scan, and before a write. A misled write would put a
-//! valid row in a wrong place, or replace the evidence. A lookup that finds its key needs only the checksum of that row.
+//! This check runs after a lookup that finds nothing, at both ends of a scan, and before a write. A
+//! misled write would put a valid row in a wrong place, or replace the evidence. A lookup that
+//! finds its key needs only the checksum of that row.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -42,7 +44,8 @@ impl<'t> Tree<'t> {
         let next = self.db.get_greater_than_or_equal_to(self.txn, key)?;
         self.check_neighbour(next, |next| next >= key)?;
         if next.is_some_and(|(next, _)| next == key) {
-            // After a wrong turn, this search goes on to the next page. A lookup or a write does not.
+            // After a wrong turn, this search goes on to the next page. A lookup or a write does
+            // not.
             return self
                 .db
                 .get(self.txn, key)?
@@ -79,8 +82,9 @@ impl<'t> Tree<'t> {
         Ok(last)
     }
 
-    /// Verifies the pages on both sides of a key's page, unless that page is in `done`. After a deletion, LMDB may move their rows
-    /// to another page, which would then look intact without the hidden ones.
+    /// Verifies the pages on both sides of a key's page, unless that page is in `done`. After a
+    /// deletion, LMDB may move their rows to another page, which would then look intact without the
+    /// hidden ones.
     pub(super) fn check_siblings(
         &self,
         key: &[u8],
@@ -108,7 +112,8 @@ impl<'t> Tree<'t> {
         if is_in_order(key) { Ok(()) } else { Err(self.corruption("is out of order")) }
     }
 
-    /// Verifies the page that contains a key from LMDB. A page that this transaction has changed was verified before.
+    /// Verifies the page that contains a key from LMDB. A page that this transaction has changed
+    /// was verified before.
     #[inline]
     pub(super) fn check_page(&self, key: &[u8]) -> Result<(), StorageError> {
         match self.map.page_of(key) {

@@ -1,4 +1,5 @@
-//! Lets a thread wait until a maintenance transaction of another thread has failed, or new views see it.
+//! Lets a thread wait until a maintenance transaction of another thread has failed, or new views
+//! see it.
 
 use std::sync::{Arc, OnceLock};
 

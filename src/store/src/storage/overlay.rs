@@ -1,10 +1,11 @@
-//! The applied changes that are not in LMDB yet. They are merged in memory, with the newest value for each key.
+//! The applied changes that are not in LMDB yet. They are merged in memory, with the newest value
+//! for each key.
 //!
-//! A [`Memtable`] collects change sets. It stores `None` for a removed key, because LMDB or an older
-//! memtable may have a value for the key.
+//! A [`Memtable`] collects change sets. It stores `None` for a removed key, because LMDB or an
+//! older memtable may have a value for the key.
 //!
-//! The [`Overlay`] has a few memtables in layers, and the newest one with a key is right. Views share the layers, so no
-//! change waits for a view for more than some microseconds:
+//! The [`Overlay`] has a few memtables in layers, and the newest one with a key is right. Views
+//! share the layers, so no change waits for a view for more than some microseconds:
 //!
 //! ```text
 //!   view ──→ [ frozen, frozen, 5 MB, 1 MB ]          the next change set finds the last layer shared
@@ -13,9 +14,11 @@
 //!
 //! Invariants:
 //! - A layer that somebody shares never changes.
-//! - The oldest layers may be *frozen*. LMDB gets them in one transaction, and they leave the overlay together.
+//! - The oldest layers may be *frozen*. LMDB gets them in one transaction, and they leave the
+//!   overlay together.
 //! - There are few layers, because small neighbours are merged.
-//! - The deferred part of a change set (`deferred.rs`) is a layer of its own, directly below the rest of the set.
+//! - The deferred part of a change set (`deferred.rs`) is a layer of its own, directly below the
+//!   rest of the set.
 
 use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
@@ -53,8 +56,8 @@ impl Write {
     }
 }
 
-/// All changes of one log entry, or of a group of entries. They become visible together and are stored together. If a key is written
-/// twice, the later write wins.
+/// All changes of one log entry, or of a group of entries. They become visible together and are
+/// stored together. If a key is written twice, the later write wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeSet {
     /// The last entry.
@@ -161,7 +164,8 @@ impl Memtable {
         }
     }
 
-    /// Adds ascending entries to a table. Building a map of many such entries is much faster than adding each one.
+    /// Adds ascending entries to a table. Building a map of many such entries is much faster than
+    /// adding each one.
     fn put_run(&mut self, table: Table, run: Vec<(Bytes, Option<Bytes>)>) {
         let known = &mut self.tables[table.slot()];
         if run.len() < known.len() / 8 {
@@ -199,13 +203,15 @@ impl Memtable {
         self.last = newer.last;
     }
 
-    /// Returns the value that this memtable has for a key. `Some(None)` means that the key was removed.
+    /// Returns the value that this memtable has for a key. `Some(None)` means that the key was
+    /// removed.
     #[inline]
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
         self.tables[table.slot()].get(key)
     }
 
-    /// Returns the entries of a table between two bounds. The lower bound must not be above the upper one.
+    /// Returns the entries of a table between two bounds. The lower bound must not be above the
+    /// upper one.
     pub(super) fn range(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Entries<'_> {
         self.tables[table.slot()].range::<[u8], _>((from, to))
     }
@@ -240,11 +246,12 @@ impl Memtable {
 /// The layers of an overlay, the oldest first.
 pub(super) type Layers = Arc<Vec<Arc<Memtable>>>;
 
-/// Two layers are merged only if both together have at most this size, or a sixteenth of the overlay. Merging may have to
-/// copy the older one, which takes about a millisecond.
+/// Two layers are merged only if both together have at most this size, or a sixteenth of the
+/// overlay. Merging may have to copy the older one, which takes about a millisecond.
 const MERGED_BYTES_MAX: usize = 1 << 20;
 
-/// How often a change set looks whether the views have ended. A pause takes 10 to 50 ns, depending on the CPU.
+/// How often a change set looks whether the views have ended. A pause takes 10 to 50 ns, depending
+/// on the CPU.
 const SHORT_VIEW_SPINS: u32 = 256;
 
 /// The large tables whose keys clients choose, so that each write may change another page.
@@ -253,7 +260,8 @@ pub(super) const INDEXES: [Table; 3] = [Table::Keys, Table::LeaseKeys, Table::Le
 /// The memory of the changes that are not durable yet, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unwritten {
-    /// All memtables, and the dirty pages of the largest batch. It does not include the deferred parts.
+    /// All memtables, and the dirty pages of the largest batch. It does not include the deferred
+    /// parts.
     pub total: usize,
     /// The memtables that are not frozen, and the pages that they will make dirty.
     pub next_batch: usize,
@@ -291,7 +299,8 @@ impl Overlay {
         self.layers.iter().map(|layer| layer.bytes()).sum()
     }
 
-    /// Estimates the memory that the changes need until they are durable. `index_bytes` is the size of the [`INDEXES`] in LMDB.
+    /// Estimates the memory that the changes need until they are durable. `index_bytes` is the size
+    /// of the [`INDEXES`] in LMDB.
     pub(super) fn unwritten(&self, index_bytes: usize) -> Unwritten {
         let mut deferred = 0;
         let [frozen, open] =
@@ -328,8 +337,8 @@ impl Overlay {
 
     /// Gives the views of the newest layer a few microseconds to end. No view can begin meanwhile.
     ///
-    /// Most views only look up one key. With many serving threads, one of them is nearly always open. So each change set would
-    /// start a layer, and all later lookups would have to search it.
+    /// Most views only look up one key. With many serving threads, one of them is nearly always
+    /// open. So each change set would start a layer, and all later lookups would have to search it.
     fn await_short_views(&self) {
         for _ in 0..SHORT_VIEW_SPINS {
             if Arc::strong_count(&self.layers) == 1 || self.layers.len() == self.frozen {
@@ -371,7 +380,8 @@ impl Overlay {
         layers.push(Arc::new(layer));
     }
 
-    /// Freezes all layers and returns them. Returns `None` if there are none, or if there are frozen layers.
+    /// Freezes all layers and returns them. Returns `None` if there are none, or if there are
+    /// frozen layers.
     pub(super) fn freeze(&mut self) -> Option<Layers> {
         if self.frozen > 0 || self.layers.is_empty() {
             return None;
@@ -427,7 +437,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Each step adds a change set, and may open a view, end one, or freeze the overlay or remove the frozen part.
+        /// Each step adds a change set, and may open a view, end one, or freeze the overlay or
+        /// remove the frozen part.
         #[test]
         fn views_keep_their_state_and_there_are_few_layers(
             steps in proptest::collection::vec((0..40u8, 0..8u8, 1..2000usize), 1..400),
@@ -437,7 +448,8 @@ mod tests {
             for (index, (key, act, len)) in (1..).zip(steps) {
                 let (key, value) = (Bytes::from(vec![key + 1]), Some(Bytes::from(vec![act; len])));
                 let position = LogPosition::new(Index(index), Term(1));
-                let writes = vec![Write { table: Table::Keys, key: key.clone(), value: value.clone() }];
+                let writes =
+                    vec![Write { table: Table::Keys, key: key.clone(), value: value.clone() }];
                 overlay.add(ChangeSet { position, writes });
                 now.insert(key, value);
                 match act {

@@ -1,13 +1,16 @@
 //! Verifies the structure of LMDB's pages, which the checksums of rows do not cover.
 //!
-//! **One page.** LMDB packs the nodes of a page without gaps, from a stated offset to the end of the page. A wrong number of
-//! nodes, a wrong offset or a wrong size breaks this layout ([`Page::is_intact`]).
+//! **One page.** LMDB packs the nodes of a page without gaps, from a stated offset to the end of
+//! the page. A wrong number of nodes, a wrong offset or a wrong size breaks this layout
+//! ([`Page::is_intact`]).
 //!
-//! **The trees.** A wrong page number may lead to an old copy of a page, whose rows have valid checksums. But each page of the file
-//! belongs to one tree or to the free list. So a page with two owners reveals the damage ([`check_trees`]).
+//! **The trees.** A wrong page number may lead to an old copy of a page, whose rows have valid
+//! checksums. But each page of the file belongs to one tree or to the free list. So a page with two
+//! owners reveals the damage ([`check_trees`]).
 //!
-//! Branch pages name all leaves, and they are less than a hundredth of a large file. So opening a store reads the branch pages
-//! and the free list, but the leaves of small trees only. `neighbours.rs` verifies the other leaves when they are used.
+//! Branch pages name all leaves, and they are less than a hundredth of a large file. So opening a
+//! store reads the branch pages and the free list, but the leaves of small trees only.
+//! `neighbours.rs` verifies the other leaves when they are used.
 //!
 //! `file_length.rs` describes the formats.
 
@@ -29,11 +32,13 @@ const TREE: u16 = 2;
 /// The length of a node's header.
 const NODE_HEADER: usize = 8;
 
-/// The offsets in a meta page of the descriptions of the free list and of the tree that lists the tables.
+/// The offsets in a meta page of the descriptions of the free list and of the tree that lists the
+/// tables.
 const FREE_LIST_AT: usize = HEADER + 24;
 const TABLES_AT: usize = HEADER + 72;
 
-/// The flags that select a tree's order of keys and its kind of values, and the one that the free list has.
+/// The flags that select a tree's order of keys and its kind of values, and the one that the free
+/// list has.
 const TREE_FLAGS: u16 = 0x7e;
 const INTEGER_KEYS: u16 = 8;
 
@@ -67,8 +72,8 @@ impl<'a> Page<'a> {
         Some((self.node(first)?.key, self.node(last)?.key))
     }
 
-    /// Tells whether the header is the expected one, and whether the nodes fill their part of the page exactly. The nodes of a leaf
-    /// may have `node_flags`.
+    /// Tells whether the header is the expected one, and whether the nodes fill their part of the
+    /// page exactly. The nodes of a leaf may have `node_flags`.
     fn is_intact(self, number: u64, kind: u16, node_flags: u16) -> Option<bool> {
         let upper = usize::from(u16_at(self.0, 14)?);
         // Each node ends where another one begins, so all boundaries cancel out.
@@ -115,8 +120,8 @@ pub(crate) enum PageUse {
     Other,
 }
 
-/// Verifies the trees of LMDB's file, and returns the use of each page. It says nothing about a file that is not from LMDB.
-/// Call it after `check_length`.
+/// Verifies the trees of LMDB's file, and returns the use of each page. It says nothing about a
+/// file that is not from LMDB. Call it after `check_length`.
 ///
 /// # Errors
 /// [`StorageError::Corruption`], and errors of the file system.
@@ -213,7 +218,8 @@ impl Walk {
         pages.iter().all(|page| *page == PageUse::Unknown).then(|| pages.fill(owner))
     }
 
-    /// Verifies a tree level by level. Its description has the flags, the depth, the numbers of pages and rows, and the root.
+    /// Verifies a tree level by level. Its description has the flags, the depth, the numbers of
+    /// pages and rows, and the root.
     fn tree(&mut self, description: &[u8], content: Content) -> Option<()> {
         let (flags, depth) = (u16_at(description, 4)?, u16_at(description, 6)?);
         let (leaves, rows) = (u64_at(description, 16)?, u64_at(description, 32)?);

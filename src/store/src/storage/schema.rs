@@ -1,15 +1,16 @@
-//! The tables of the store with their fixed numbers and names, and the keys that belong to storage itself.
+//! The tables of the store with their fixed numbers and names, and the keys that belong to storage
+//! itself.
 //!
-//! A table is an ordered map from byte strings to byte strings. Storage preserves the order and the atomicity
-//! of writes. Only the module that writes a table knows what its keys and values mean.
+//! A table is an ordered map from byte strings to byte strings. Storage preserves the order and the
+//! atomicity of writes. Only the module that writes a table knows what its keys and values mean.
 //!
 //! Rules for every table:
-//! - A key is never empty, because LMDB has no empty key. [`crate::storage::Storage::apply`] asserts this. The
-//!   smallest possible key is `"\0"`.
+//! - A key is never empty, because LMDB has no empty key. [`crate::storage::Storage::apply`]
+//!   asserts this. The smallest possible key is `"\0"`.
 //! - A key can have any length. `lmdb.rs` hides the limit of LMDB.
 //! - Values may be empty.
-//! - Files and snapshots contain the numbers and names. So they are never used again for another meaning, and
-//!   the number of a removed table stays unused.
+//! - Files and snapshots contain the numbers and names. So they are never used again for another
+//!   meaning, and the number of a removed table stays unused.
 
 /// An ordered table. Files and snapshots identify it by its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -39,8 +40,8 @@ pub enum Table {
     AuthUsers = 11,
     /// Roles.
     AuthRoles = 12,
-    /// Small values about the store, such as revisions and the progress of compaction. Keys that begin with
-    /// [`RESERVED`] belong to storage itself.
+    /// Small values about the store, such as revisions and the progress of compaction. Keys that
+    /// begin with [`RESERVED`] belong to storage itself.
     Meta = 13,
 }
 
@@ -126,15 +127,16 @@ pub const RESERVED: u8 = 0;
 /// In [`Table::Meta`]: [`FORMAT_MAGIC`] and the format version.
 pub(crate) const META_FORMAT: &[u8] = b"\0format";
 
-/// In [`Table::Meta`]: the position of the last stored change set, and the position of the commit before. The
-/// value consists of four big-endian u64 numbers: index, term, previous index, previous term.
+/// In [`Table::Meta`]: the position of the last stored change set, and the position of the commit
+/// before. The value consists of four big-endian u64 numbers: index, term, previous index, previous
+/// term.
 pub(crate) const META_APPLIED: &[u8] = b"\0applied";
 
 /// In [`Table::Meta`]: exists while a bulk load is not finished.
 pub(crate) const META_LOADING: &[u8] = b"\0loading";
 
-/// In [`Table::Meta`]: the position at which a bulk load completed this store, encoded like [`META_APPLIED`]. A
-/// store that began empty does not have this key.
+/// In [`Table::Meta`]: the position at which a bulk load completed this store, encoded like
+/// [`META_APPLIED`]. A store that began empty does not have this key.
 pub(crate) const META_LOADED: &[u8] = b"\0loaded";
 
 /// In the tree of [`Table::Rows`]: the summary of a packed store.

@@ -1,12 +1,12 @@
 //! Reads the overlay and LMDB together as one consistent view.
 //!
-//! A [`View`] first takes the lock of the state and *then* begins an LMDB read transaction. In this order,
-//! LMDB always has everything that is no longer in the overlay. This holds because a memtable leaves the
-//! overlay only after its commit, and only under the write lock. If both have a value for a key, the overlay
-//! wins.
+//! A [`View`] first takes the lock of the state and *then* begins an LMDB read transaction. In this
+//! order, LMDB always has everything that is no longer in the overlay. This holds because a
+//! memtable leaves the overlay only after its commit, and only under the write lock. If both have a
+//! value for a key, the overlay wins.
 //!
-//! A view keeps the layers of the overlay and the read transaction, and releases the lock at once. So no change waits for
-//! a view for more than some microseconds (`overlay.rs`).
+//! A view keeps the layers of the overlay and the read transaction, and releases the lock at once.
+//! So no change waits for a view for more than some microseconds (`overlay.rs`).
 //!
 //! A read that meets damage returns it and records it in the store. Other reads go on.
 
@@ -71,7 +71,8 @@ impl<'s> View<'s> {
         self.applied
     }
 
-    /// Looks up a key. In a packed store, it may still find a row that [`Storage::maintenance`](super::Storage) or a batch has deleted.
+    /// Looks up a key. In a packed store, it may still find a row that
+    /// [`Storage::maintenance`](super::Storage) or a batch has deleted.
     #[inline]
     pub fn try_get(&self, table: Table, key: &[u8]) -> Result<Option<Data<'_>>, Damage> {
         self.lookup(table, key).map_err(|error| self.failed(error))
@@ -114,7 +115,8 @@ impl<'s> View<'s> {
         damage
     }
 
-    /// Scans a table in ascending order. If the lower bound is above the upper one, there are no entries.
+    /// Scans a table in ascending order. If the lower bound is above the upper one, there are no
+    /// entries.
     pub fn try_scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
         Scan::new(self, table, from, to, Order::Ascending)
     }
@@ -124,9 +126,11 @@ impl<'s> View<'s> {
         Scan::new(self, table, from, to, Order::Descending)
     }
 
-    /// Returns the key of the next block after the row `after`. It is one byte, followed by the key of the block's last row.
+    /// Returns the key of the next block after the row `after`. It is one byte, followed by the key
+    /// of the block's last row.
     ///
-    /// If the block has only rows after `after` and up to `last`, it also returns the value that [`SentBlock`](super::SentBlock) reads.
+    /// If the block has only rows after `after` and up to `last`, it also returns the value that
+    /// [`SentBlock`](super::SentBlock) reads.
     pub fn block_after(
         &self,
         after: &[u8],
@@ -139,8 +143,8 @@ impl<'s> View<'s> {
         self.physical().export(after, last, user_key).map_err(|error| self.failed(error))
     }
 
-    /// Returns the keys and sizes of the rows after the row `after`, up to the end of a block. It decompresses nothing. The result is
-    /// empty if no further rows are packed.
+    /// Returns the keys and sizes of the rows after the row `after`, up to the end of a block. It
+    /// decompresses nothing. The result is empty if no further rows are packed.
     pub fn packed_rows_after(&self, after: &[u8]) -> Result<Vec<(RowKey, u64)>, Damage> {
         if self.packed.is_none() {
             return Ok(Vec::new());
@@ -377,7 +381,8 @@ impl<'v> Scan<'v> {
             if self.stored_head.is_some_and(|(stored, _)| before(stored, key)) {
                 return self.next_stored();
             }
-            // The caller does not see the stored row now, but its key has decided that the overlay comes first.
+            // The caller does not see the stored row now, but its key has decided that the overlay
+            // comes first.
             if let Some(cursor) = &mut self.stored {
                 cursor.check_current()?;
             }

@@ -1,17 +1,20 @@
 //! Writes the changed pages of a file to the disk in small steps.
 //!
-//! A sync gives the disk everything at once, and another sync on the same disk waits for it. So a large commit of the store
-//! delays the log, and with it the writes of all clients. The deletion of 600,000 keys makes 90 MB of new pages. Clients
-//! waited 0.15 s for them. Now a large commit first brings its pages to the disk one megabyte at a time.
+//! A sync gives the disk everything at once, and another sync on the same disk waits for it. So a
+//! large commit of the store delays the log, and with it the writes of all clients. The deletion of
+//! 600,000 keys makes 90 MB of new pages. Clients waited 0.15 s for them. Now a large commit first
+//! brings its pages to the disk one megabyte at a time.
 //!
-//! LMDB writes its pages and syncs them within one call. So the server's program has an `fdatasync` of its own, which
-//! LMDB calls, and which calls [`before_sync`]. Other programs have none, and their large commits are synced at once.
+//! LMDB writes its pages and syncs them within one call. So the server's program has an `fdatasync`
+//! of its own, which LMDB calls, and which calls [`before_sync`]. Other programs have none, and
+//! their large commits are synced at once.
 //!
-//! This never replaces a sync, because the disk may have a cache. After an error, the sync writes the pages, and it
-//! also reports a bad disk.
+//! This never replaces a sync, because the disk may have a cache. After an error, the sync writes
+//! the pages, and it also reports a bad disk.
 //!
-//! NB: The steps need a handle of their own. The kernel tells each handle only once that a write has failed. If the steps
-//! used LMDB's handle, its sync would succeed after that, although the pages are lost.
+//! NB: The steps need a handle of their own. The kernel tells each handle only once that a write
+//! has failed. If the steps used LMDB's handle, its sync would succeed after that, although the
+//! pages are lost.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -26,7 +29,8 @@ thread_local! {
     static CHANGED: RefCell<Option<File>> = const { RefCell::new(None) };
 }
 
-/// Makes a commit that changes much of a file. The pages go to the disk in small steps before they are synced.
+/// Makes a commit that changes much of a file. The pages go to the disk in small steps before they
+/// are synced.
 pub(super) fn in_steps<T>(file: &Path, commit: impl FnOnce() -> T) -> T {
     CHANGED.set(File::open(file).ok());
     let result = commit();
@@ -34,13 +38,14 @@ pub(super) fn in_steps<T>(file: &Path, commit: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Writes the pages of a large commit, if this thread makes one. The program's `fdatasync` calls this.
+/// Writes the pages of a large commit, if this thread makes one. The program's `fdatasync` calls
+/// this.
 pub fn before_sync() {
     CHANGED.with_borrow(|file| file.iter().for_each(writeback));
 }
 
-/// Writes the changed pages of a file in small steps. Other users of the disk then wait for one step at most. Nobody may need the
-/// errors of this handle.
+/// Writes the changed pages of a file in small steps. Other users of the disk then wait for one
+/// step at most. Nobody may need the errors of this handle.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 pub(super) fn writeback(file: &File) {
@@ -58,7 +63,8 @@ pub(super) fn writeback(file: &File) {
     }
 }
 
-/// Waits for the pages of the previous call, and lets the disk begin with those that have changed since.
+/// Waits for the pages of the previous call, and lets the disk begin with those that have changed
+/// since.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 pub(super) fn begin_writeback(file: &File) {

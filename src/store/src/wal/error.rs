@@ -18,7 +18,8 @@ pub enum WalError {
     #[error("the log in {} is locked: is another process running on this directory?", .0.display())]
     Locked(PathBuf),
     /// The segment has another format version.
-    #[error("{} has log format version {found}; this program knows version {} only. Start the release that wrote it",
+    #[error("{} has log format version {found}; this program knows version {} only. Start the \
+        release that wrote it",
         segment.display(), super::record::LOG_VERSION)]
     Version {
         /// The file of the segment.
@@ -26,8 +27,8 @@ pub enum WalError {
         /// The format version of the segment.
         found: u32,
     },
-    /// Durable data is damaged or missing. The log never repairs this by cutting off its end, because this
-    /// member may have promised the later entries to others.
+    /// Durable data is damaged or missing. The log never repairs this by cutting off its end,
+    /// because this member may have promised the later entries to others.
     #[error("the log is damaged in {} at byte {offset}: {what}", segment.display())]
     Corruption {
         /// The file.
@@ -56,7 +57,8 @@ pub enum WalError {
         upto: Index,
     },
     /// The checksums are correct, but the records contradict each other. This is a bug, not damage.
-    #[error("the records of the log contradict each other in {} at byte {offset}: {what}", segment.display())]
+    #[error("the records of the log contradict each other in {} at byte {offset}: \
+        {what}", segment.display())]
     Contradiction {
         /// The file.
         segment: PathBuf,
@@ -81,8 +83,8 @@ pub enum WalError {
         /// The error.
         source: io::Error,
     },
-    /// An earlier write or sync failed. Only a restart can find out what is on disk, so the log rejects all
-    /// writes until then.
+    /// An earlier write or sync failed. Only a restart can find out what is on disk, so the log
+    /// rejects all writes until then.
     #[error("the log rejects all writes after an earlier failure: {0}")]
     Poisoned(String),
 }

@@ -1,69 +1,80 @@
-//! The write-ahead log (WAL). A few files contain the entries, the hard state and the beginning of the log.
+//! The write-ahead log (WAL). A few files contain the entries, the hard state and the beginning of
+//! the log.
 //!
-//! **The idea.** Appended data is first collected in memory. [`Wal::sync`] writes it as one *batch*, with one
-//! write and one sync. Only then may the member promise any of it to others.
+//! **The idea.** Appended data is first collected in memory. [`Wal::sync`] writes it as one
+//! *batch*, with one write and one sync. Only then may the member promise any of it to others.
 //!
-//! Batches are stored in *segments*. These are files of a fixed size that were filled with zeros or recycled
-//! before, so a sync has no metadata to write. A new segment begins with the current state except the entries:
-//! owner, mark and hard state. So an old segment can be deleted without reading it.
+//! Batches are stored in *segments*. These are files of a fixed size that were filled with zeros or
+//! recycled before, so a sync has no metadata to write. A new segment begins with the current state
+//! except the entries: owner, mark and hard state. So an old segment can be deleted without reading
+//! it.
 //!
 //! **Vocabulary.**
-//! - A *batch* is the data that one sync makes durable. Recovery finds the whole batch or nothing of it.
-//! - The *mark* is the position right before the first entry of the log. *Trim* drops the beginning of the log
-//!   and moves the mark. When a snapshot is *installed*, the mark replaces the whole log.
-//! - The *chain* value is the checksum of a batch's header. The header of the next batch contains it.
+//! - A *batch* is the data that one sync makes durable. Recovery finds the whole batch or nothing
+//!   of it.
+//! - The *mark* is the position right before the first entry of the log. *Trim* drops the beginning
+//!   of the log and moves the mark. When a snapshot is *installed*, the mark replaces the whole
+//!   log.
+//! - The *chain* value is the checksum of a batch's header. The header of the next batch contains
+//!   it.
 //! - A *preallocated file* is ready to become a segment.
 //! - A *seal* is an empty batch after the last one. It proves that the last one was durable.
 //!
 //! **Invariants.**
-//! - At most one batch is not synced. Batch *n + 1* is written only after batch *n* is synced. (A seal is not
-//!   an exception, because the next batch overwrites it.)
-//! - A segment gets its name only after its header and its first batch are synced. The name is synced before
-//!   anything else is written to the segment.
-//! - Segment numbers have no gap. The oldest segment is removed first, and the removal is durable before the
-//!   next one.
-//! - Opening the log makes everything durable that it has read, before it writes anything else. If a process
-//!   was killed, its last batch may only be in the page cache, and no durable batch may follow such a batch.
-//! - A batch counts as durable only if its segment still has its name after the sync. This costs one `statx` per batch.
-//! - After a failed write or sync, nothing more is written ([`WalError::Poisoned`]). After a failed sync, the
-//!   kernel may have dropped the pages, and the next sync may report success nevertheless.
+//! - At most one batch is not synced. Batch *n + 1* is written only after batch *n* is synced. (A
+//!   seal is not an exception, because the next batch overwrites it.)
+//! - A segment gets its name only after its header and its first batch are synced. The name is
+//!   synced before anything else is written to the segment.
+//! - Segment numbers have no gap. The oldest segment is removed first, and the removal is durable
+//!   before the next one.
+//! - Opening the log makes everything durable that it has read, before it writes anything else. If
+//!   a process was killed, its last batch may only be in the page cache, and no durable batch may
+//!   follow such a batch.
+//! - A batch counts as durable only if its segment still has its name after the sync. This costs
+//!   one `statx` per batch.
+//! - After a failed write or sync, nothing more is written ([`WalError::Poisoned`]). After a failed
+//!   sync, the kernel may have dropped the pages, and the next sync may report success
+//!   nevertheless.
 //!
-//! **Incomplete write or damage?** A crash can keep any subset of the sectors of the last batch. The member has
-//! promised nothing of this batch, so the log cuts it off. But the log must never cut off a synced batch with a
-//! flipped bit, or any later batch, because this member's vote and acknowledgements depend on them. Recovery
-//! reads up to the first place without a valid batch. Then it looks for *evidence* that something was durable
-//! there:
+//! **Incomplete write or damage?** A crash can keep any subset of the sectors of the last batch.
+//! The member has promised nothing of this batch, so the log cuts it off. But the log must never
+//! cut off a synced batch with a flipped bit, or any later batch, because this member's vote and
+//! acknowledgements depend on them. Recovery reads up to the first place without a valid batch.
+//! Then it looks for *evidence* that something was durable there:
 //!
-//! 1. A later segment exists. It was created after the end of this segment was durable, and its header contains
-//!    the number and the chain value of the last batch before it.
-//! 2. A later batch exists in this segment. Each header can be verified on its own, because its checksum
-//!    depends on the segment and not on the chain. So a damaged batch does not hide later ones. Headers contain
-//!    their number and offset, and by the first invariant, batch *n + 1* was not written before *n* was synced.
-//!    A batch with the next number is also evidence if its chain value does not match the last batch here. This
-//!    happens if the disk loses a write over a seal, because the seal looks like an empty batch.
+//! 1. A later segment exists. It was created after the end of this segment was durable, and its
+//!    header contains the number and the chain value of the last batch before it.
+//! 2. A later batch exists in this segment. Each header can be verified on its own, because its
+//!    checksum depends on the segment and not on the chain. So a damaged batch does not hide later
+//!    ones. Headers contain their number and offset, and by the first invariant, batch *n + 1* was
+//!    not written before *n* was synced. A batch with the next number is also evidence if its chain
+//!    value does not match the last batch here. This happens if the disk loses a write over a seal,
+//!    because the seal looks like an empty batch.
 //! 3. A valid header at this place has a chain value that does not match the previous batch.
 //! 4. The missing batch is the first one of a segment.
 //! 5. The file is shorter than its header says. It had its full length before it got its name.
-//! 6. The commit index in the hard state or the applied index of the store is higher than the last entry. Both
-//!    only refer to entries that were durable here. The member compares them after it has opened both
-//!    (`datadir/mod.rs`).
+//! 6. The commit index in the hard state or the applied index of the store is higher than the last
+//!    entry. Both only refer to entries that were durable here. The member compares them after it
+//!    has opened both (`datadir/mod.rs`).
 //!
-//! If there is evidence, the log refuses to open and reports the segment and the offset. Otherwise, the batch
-//! is the last one and may not have been synced, so the log cuts it off. A block that the disk
-//! cannot read is never an incomplete write. [`Suffix`] repairs damage that the store covers.
+//! If there is evidence, the log refuses to open and reports the segment and the offset. Otherwise,
+//! the batch is the last one and may not have been synced, so the log cuts it off. A block that the
+//! disk cannot read is never an incomplete write. [`Suffix`] repairs damage that the store covers.
 //!
-//! One case cannot be decided: damage to the last synced batch when nothing follows it. If the log refused to
-//! open in this case, members would have to be rebuilt after a power loss, and all members of a cluster can
-//! lose power together. Cutting off is wrong only after a crash, and only if the damage also
-//! destroys every later header. One bad sector can do that to several small batches and their seal.
+//! One case cannot be decided: damage to the last synced batch when nothing follows it. If the log
+//! refused to open in this case, members would have to be rebuilt after a power loss, and all
+//! members of a cluster can lose power together. Cutting off is wrong only after a crash, and only
+//! if the damage also destroys every later header. One bad sector can do that to several small
+//! batches and their seal.
 //!
-//! [`Wal::seal`] limits this case to the time when the log is busy. It writes a seal after the last batch
-//! without an extra sync, and the seal is evidence by rule 2. [`Wal::close`] syncs the seal and writes another
-//! one at the end of the file. So after an orderly stop, recovery finds every flipped bit and every lost
-//! sector. The log alone cannot notice that its whole last segment is missing. Only rule 6 can.
+//! [`Wal::seal`] limits this case to the time when the log is busy. It writes a seal after the last
+//! batch without an extra sync, and the seal is evidence by rule 2. [`Wal::close`] syncs the seal
+//! and writes another one at the end of the file. So after an orderly stop, recovery finds every
+//! flipped bit and every lost sector. The log alone cannot notice that its whole last segment is
+//! missing. Only rule 6 can.
 //!
-//! **Entries for peers.** The log can keep segments before its mark ([`Wal::retain`]) and read their entries back
-//! ([`Wal::read_job`]). A start only returns the entries after the mark.
+//! **Entries for peers.** The log can keep segments before its mark ([`Wal::retain`]) and read
+//! their entries back ([`Wal::read_job`]). A start only returns the entries after the mark.
 //!
 //! **Left out.** Compression and encryption.
 
@@ -104,8 +115,8 @@ pub use skip::Suffix;
 pub struct WalOptions {
     /// The size of a segment. A batch that is larger gets a larger segment.
     pub segment_bytes: u64,
-    /// Whether the kernel decides when a batch reaches the disk. A power loss may then lose data that was
-    /// reported as durable, and the log may refuse to open afterwards.
+    /// Whether the kernel decides when a batch reaches the disk. A power loss may then lose data
+    /// that was reported as durable, and the log may refuse to open afterwards.
     pub unsynced: bool,
 }
 
@@ -115,7 +126,8 @@ impl Default for WalOptions {
     }
 }
 
-/// The data to append. The truncation comes before the entries. The hard state may be written in any order.
+/// The data to append. The truncation comes before the entries. The hard state may be written in
+/// any order.
 #[derive(Clone, Debug, Default)]
 pub struct WalBatch<'a> {
     /// The new hard state.
@@ -126,8 +138,8 @@ pub struct WalBatch<'a> {
     pub entries: &'a [WalRecord],
 }
 
-/// A log that is open for writing. One worker owns it. It also owns the lock file and the files of the
-/// segments.
+/// A log that is open for writing. One worker owns it. It also owns the lock file and the files of
+/// the segments.
 pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -152,8 +164,8 @@ pub struct Wal {
     retained: Option<Index>,
     /// The segments up to this number are neither retained nor recycled ([`Wal::retire`]).
     retired: u64,
-    /// The first position of each term among the entries after the mark. The first element may be before the
-    /// mark.
+    /// The first position of each term among the entries after the mark. The first element may be
+    /// before the mark.
     terms: VecDeque<LogPosition>,
     preallocated: PreallocatedFiles,
     poisoned: Option<String>,
@@ -227,13 +239,14 @@ const FOLIO_BYTES_MAX: u64 = 2 << 20;
 const PENDING_KEEP: usize = 4 << 20;
 
 impl Wal {
-    /// Creates a log for a member, and its directory if necessary. If the directory exists already, or if its parent is new
-    /// too, the caller has to make that durable. `salt` is a random number. Because of it, bytes from other logs or
-    /// from clients are never mistaken for records of this log.
+    /// Creates a log for a member, and its directory if necessary. If the directory exists already,
+    /// or if its parent is new too, the caller has to make that durable. `salt` is a random number.
+    /// Because of it, bytes from other logs or from clients are never mistaken for records of this
+    /// log.
     ///
-    /// `begin` is for a store that already has entries. The log then begins after them and with this hard
-    /// state. Both are in the first batch, so a crash cannot leave a log that begins elsewhere. An empty log
-    /// beside such a store would look like a log that has lost its end.
+    /// `begin` is for a store that already has entries. The log then begins after them and with
+    /// this hard state. Both are in the first batch, so a crash cannot leave a log that begins
+    /// elsewhere. An empty log beside such a store would look like a log that has lost its end.
     pub fn create(
         disk: &dyn Disk,
         dir: &Path,
@@ -242,7 +255,8 @@ impl Wal {
         salt: u64,
         begin: Option<(LogPosition, HardState)>,
     ) -> Result<Self, WalError> {
-        // NB: An existing directory can be the root of a volume, and this process may lack the permission for its parent.
+        // NB: An existing directory can be the root of a volume, and this process may lack the
+        // permission for its parent.
         if !disk.exists(dir) {
             disk.create_dir_all(dir).at(dir)?;
             if let Some(parent) = dir.parent() {
@@ -288,7 +302,8 @@ impl Wal {
         })
     }
 
-    /// Opens a log, increases its boot counter, and returns its content. All returned data is durable.
+    /// Opens a log, increases its boot counter, and returns its content. All returned data is
+    /// durable.
     pub fn open(
         disk: &dyn Disk,
         dir: &Path,
@@ -364,12 +379,12 @@ impl Wal {
         (count, u64::try_from(count).expect("fits") * self.options.segment_bytes)
     }
 
-    /// Adds data to the pending batch. Nothing is written before [`Wal::sync`]. The only possible error is that
-    /// the log is poisoned.
+    /// Adds data to the pending batch. Nothing is written before [`Wal::sync`]. The only possible
+    /// error is that the log is poisoned.
     ///
     /// # Panics
-    /// If the entries do not follow the log, or if the truncation is outside the log. Both are bugs of the
-    /// caller.
+    /// If the entries do not follow the log, or if the truncation is outside the log. Both are bugs
+    /// of the caller.
     pub fn append(&mut self, batch: WalBatch<'_>) -> Result<(), WalError> {
         self.check_poison()?;
         if let Some(from) = batch.truncate_from.filter(|&from| from <= self.next.last) {
@@ -405,8 +420,8 @@ impl Wal {
     /// Adds a new mark to the pending batch. The store must have everything up to the mark durably.
     ///
     /// # Panics
-    /// If the new mark is before the old one. Also if it is after the end of the log, unless it belongs to an
-    /// installed snapshot.
+    /// If the new mark is before the old one. Also if it is after the end of the log, unless it
+    /// belongs to an installed snapshot.
     pub fn mark(&mut self, mark: Mark) -> Result<(), WalError> {
         self.check_poison()?;
         let (at, end) = (mark.position.index, self.next.last);
@@ -426,7 +441,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes all appended data durable with one write and one sync. Does nothing if there is no pending data.
+    /// Makes all appended data durable with one write and one sync. Does nothing if there is no
+    /// pending data.
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.check_poison()?;
         if self.records == 0 {
@@ -439,8 +455,8 @@ impl Wal {
         self.keep(result)
     }
 
-    /// Writes a seal after the last batch, without a sync. The seal proves that the last batch was durable
-    /// (rule 2 above). The next batch overwrites it. Call this when no data is waiting.
+    /// Writes a seal after the last batch, without a sync. The seal proves that the last batch was
+    /// durable (rule 2 above). The next batch overwrites it. Call this when no data is waiting.
     pub fn seal(&mut self) -> Result<(), WalError> {
         self.check_poison()?;
         if self.records > 0 || self.current.tail + SEAL_BYTES > self.current.end {
@@ -449,8 +465,9 @@ impl Wal {
         self.seal_at(self.current.tail)
     }
 
-    /// Closes the log. It writes and syncs two seals, one after the last batch and one at the very end of the
-    /// file. If sectors around the end of the log are damaged, the second seal is still there.
+    /// Closes the log. It writes and syncs two seals, one after the last batch and one at the very
+    /// end of the file. If sectors around the end of the log are damaged, the second seal is still
+    /// there.
     pub fn close(mut self) -> Result<(), WalError> {
         self.sync()?;
         self.seal_durably()
@@ -474,9 +491,10 @@ impl Wal {
         self.keep(written)
     }
 
-    /// Drops the entries up to `upto`, which the store must have durably. It adds a mark to the pending batch.
-    /// It also recycles the segments without entries after the *durable* mark, which is usually an earlier one.
-    /// Returns the number of recycled segments. Each of them costs a rename and a sync of the directory.
+    /// Drops the entries up to `upto`, which the store must have durably. It adds a mark to the
+    /// pending batch. It also recycles the segments without entries after the *durable* mark, which
+    /// is usually an earlier one. Returns the number of recycled segments. Each of them costs a
+    /// rename and a sync of the directory.
     pub fn trim(&mut self, upto: Index) -> Result<usize, WalError> {
         self.check_poison()?;
         let upto = upto.min(self.next.last);
@@ -507,7 +525,8 @@ impl Wal {
         Ok(count)
     }
 
-    /// Lets later trims keep the segments with the entries from `from` onwards, although the mark passes them.
+    /// Lets later trims keep the segments with the entries from `from` onwards, although the mark
+    /// passes them.
     pub fn retain(&mut self, from: Option<Index>) {
         self.retained = from;
     }
@@ -517,8 +536,8 @@ impl Wal {
         self.spans.job(self.disk.clone(), &self.dir, from)
     }
 
-    /// Returns the job that prepares the next segment, or `None` if one is ready. The caller must run it on a
-    /// different worker than the log.
+    /// Returns the job that prepares the next segment, or `None` if one is ready. The caller must
+    /// run it on a different worker than the log.
     pub fn preallocate_job(&self) -> Option<PreallocateJob> {
         self.preallocated.job(&*self.disk, self.options.segment_bytes)
     }
@@ -558,7 +577,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Checks that the next start would find all segments. After an error, the log rejects all writes.
+    /// Checks that the next start would find all segments. After an error, the log rejects all
+    /// writes.
     pub fn check_files(&mut self) -> Result<(), WalError> {
         self.check_poison()?;
         let found = self.check_current().and_then(|()| self.check_header()).and_then(|()| {
@@ -571,7 +591,8 @@ impl Wal {
         self.keep(found)
     }
 
-    /// Notices that the current segment was emptied in place, as log rotation does. A failed read proves nothing.
+    /// Notices that the current segment was emptied in place, as log rotation does. A failed read
+    /// proves nothing.
     fn check_header(&self) -> Result<(), WalError> {
         let mut magic = [0; 8];
         if self.current.file.read_at(&mut magic, 0).is_ok() && magic == [0; 8] {
@@ -649,8 +670,8 @@ impl Wal {
         self.seq += 1;
         let written = self.segments.back_mut().expect("one is being written");
         self.spans.written(written.number, self.current.seed, offset..self.current.tail);
-        // This may include entries that were truncated since. A value that is too high only delays the
-        // recycling of the segment.
+        // This may include entries that were truncated since. A value that is too high only delays
+        // the recycling of the segment.
         written.max = written.max.max(std::mem::take(&mut self.pending_max));
         self.synced.clone_from(&self.next);
         self.pending.truncate(BATCH_HEADER);
@@ -694,7 +715,8 @@ struct Begun {
     chain: u32,
 }
 
-/// Writes the header and the first batch to a preallocated file, syncs it, and then gives it its name.
+/// Writes the header and the first batch to a preallocated file, syncs it, and then gives it its
+/// name.
 fn begin_segment(
     disk: &dyn Disk,
     dir: &Path,
@@ -704,7 +726,8 @@ fn begin_segment(
     pending: &[u8],
     pending_records: u32,
 ) -> Result<Begun, WalError> {
-    // Encode the header after the records. It contains the length of the file, and all checksums depend on it.
+    // Encode the header after the records. It contains the length of the file, and all checksums
+    // depend on it.
     let mut bytes = vec![0; SEGMENT_HEADER + BATCH_HEADER];
     let mut records = pending_records + 1;
     record::put_metadata(&mut bytes, &begin.metadata);
@@ -758,9 +781,9 @@ fn begin_segment(
 
 /// Opens the last segment for writing at its end, and makes the data durable that was read.
 ///
-/// NB: A sync alone would not be enough. If an earlier process failed to sync the last batch, the kernel still
-/// returns the batch, but considers its pages clean and syncs nothing. So the batch is written again. All
-/// earlier batches were durable before the next one was written.
+/// NB: A sync alone would not be enough. If an earlier process failed to sync the last batch, the
+/// kernel still returns the batch, but considers its pages clean and syncs nothing. So the batch is
+/// written again. All earlier batches were durable before the next one was written.
 fn reopen(
     disk: &dyn Disk,
     dir: &Path,
@@ -796,7 +819,8 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Lock, WalError> {
     })
 }
 
-/// Tells whether a file in the directory of a log has no entries: the lock, or a file that becomes a segment later.
+/// Tells whether a file in the directory of a log has no entries: the lock, or a file that becomes
+/// a segment later.
 pub fn is_without_data(name: &str) -> bool {
     name == "lock" || name.starts_with("new.") || name.starts_with("spare.")
 }

@@ -1,8 +1,10 @@
-//! Files that are ready to become segments. They are recycled segments or new files that were filled with
-//! zeros. So a write to the log never changes the length of a file and never allocates space.
+//! Files that are ready to become segments. They are recycled segments or new files that were
+//! filled with zeros. So a write to the log never changes the length of a file and never allocates
+//! space.
 //!
-//! File names: `<number>.raft` is a segment, `spare.<n>` is ready to become one, and `new.<n>` is still being
-//! filled. A file only changes its kind by a rename, so its content is always complete for its name.
+//! File names: `<number>.raft` is a segment, `spare.<n>` is ready to become one, and `new.<n>` is
+//! still being filled. A file only changes its kind by a rename, so its content is always complete
+//! for its name.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,15 +16,17 @@ use super::error::{At, WalError};
 /// The most preallocated files that are kept. Further recycled files are deleted.
 const PREALLOCATED_MAX: usize = 2;
 
-/// The size of a write of zeros. Each is synced before the next one, because a sync of the log waits for everything that the
-/// disk has to write. With one sync for all zeros, it waited for 24 ms. Now it waits for 3 to 10 ms.
+/// The size of a write of zeros. Each is synced before the next one, because a sync of the log
+/// waits for everything that the disk has to write. With one sync for all zeros, it waited for 24
+/// ms. Now it waits for 3 to 10 ms.
 const ZEROS: usize = 1 << 20;
 
-/// The space that must remain free on the disk after a new preallocated file. A nearly full disk should keep its space for
-/// entries and for the store, not for zeros.
+/// The space that must remain free on the disk after a new preallocated file. A nearly full disk
+/// should keep its space for entries and for the store, not for zeros.
 const LEAVES_FREE: u64 = 64 << 20;
 
-/// The log asks for a preallocated file after each batch. After a failed attempt, this many requests are ignored.
+/// The log asks for a preallocated file after each batch. After a failed attempt, this many
+/// requests are ignored.
 const ATTEMPTS_PASSED_OVER: u32 = 1000;
 
 /// The preallocated files of one log, shared with the jobs that make them.
@@ -43,8 +47,8 @@ struct Pool {
 }
 
 impl PreallocatedFiles {
-    /// Takes over the files that an earlier process left in the directory. Preallocated files of the right size are kept.
-    /// Files that were still being filled are deleted.
+    /// Takes over the files that an earlier process left in the directory. Preallocated files of
+    /// the right size are kept. Files that were still being filled are deleted.
     pub(super) fn adopt(disk: &dyn Disk, dir: &Path, bytes: u64) -> Result<Self, WalError> {
         let mut pool = Pool { ready: Vec::new(), making: false, passed_over: 0, next: 1 };
         for name in disk.list(dir).at(dir)? {
@@ -89,8 +93,8 @@ impl PreallocatedFiles {
         if buggify!("preallocated_file_is_not_taken") { None } else { self.pool().ready.pop() }
     }
 
-    /// Turns a segment that is not needed any more into a preallocated file, or deletes it. When this returns, the old name
-    /// is gone, even after a crash.
+    /// Turns a segment that is not needed any more into a preallocated file, or deletes it. When
+    /// this returns, the old name is gone, even after a crash.
     pub(super) fn recycle(
         &self,
         disk: &dyn Disk,
@@ -121,7 +125,8 @@ impl PreallocatedFiles {
         dir.join(format!("new.{}", pool.next - 1))
     }
 
-    /// Returns the job that preallocates a file. Returns `None` if a file is ready or a job is running.
+    /// Returns the job that preallocates a file. Returns `None` if a file is ready or a job is
+    /// running.
     pub(super) fn job(&self, disk: &dyn Disk, bytes: u64) -> Option<PreallocateJob> {
         let mut pool = self.pool();
         if pool.making || !pool.ready.is_empty() {
@@ -140,8 +145,8 @@ impl PreallocatedFiles {
     }
 }
 
-/// Preallocates one file. This takes as long as writing a whole segment, so run it on a different worker than the
-/// log.
+/// Preallocates one file. This takes as long as writing a whole segment, so run it on a different
+/// worker than the log.
 pub struct PreallocateJob {
     preallocated: PreallocatedFiles,
     disk: Arc<dyn Disk>,
@@ -150,9 +155,9 @@ pub struct PreallocateJob {
 }
 
 impl PreallocateJob {
-    /// Preallocates the file, if there is enough free space, and tells whether it did. An error does not harm the
-    /// log, which continues without it. A failed attempt deletes its file, because it would take space
-    /// that is needed.
+    /// Preallocates the file, if there is enough free space, and tells whether it did. An error
+    /// does not harm the log, which continues without it. A failed attempt deletes its file,
+    /// because it would take space that is needed.
     pub fn run(self) -> Result<bool, WalError> {
         let name = format!("new.{}", self.n);
         let made = self.make(&name);

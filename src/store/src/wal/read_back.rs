@@ -1,10 +1,11 @@
 //! Reads entries back from the segments, for a peer that needs more than the memory has.
 //!
-//! The log remembers where it has written its entries, in spans of about [`SPAN_BYTES`]. It forgets all spans at a
-//! truncation, at the installation of a snapshot, and at a restart. So no span has an entry that was replaced.
+//! The log remembers where it has written its entries, in spans of about [`SPAN_BYTES`]. It forgets
+//! all spans at a truncation, at the installation of a snapshot, and at a restart. So no span has
+//! an entry that was replaced.
 //!
-//! A read runs beside the writes and takes no lock. Its segment may be recycled meanwhile. Then the checksums do not
-//! match, and the read fails.
+//! A read runs beside the writes and takes no lock. Its segment may be recycled meanwhile. Then the
+//! checksums do not match, and the read fails.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -88,8 +89,8 @@ pub struct ReadJob {
 }
 
 impl ReadJob {
-    /// Returns the requested entry and some that follow it, at least one if there is one. Returns nothing if the log
-    /// does not have the entry, or cannot read it.
+    /// Returns the requested entry and some that follow it, at least one if there is one. Returns
+    /// nothing if the log does not have the entry, or cannot read it.
     pub fn run(self) -> Vec<WalRecord> {
         let mut entries = Vec::new();
         for span in &self.spans {

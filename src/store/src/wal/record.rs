@@ -1,4 +1,5 @@
-//! The encoding of the log: segment headers, batch headers and records. These are pure functions without files.
+//! The encoding of the log: segment headers, batch headers and records. These are pure functions
+//! without files.
 //!
 //! ```text
 //! segment:  header (64 bytes) | batch | batch | … | eight zero bytes | anything
@@ -7,13 +8,14 @@
 //! ```
 //! All numbers are little-endian, everything is aligned to 8 bytes.
 //!
-//! The checksum of a segment header covers its number, the salt of the log, the boot that wrote it, the
-//! position where it continues the log, and the length of the file. This checksum is the *seed* of all other
-//! checksums in the segment. So data from an earlier use of the same file is never valid.
+//! The checksum of a segment header covers its number, the salt of the log, the boot that wrote it,
+//! the position where it continues the log, and the length of the file. This checksum is the *seed*
+//! of all other checksums in the segment. So data from an earlier use of the same file is never
+//! valid.
 //!
-//! A batch header contains its own offset, the number of the batch in the log, the checksum of the records, and
-//! the checksum of the previous batch header. The latter is the chain value, which also connects segments. The
-//! checksum of the header covers all of this.
+//! A batch header contains its own offset, the number of the batch in the log, the checksum of the
+//! records, and the checksum of the previous batch header. The latter is the chain value, which
+//! also connects segments. The checksum of the header covers all of this.
 
 use bytes::Bytes;
 use mainstay_types::{Index, LogPosition, NodeId, Term};
@@ -59,9 +61,11 @@ pub struct HardState {
 pub struct Mark {
     /// The position right before the first entry.
     pub position: LogPosition,
-    /// The configuration at this position, in the caller's encoding. Empty if only the store has it.
+    /// The configuration at this position, in the caller's encoding. Empty if only the store has
+    /// it.
     pub conf: Bytes,
-    /// Whether an installed snapshot replaced the whole log. Otherwise, only its beginning was dropped.
+    /// Whether an installed snapshot replaced the whole log. Otherwise, only its beginning was
+    /// dropped.
     pub installed: bool,
 }
 
@@ -99,8 +103,8 @@ pub(super) struct SegmentHeader {
     pub(super) last_index: Index,
     /// The checksum of the batch header before this segment.
     pub(super) chain: u32,
-    /// The length of the file in units of [`ALIGN`], rounded down. The file had this length before it got its
-    /// name.
+    /// The length of the file in units of [`ALIGN`], rounded down. The file had this length before
+    /// it got its name.
     pub(super) units: u32,
 }
 
@@ -184,8 +188,8 @@ pub fn unreadable_segment() -> Vec<u8> {
 }
 
 impl BatchHeader {
-    /// Writes the header of a batch to the beginning of `batch`, which already contains the records. Returns
-    /// the chain value for the next batch.
+    /// Writes the header of a batch to the beginning of `batch`, which already contains the
+    /// records. Returns the chain value for the next batch.
     pub(super) fn fill(
         batch: &mut [u8],
         seed: u32,
@@ -272,8 +276,8 @@ fn put(out: &mut Vec<u8>, kind: u8, sub: u8, numbers: &[u64], data: &[u8]) {
     out.resize(out.len().next_multiple_of(ALIGN), 0);
 }
 
-/// Decodes the first record of a payload and removes it. The checksum of the payload was correct, so `None`
-/// means that a bug wrote a wrong record. The function still checks every bound.
+/// Decodes the first record of a payload and removes it. The checksum of the payload was correct,
+/// so `None` means that a bug wrote a wrong record. The function still checks every bound.
 pub(super) fn take(payload: &mut &[u8]) -> Option<Record> {
     let (head, rest) = payload.split_first_chunk::<8>()?;
     let (kind, sub) = (head[0], head[1]);

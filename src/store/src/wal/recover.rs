@@ -1,5 +1,5 @@
-//! Reads the log when it is opened, and distinguishes an incomplete last write from damage. The module above
-//! explains how.
+//! Reads the log when it is opened, and distinguishes an incomplete last write from damage. The
+//! module above explains how.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -114,8 +114,8 @@ impl Replay {
                 while self.entries.front().is_some_and(|entry| entry.index.0 < next) {
                     self.entries.pop_front();
                 }
-                // `first` does not go back to the mark. So entries of a missing segment stay missing, unless the
-                // mark covers them.
+                // `first` does not go back to the mark. So entries of a missing segment stay
+                // missing, unless the mark covers them.
                 self.first = if new.installed { next } else { self.first.max(next) };
                 self.mark = Some(Mark { installed: false, ..new });
             }
@@ -213,8 +213,9 @@ pub(super) fn read_all(
     Ok((replay, tail))
 }
 
-/// Returns the entries that follow `after` without a gap, from a log that may be damaged. It changes nothing. Entries before
-/// the mark count as long as their segment exists. The segments of other clusters than `cluster` do not count.
+/// Returns the entries that follow `after` without a gap, from a log that may be damaged. It
+/// changes nothing. Entries before the mark count as long as their segment exists. The segments of
+/// other clusters than `cluster` do not count.
 ///
 /// # Errors
 /// If the directory cannot be listed, or if a segment cannot be opened.
@@ -238,7 +239,8 @@ pub fn salvage(
     let mut tail: Option<Tail> = None;
     while let Some(mut segment) = segments.pop_front() {
         if !tail.as_ref().is_some_and(|before| segment.follows(before)) {
-            // The lost records may have replaced entries, so the parts before and after them are never joined.
+            // The lost records may have replaced entries, so the parts before and after them are
+            // never joined.
             if entries.last().is_some_and(|entry| entry.index > after.index) {
                 break;
             }
@@ -265,7 +267,8 @@ pub fn salvage(
     }
     let mut last = after;
     let position = |entry: &WalRecord| LogPosition::new(entry.index, entry.term);
-    // If the log has another entry at the index of `after`, this entry ends the result before it begins.
+    // If the log has another entry at the index of `after`, this entry ends the result before it
+    // begins.
     let later = entries.into_iter().skip_while(|entry| position(entry) == after);
     let connected = later.take_while(|entry| {
         let follows = entry.index == last.index.next() && entry.term >= last.term;
@@ -317,7 +320,8 @@ impl Segment {
         number: u64,
     ) -> Result<Self, WalError> {
         let mut window = Window::new(file).at(&path)?;
-        // A segment gets its name only after its header is durable, so the header cannot be incomplete.
+        // A segment gets its name only after its header is durable, so the header cannot be
+        // incomplete.
         match SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?) {
             Ok((header, seed)) if header.number == number => {
                 Ok(Self { path, window, header, seed })
@@ -337,8 +341,9 @@ impl Segment {
         end == (self.header.first_seq, self.header.chain, self.header.salt)
     }
 
-    /// Replays the batches up to the first place without a valid batch. It also stops at the batch with which
-    /// the next segment begins, because a seal or a batch that was cut off may still be there.
+    /// Replays the batches up to the first place without a valid batch. It also stops at the batch
+    /// with which the next segment begins, because a seal or a batch that was cut off may still be
+    /// there.
     fn replay(
         &mut self,
         add: impl FnMut(Record) -> Result<(), &'static str>,
@@ -375,8 +380,8 @@ impl Segment {
             if header.seq != tail.seq + 1 || until == Some(header.seq) {
                 break;
             }
-            // The header is valid, so this is not an incomplete write. The previous batch is not the one that
-            // was there when this batch was written.
+            // The header is valid, so this is not an incomplete write. The previous batch is not
+            // the one that was there when this batch was written.
             if header.chain != tail.chain {
                 return Err(self.corruption(
                     tail.offset,
@@ -458,7 +463,8 @@ impl Segment {
         Ok(tail.offset == SEGMENT_HEADER as u64 || (is_rest_lost && !ends))
     }
 
-    /// Returns the bytes of the last batch, which will be written again. It verifies them once more.
+    /// Returns the bytes of the last batch, which will be written again. It verifies them once
+    /// more.
     fn read_again(&mut self, tail: &Tail) -> Result<Vec<u8>, WalError> {
         let len = usize::try_from(tail.offset - tail.last).expect("a batch fits the address space");
         let bytes = self.window.bytes(tail.last, len).at(&self.path)?.to_vec();
@@ -487,8 +493,8 @@ impl Segment {
                 .filter_map(|(at, word)| word.starts_with(&BATCH_MAGIC).then_some(at))
                 .collect();
             for at in begins {
-                // NB: A batch with the next number can also prove a loss. An example is a seal that was
-                // overwritten by a batch, if the disk then lost this batch.
+                // NB: A batch with the next number can also prove a loss. An example is a seal that
+                // was overwritten by a batch, if the disk then lost this batch.
                 let proves = |header: &BatchHeader| {
                     let next = header.seq == tail.seq + 1;
                     header.seq > tail.seq + 1 || (next && header.chain != tail.chain)

@@ -1,11 +1,14 @@
 //! Pushes a progress report to watchers whose client is about to wait for a revision.
 //!
-//! For a consistent list, Kubernetes reads the key `/registry/pods` to learn the current revision. Then it waits until its watcher
-//! of `/registry/pods/` has reached that revision. It asks for a report at most every 100 ms, so the hub sends one without a request.
+//! For a consistent list, Kubernetes reads the key `/registry/pods` to learn the current revision.
+//! Then it waits until its watcher of `/registry/pods/` has reached that revision. It asks for a
+//! report at most every 100 ms, so the hub sends one without a request.
 //!
-//! This is only a shortcut, because the client can still ask. So the hub drops what exceeds its limits.
+//! This is only a shortcut, because the client can still ask. So the hub drops what exceeds its
+//! limits.
 //!
-//! Invariant: `watchers` has exactly the watchers of a span of keys that have asked for progress reports.
+//! Invariant: `watchers` has exactly the watchers of a span of keys that have asked for progress
+//! reports.
 
 use std::collections::BTreeSet;
 
@@ -18,13 +21,15 @@ use super::queue::Item;
 use super::spec::WatchSpec;
 use crate::command::KeyRange;
 
-/// One read causes reports for at most this many watchers of a prefix. Kubernetes has one for each API server.
+/// One read causes reports for at most this many watchers of a prefix. Kubernetes has one for each
+/// API server.
 const WATCHERS_PER_PREFIX_MAX: usize = 32;
 
 /// At most this many reports wait for their revision.
 const REPORTS_MAX: usize = 1024;
 
-/// The watchers that may get a report without a request, and the reports that wait for their revision.
+/// The watchers that may get a report without a request, and the reports that wait for their
+/// revision.
 #[derive(Default)]
 pub(super) struct Awaited {
     /// The watchers, by the first key of their range.
@@ -63,10 +68,12 @@ fn prefix(spec: &WatchSpec) -> Option<Bytes> {
 }
 
 impl Hub {
-    /// Reports the progress of the watchers whose range begins at `key`, or at `key` and a slash, as soon as `revision` is
-    /// published. The revision may come from another member, so this member's store may not have it yet.
+    /// Reports the progress of the watchers whose range begins at `key`, or at `key` and a slash,
+    /// as soon as `revision` is published. The revision may come from another member, so this
+    /// member's store may not have it yet.
     ///
-    /// Only synced watchers that asked for progress reports get one, and none gets the same revision twice.
+    /// Only synced watchers that asked for progress reports get one, and none gets the same
+    /// revision twice.
     pub fn push_progress(&mut self, key: &[u8], revision: Revision) {
         let Awaited { watchers, reports } = &mut self.awaited;
         for prefix in [key.to_vec(), [key, b"/"].concat()].map(Bytes::from) {
@@ -79,7 +86,8 @@ impl Hub {
         }
     }
 
-    /// Queues the first report that is due. No sweep may be in progress, so a synced watcher has all published events.
+    /// Queues the first report that is due. No sweep may be in progress, so a synced watcher has
+    /// all published events.
     pub(super) fn report_awaited(&mut self) {
         let (awaited, key) = self.awaited.reports.pop_first().expect("a report is due");
         let revision = self.revision;

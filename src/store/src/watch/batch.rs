@@ -1,4 +1,5 @@
-//! A part of the history, in which each watcher finds its events by binary search. The hub is not locked for any of this.
+//! A part of the history, in which each watcher finds its events by binary search. The hub is not
+//! locked for any of this.
 
 use std::sync::Arc;
 
@@ -15,12 +16,14 @@ use crate::command::Event;
 /// One revision has many events from this number on.
 const MANY_EVENTS: usize = 2000;
 
-/// Returns the number of events from which the watchers of a revision read them from the history, as a [`Bulk`].
+/// Returns the number of events from which the watchers of a revision read them from the history,
+/// as a [`Bulk`].
 pub(super) fn many_events() -> usize {
     buggify!("hub_has_many_events", 1, MANY_EVENTS)
 }
 
-/// A part of the history. It contains all changes from the requested revision up to but not including `next`.
+/// A part of the history. It contains all changes from the requested revision up to but not
+/// including `next`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CatchUpBatch {
     /// The changes in their order. The revisions are complete.
@@ -126,7 +129,8 @@ impl CatchUpBatch {
         Self { compact, ..self }
     }
 
-    /// Returns the events of a watcher from the revision `from` on, and the first revision that they do not cover.
+    /// Returns the events of a watcher from the revision `from` on, and the first revision that
+    /// they do not cover.
     pub(super) fn select(
         &self,
         spec: &WatchSpec,

@@ -1,8 +1,9 @@
 //! The events of one revision that has many.
 //!
-//! One request may delete hundreds of thousands of keys. Nobody should wait while somebody looks at each of them: neither those
-//! who need the hub, nor the clients on the thread that writes the responses. So the thread that reads the history encodes
-//! all these events one after the other, and a watcher gets a part of the result. That also needs much less memory.
+//! One request may delete hundreds of thousands of keys. Nobody should wait while somebody looks at
+//! each of them: neither those who need the hub, nor the clients on the thread that writes the
+//! responses. So the thread that reads the history encodes all these events one after the other,
+//! and a watcher gets a part of the result. That also needs much less memory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ pub(super) struct Bulk<W = Bytes> {
     revision: Revision,
     wire: W,
     entries: Vec<Entry>,
-    /// Whether there is anything but deletes of ascending keys. Otherwise, the events of a watcher are next to each other.
+    /// Whether there is anything but deletes of ascending keys. Otherwise, the events of a watcher
+    /// are next to each other.
     is_mixed: bool,
     /// The memory of the puts in `entries`.
     puts_cost: usize,
@@ -71,8 +73,9 @@ impl Bulk {
         self.wire.len() + self.entries.len() * size_of::<Entry>() + self.puts_cost
     }
 
-    /// Returns the events of a watcher, and adds the number of those that it has looked at to `steps`. Less than half of the
-    /// events are copied, so that they do not keep the others in memory.
+    /// Returns the events of a watcher, and adds the number of those that it has looked at to
+    /// `steps`. Less than half of the events are copied, so that they do not keep the others in
+    /// memory.
     pub fn part(self: &Arc<Self>, spec: &WatchSpec, steps: &mut usize) -> Part {
         let key = |entry: &Entry| &self.wire[entry.key.clone()];
         let is_wanted = |entry: &Entry| {

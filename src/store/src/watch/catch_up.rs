@@ -1,8 +1,9 @@
 //! Gives history to unsynced watchers, until they are synced.
 //!
-//! This takes three steps, so that the hub is locked only for a slice of watchers. [`Hub::plan`] chooses them, and the revision
-//! from which history is needed. The caller reads the history, and [`Plan::select`] finds the events of each watcher.
-//! [`Hub::supply`] queues them. One read serves all streams that need any part of it.
+//! This takes three steps, so that the hub is locked only for a slice of watchers. [`Hub::plan`]
+//! chooses them, and the revision from which history is needed. The caller reads the history, and
+//! [`Plan::select`] finds the events of each watcher. [`Hub::supply`] queues them. One read serves
+//! all streams that need any part of it.
 //!
 //! Every second plan continues a *shared pass*, at the lowest revision that any stream needs. It
 //! collects the other watchers on its way. So however their revisions differ, the history is read
@@ -13,10 +14,10 @@
 //! between its watcher with the lowest `next` and the one with the highest. So new watchers do not
 //! have to wait for one that begins at revision 1, and this one does not have to wait for them.
 //!
-//! Between the steps, other things can happen. None of them is a problem, because history never changes and is
-//! only removed from its beginning:
-//! - New revisions are published. The watcher may stay unsynced. Or it may get more revisions than the hub knows,
-//!   and its `next` then prevents a second delivery.
+//! Between the steps, other things can happen. None of them is a problem, because history never
+//! changes and is only removed from its beginning:
+//! - New revisions are published. The watcher may stay unsynced. Or it may get more revisions than
+//!   the hub knows, and its `next` then prevents a second delivery.
 //! - The store is compacted. The history was already read.
 //! - A snapshot is installed. The history from the old store is the same.
 //! - A watcher is cancelled, or loses queued events. It then gets nothing.
@@ -34,7 +35,8 @@ use super::index::WatcherKey;
 use super::queue::{ITEM_BYTES, Item, Portion};
 use super::spec::{Need, WatchSpec};
 
-/// A read of the history usually has this many revisions. A plan leaves out the watchers that need later ones.
+/// A read of the history usually has this many revisions. A plan leaves out the watchers that need
+/// later ones.
 const READ_REVISIONS: i64 = 1000;
 
 /// The place of a stream among those that wait: whether it has had a turn before, and a ticket.
@@ -76,11 +78,13 @@ impl Turns {
     }
 }
 
-/// A batch with a huge revision. Its streams get their memory one after the other, and it would be costly to read it for each.
+/// A batch with a huge revision. Its streams get their memory one after the other, and it would be
+/// costly to read it for each.
 pub(super) struct Kept {
     batch: Arc<CatchUpBatch>,
     from: Revision,
-    /// The watchers from this one on are younger than the batch. So they may know of a later compaction.
+    /// The watchers from this one on are younger than the batch. So they may know of a later
+    /// compaction.
     younger: WatcherKey,
 }
 
@@ -132,8 +136,8 @@ struct Share {
 }
 
 impl Plan {
-    /// Finds the events of each watcher in the history that was read. If that history was compacted, the error contains the
-    /// compact revision.
+    /// Finds the events of each watcher in the history that was read. If that history was
+    /// compacted, the error contains the compact revision.
     pub fn select(self, history: Result<&CatchUpBatch, Revision>) -> Supply {
         let (compact, end) =
             history.map_or_else(|compact| (compact, compact), |it| (it.compact, it.next));
@@ -168,7 +172,8 @@ impl Hub {
         self.guards.source = Some(guard_history);
     }
 
-    /// Drops the guards that already existed at the previous call, and the history in memory. Call this at regular intervals.
+    /// Drops the guards that already existed at the previous call, and the history in memory. Call
+    /// this at regular intervals.
     pub fn expire_guards(&mut self) {
         self.guards.expire();
         self.kept = None;
@@ -251,14 +256,16 @@ impl Hub {
         }
     }
 
-    /// Queues the history for one watcher, as far as the budget has room. Returns the memory for the next part otherwise.
+    /// Queues the history for one watcher, as far as the budget has room. Returns the memory for
+    /// the next part otherwise.
     fn hand_out(&mut self, share: Share, compact: Revision) -> Option<Need> {
         let Share { key, from, portions, mut next } = share;
         let watcher =
             self.watchers.find(key).filter(|it| it.state == State::Unsynced && it.next == from)?;
         let stream = self.streams.get_mut(&watcher.stream).expect("the stream is open");
         if from < compact && !self.guards.holds(watcher.guard) {
-            // Later progress reports come after the cancellation, so they promise nothing to this watcher.
+            // Later progress reports come after the cancellation, so they promise nothing to this
+            // watcher.
             stream.push(Item::Compacted { watcher: key, compact }, &mut self.ring);
             self.set_state(key, State::Compacted, from);
             return None;
@@ -309,12 +316,13 @@ impl Hub {
     }
 }
 
-/// Does one round: a slice of the work that other calls have left, and one plan with its read and its supply. Returns `false`
-/// if there was nothing to do. The caller repeats this until then and sleeps until it is woken.
+/// Does one round: a slice of the work that other calls have left, and one plan with its read and
+/// its supply. Returns `false` if there was nothing to do. The caller repeats this until then and
+/// sleeps until it is woken.
 ///
-/// `read` gets a revision and returns at least one whole revision of history from there on. If the compact
-/// revision is higher, it returns that instead. If the history is damaged, it returns a batch that
-/// ends where it begins. The watcher then ends, because it must not skip a revision.
+/// `read` gets a revision and returns at least one whole revision of history from there on. If the
+/// compact revision is higher, it returns that instead. If the history is damaged, it returns a
+/// batch that ends where it begins. The watcher then ends, because it must not skip a revision.
 pub fn catch_up(
     hub: &Mutex<Hub>,
     read: impl FnOnce(Revision) -> Result<CatchUpBatch, Revision>,

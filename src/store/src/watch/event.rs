@@ -8,8 +8,8 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::command::{Event, KeyValue};
 
-/// An event and the bytes of its `mvccpb.Event` message, without `prev_kv` (field 3). `api` appends this field
-/// for the watchers that asked for it, and their responses share the result.
+/// An event and the bytes of its `mvccpb.Event` message, without `prev_kv` (field 3). `api` appends
+/// this field for the watchers that asked for it, and their responses share the result.
 #[derive(Debug)]
 pub struct Encoded {
     event: Event,
@@ -36,8 +36,8 @@ impl AsRef<[u8]> for Extended {
 }
 
 impl Encoded {
-    /// Encodes an event. Its key and value share the encoded bytes, so the event does not keep the memory of
-    /// its log entry in use.
+    /// Encodes an event. Its key and value share the encoded bytes, so the event does not keep the
+    /// memory of its log entry in use.
     pub fn new(event: &Event) -> Self {
         let message = Message::new(event);
         let mut wire = BytesMut::with_capacity(message.len());
@@ -64,8 +64,8 @@ impl Encoded {
         &self.wire
     }
 
-    /// Returns the encoded message with `prev_kv`. If no other response has these bytes now, `extend` makes them. Otherwise, each
-    /// slow watcher of the event would keep a copy of its own.
+    /// Returns the encoded message with `prev_kv`. If no other response has these bytes now,
+    /// `extend` makes them. Otherwise, each slow watcher of the event would keep a copy of its own.
     pub fn extended(&self, extend: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
         let kept = || self.extended.lock().unwrap_or_else(PoisonError::into_inner);
         let known = kept().upgrade();
@@ -88,7 +88,8 @@ impl Encoded {
         self.wire.len() + 160
     }
 
-    /// Returns the bytes that are charged for the event in a stream. A previous value is probably as large as the new one.
+    /// Returns the bytes that are charged for the event in a stream. A previous value is probably
+    /// as large as the new one.
     pub fn charged(&self, prev_kv: bool) -> usize {
         self.cost() * (1 + usize::from(prev_kv))
     }
@@ -144,7 +145,8 @@ const KV_TAG: u8 = 2 << 3 | 2;
 const KEY_TAG: u8 = 1 << 3 | 2;
 const VALUE_TAG: u8 = 5 << 3 | 2;
 
-/// The tags and numbers of a key-value message, first those before its value, then the one after it.
+/// The tags and numbers of a key-value message, first those before its value, then the one after
+/// it.
 fn numbers(kv: &KeyValue) -> ([(u8, i64); 3], (u8, i64)) {
     let before =
         [(2 << 3, kv.create_revision.0), (3 << 3, kv.mod_revision.0), (4 << 3, kv.version)];
@@ -161,8 +163,8 @@ fn body_len(kv: &KeyValue) -> usize {
     field(kv.key.len()) + field(kv.value.len()) + numbers
 }
 
-/// Writes the fields of the message in ascending order and leaves out zeros. Returns the offsets of key and
-/// value.
+/// Writes the fields of the message in ascending order and leaves out zeros. Returns the offsets of
+/// key and value.
 fn put_body(kv: &KeyValue, to: &mut BytesMut) -> (usize, usize) {
     let (before, lease) = numbers(kv);
     let key_at = put_field(KEY_TAG, &kv.key, to);

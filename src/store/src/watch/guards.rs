@@ -1,16 +1,18 @@
 //! Keeps the history for the watchers that have fallen behind.
 //!
-//! A synced watcher can fall behind although its client reads at once, because one revision may exceed the limits of its queue or
-//! of the ring. A compaction must not cancel it for that. So it gets a *guard*, which keeps its history in the store until the
-//! watcher is synced again. A guard expires, because a slow client must not keep compacted rows. Watchers that fall behind
-//! together share a guard.
+//! A synced watcher can fall behind although its client reads at once, because one revision may
+//! exceed the limits of its queue or of the ring. A compaction must not cancel it for that. So it
+//! gets a *guard*, which keeps its history in the store until the watcher is synced again. A guard
+//! expires, because a slow client must not keep compacted rows. Watchers that fall behind together
+//! share a guard.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use mainstay_types::Revision;
 
-/// Keeps the store's history from a revision on until the result is dropped. Returns `None` if it is too late for that.
+/// Keeps the store's history from a revision on until the result is dropped. Returns `None` if it
+/// is too late for that.
 pub type GuardHistory = Box<dyn Fn(Revision) -> Option<Box<dyn Send>> + Send>;
 
 /// The interval in which a guard was made, and the first revision that it keeps.

@@ -1,4 +1,5 @@
-//! The hub: streams, watchers and `take`. `publish.rs` serves synced watchers, and `catch_up.rs` serves unsynced ones.
+//! The hub: streams, watchers and `take`. `publish.rs` serves synced watchers, and `catch_up.rs`
+//! serves unsynced ones.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
@@ -23,11 +24,11 @@ use crate::command::KeyRange;
 pub struct HubOptions {
     /// The maximum size of the ring in bytes.
     pub ring_bytes: usize,
-    /// How far the hub works ahead of a client: the bytes of history that a stream may have queued, and those of its
-    /// references to the ring.
+    /// How far the hub works ahead of a client: the bytes of history that a stream may have queued,
+    /// and those of its references to the ring.
     pub stream_bytes: usize,
-    /// The maximum number of queued progress reports for a whole stream. The hub drops further ones, as etcd
-    /// does when it is busy.
+    /// The maximum number of queued progress reports for a whole stream. The hub drops further
+    /// ones, as etcd does when it is busy.
     pub stream_reports_max: usize,
     /// The number of watchers or items in a slice of work.
     pub slice: usize,
@@ -90,13 +91,15 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    /// Returns the first revision for which a progress report is correct and useful, if the watcher is synced.
+    /// Returns the first revision for which a progress report is correct and useful, if the watcher
+    /// is synced.
     pub fn first_report(&self) -> Revision {
         Revision(self.spec.start.max(self.next.0 - 1))
     }
 }
 
-/// The watchers of all streams. Each event looks its watchers up twice, which is too slow in a tree.
+/// The watchers of all streams. Each event looks its watchers up twice, which is too slow in a
+/// tree.
 #[derive(Default)]
 pub(super) struct Watchers(
     HashMap<WatcherKey, Box<Watcher>, BuildHasherDefault<KeyHasher>>,
@@ -142,10 +145,11 @@ pub(super) struct Stream {
     pub closed: bool,
     /// A watcher whose history cannot be read. The stream gets no history until it has ended it.
     pub unreadable: Option<WatcherKey>,
-    /// Whether the queue has the maximum amount of history. Its watchers get no more until the client has taken
-    /// some.
+    /// Whether the queue has the maximum amount of history. Its watchers get no more until the
+    /// client has taken some.
     pub full: bool,
-    /// The memory for history that the budget did not have. The watchers get no history until it is there.
+    /// The memory for history that the budget did not have. The watchers get no history until it is
+    /// there.
     pub need: Option<Need>,
     /// The memory that is set aside for the next history.
     pub credit: Charge,
@@ -153,9 +157,11 @@ pub(super) struct Stream {
     pub turn: Option<Turn>,
     /// The revision under which it waits for the shared pass.
     pub lowest: Option<Revision>,
-    /// Whether the next turn is for the watcher with the lowest `next`, or for the one with the highest.
+    /// Whether the next turn is for the watcher with the lowest `next`, or for the one with the
+    /// highest.
     pub deepest_next: bool,
-    /// The oldest revision of the queued ring events. `Hub::heads` contains the stream under this revision.
+    /// The oldest revision of the queued ring events. `Hub::heads` contains the stream under this
+    /// revision.
     pub head: Option<Revision>,
 }
 
@@ -218,7 +224,8 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Makes a hub that begins after `revision`. It wakes `catch_up` when [`catch_up`](super::catch_up()) has work.
+    /// Makes a hub that begins after `revision`. It wakes `catch_up` when
+    /// [`catch_up`](super::catch_up()) has work.
     pub fn new(revision: Revision, options: HubOptions, catch_up: Arc<dyn Wake>) -> Self {
         Self {
             options,
@@ -260,18 +267,20 @@ impl Hub {
         self.revision
     }
 
-    /// Notes the store's revision, which may not be published yet. Call this before each request of a client, because the client
-    /// may have read that revision.
+    /// Notes the store's revision, which may not be published yet. Call this before each request of
+    /// a client, because the client may have read that revision.
     pub fn note_stored(&mut self, revision: Revision) {
         self.stored = self.stored.max(revision);
     }
 
-    /// Returns the newest revision that a client may know. The responses to its requests contain it in their header.
+    /// Returns the newest revision that a client may know. The responses to its requests contain it
+    /// in their header.
     pub fn newest(&self) -> Revision {
         self.revision.max(self.stored)
     }
 
-    /// Opens a stream, whose memory `claim` pays for. The hub calls `wake` when there is something to take.
+    /// Opens a stream, whose memory `claim` pays for. The hub calls `wake` when there is something
+    /// to take.
     pub fn open_stream(&mut self, wake: Arc<dyn Wake>, claim: &Claim) -> StreamId {
         let id = StreamId(self.next_stream);
         self.next_stream += 1;
@@ -297,7 +306,8 @@ impl Hub {
         id
     }
 
-    /// Closes a stream and removes its queue. If it has many watchers, `tidy` removes most of them later.
+    /// Closes a stream and removes its queue. If it has many watchers, `tidy` removes most of them
+    /// later.
     pub fn close_stream(&mut self, id: StreamId) {
         self.progress_requests.remove(&id);
         let stream = self.streams.get_mut(&id).expect("the stream is open");
@@ -378,8 +388,8 @@ impl Hub {
         self.watchers.1.insert(key);
         self.stream(stream).watchers.insert(watch_id, key);
         self.continue_at(key, next);
-        // NB: A queued progress report only covers the watchers that existed when it was made. But clients
-        // apply it to all watchers of the stream. So handle its request again.
+        // NB: A queued progress report only covers the watchers that existed when it was made. But
+        // clients apply it to all watchers of the stream. So handle its request again.
         for _ in 0..self.stream(stream).queue.void_reports() {
             self.request_progress(stream);
         }
@@ -394,22 +404,24 @@ impl Hub {
         }
     }
 
-    /// Returns a slice of the watchers of a stream from an id on, and the id at which the next slice begins.
+    /// Returns a slice of the watchers of a stream from an id on, and the id at which the next
+    /// slice begins.
     fn slice_of(&self, stream: StreamId, from: i64) -> (Vec<WatcherKey>, Option<i64>) {
         let mut watchers = self.streams[&stream].watchers.range(from..);
         let keys = watchers.by_ref().take(self.options.slice).map(|(_, key)| *key).collect();
         (keys, watchers.next().map(|(id, _)| *id))
     }
 
-    /// Returns some watchers of a stream from an id on with their ranges, and the id for the next call if there are more.
+    /// Returns some watchers of a stream from an id on with their ranges, and the id for the next
+    /// call if there are more.
     pub fn ranges(&self, stream: StreamId, from: i64) -> (Vec<(i64, KeyRange)>, Option<i64>) {
         let (keys, next) = self.slice_of(stream, from);
         let specs = keys.iter().map(|key| &self.watchers.0[key].spec);
         (specs.map(|spec| (spec.id, spec.range.clone())).collect(), next)
     }
 
-    /// Removes a watcher. Returns `false` if there was no such watcher. Nothing follows for this watcher, so the client can
-    /// be told at once.
+    /// Removes a watcher. Returns `false` if there was no such watcher. Nothing follows for this
+    /// watcher, so the client can be told at once.
     pub fn cancel(&mut self, id: StreamId, watch_id: i64) -> bool {
         let stream = self.stream(id);
         let Some(key) = stream.watchers.remove(&watch_id) else { return false };
@@ -425,7 +437,8 @@ impl Hub {
         true
     }
 
-    /// Lets a watcher get the events from `next` on: from history if the hub has published that revision.
+    /// Lets a watcher get the events from `next` on: from history if the hub has published that
+    /// revision.
     pub(super) fn continue_at(&mut self, key: WatcherKey, next: Revision) {
         let state = if next > self.revision { State::Synced } else { State::Unsynced };
         self.set_state(key, state, next);
@@ -466,8 +479,8 @@ impl Hub {
         }
     }
 
-    /// Takes messages for a stream, about `bytes_max` bytes. The events of one revision are never split, so a
-    /// large revision may exceed the limit.
+    /// Takes messages for a stream, about `bytes_max` bytes. The events of one revision are never
+    /// split, so a large revision may exceed the limit.
     pub fn take(&mut self, id: StreamId, bytes_max: usize) -> Taken {
         let bytes_max = buggify!("hub_gives_little", 1, bytes_max);
         let stream = self.streams.get_mut(&id).expect("the stream is open");
@@ -546,8 +559,9 @@ impl Hub {
         }
     }
 
-    /// Handles the end of a progress interval for some watchers of a stream, from an id on. Queues a report for each synced
-    /// watcher that asked for reports and had no event in the whole interval. Returns the id for the next call if there are more.
+    /// Handles the end of a progress interval for some watchers of a stream, from an id on. Queues
+    /// a report for each synced watcher that asked for reports and had no event in the whole
+    /// interval. Returns the id for the next call if there are more.
     pub fn progress_tick(&mut self, id: StreamId, from: i64) -> Option<i64> {
         if buggify!("hub_skips_progress") {
             return None;
@@ -571,9 +585,10 @@ impl Hub {
         next
     }
 
-    /// Handles a client's request for the progress of its stream. There is a response only if every watcher of
-    /// the stream is cancelled, or is synced and has reached its start revision. Otherwise, or if the stream has no watchers, the
-    /// request is dropped. While the store is ahead of the hub, the request waits.
+    /// Handles a client's request for the progress of its stream. There is a response only if every
+    /// watcher of the stream is cancelled, or is synced and has reached its start revision.
+    /// Otherwise, or if the stream has no watchers, the request is dropped. While the store is
+    /// ahead of the hub, the request waits.
     pub fn request_progress(&mut self, id: StreamId) {
         let revision = self.revision;
         if revision < self.stored || self.sweep.is_some() {
@@ -715,7 +730,8 @@ impl Hub {
     }
 }
 
-/// The messages that [`Hub::take`] collects. The deliveries of a hub are numbered, and each watcher remembers its last one.
+/// The messages that [`Hub::take`] collects. The deliveries of a hub are numbered, and each watcher
+/// remembers its last one.
 struct Deliveries {
     list: Vec<Delivery>,
     /// The number of the first one in the list.
@@ -733,7 +749,8 @@ impl Deliveries {
         self.first + self.list.len() as u64
     }
 
-    /// Returns the list for the next events of a watcher. The store has reached the revision `known`.
+    /// Returns the list for the next events of a watcher. The store has reached the revision
+    /// `known`.
     fn events(&mut self, watcher: &mut Watcher, known: Revision) -> &mut Vec<Arc<super::Encoded>> {
         let number = watcher.delivery.filter(|last| *last >= self.open).unwrap_or(self.next());
         if number == self.next() {

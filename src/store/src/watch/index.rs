@@ -1,18 +1,20 @@
 //! Finds the watchers whose range contains a key.
 //!
-//! Watchers of a single key are in an ordered map. All other ranges are nodes of a treap. This is a binary
-//! search tree that is also a heap by a random priority, so it is balanced for any order of insertions. Nodes
-//! are ordered by the start of their range, and each node knows the greatest end in its subtree. A lookup only
-//! enters subtrees whose greatest end is after the key, which costs O(log ranges + found). Watchers with the
-//! same range share a node, so a thousand clients that watch one prefix need only one node.
+//! Watchers of a single key are in an ordered map. All other ranges are nodes of a treap. This is a
+//! binary search tree that is also a heap by a random priority, so it is balanced for any order of
+//! insertions. Nodes are ordered by the start of their range, and each node knows the greatest end
+//! in its subtree. A lookup only enters subtrees whose greatest end is after the key, which costs
+//! O(log ranges + found). Watchers with the same range share a node, so a thousand clients that
+//! watch one prefix need only one node.
 //!
-//! The priorities are computed from a counter instead of random numbers, so two members with the same inputs
-//! behave the same.
+//! The priorities are computed from a counter instead of random numbers, so two members with the
+//! same inputs behave the same.
 //!
 //! Invariants
-//! - Ranges are not empty. Each pair of range and watcher exists at most once. Each node has a watcher.
-//! - The left subtree of a node comes before it, and the right subtree after it. No child has a higher priority
-//!   than its parent.
+//! - Ranges are not empty. Each pair of range and watcher exists at most once. Each node has a
+//!   watcher.
+//! - The left subtree of a node comes before it, and the right subtree after it. No child has a
+//!   higher priority than its parent.
 //! - `reach` is the greatest end in a subtree.
 
 use std::cmp::Ordering;
@@ -158,8 +160,8 @@ impl Index {
         }
     }
 
-    /// Calls `found` with each watcher whose range contains `key`, until it breaks. The order only depends on the earlier
-    /// calls to this index.
+    /// Calls `found` with each watcher whose range contains `key`, until it breaks. The order only
+    /// depends on the earlier calls to this index.
     pub fn matching(
         &self,
         key: &[u8],
@@ -321,7 +323,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_key_finds_exactly_the_ranges_that_contain_it(
-            steps in prop::collection::vec((any_range(), any::<prop::sample::Index>(), 0..3), 1..80),
+            steps in
+                prop::collection::vec((any_range(), any::<prop::sample::Index>(), 0..3), 1..80),
             keys in prop::collection::vec("[a-e]{0,4}", 12),
         ) {
             let mut index = Index::default();

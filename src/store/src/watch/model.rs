@@ -1,9 +1,9 @@
 //! Compares the hub with a simple model while everything happens in random order.
 //!
-//! In the model, a watcher gets every event from its start on that matches its range and filters, in order, and
-//! always whole revisions. Or it is told at some point that the history it needs next was compacted. A progress
-//! report must be correct when it is taken: the watcher has got all events up to its revision, and none of
-//! these comes later.
+//! In the model, a watcher gets every event from its start on that matches its range and filters,
+//! in order, and always whole revisions. Or it is told at some point that the history it needs next
+//! was compacted. A progress report must be correct when it is taken: the watcher has got all
+//! events up to its revision, and none of these comes later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,7 +57,8 @@ const STREAMS: usize = 3;
 fn any_spec() -> impl Strategy<Value = WatchSpec> {
     let range = prop_oneof![
         3 => (0..5u8).prop_map(|k| KeyRange::One(key(k))),
-        2 => (0..5u8, 1..6u8).prop_map(|(from, len)| KeyRange::from_wire(key(from), key(from + len))),
+        2 => (0..5u8,
+            1..6u8).prop_map(|(from, len)| KeyRange::from_wire(key(from), key(from + len))),
         1 => (0..5u8).prop_map(|from| KeyRange::from_wire(key(from), Bytes::from_static(&[0]))),
     ];
     (range, 0..40i64, any::<[bool; 2]>(), prop::bool::weighted(0.2), prop::bool::weighted(0.2))
@@ -73,14 +74,17 @@ fn any_spec() -> impl Strategy<Value = WatchSpec> {
 fn any_step() -> impl Strategy<Value = Step> {
     let stream = 0..STREAMS;
     prop_oneof![
-            8 => prop::collection::vec((0..6u8, prop::bool::weighted(0.7)), 1..6).prop_map(Step::Commit),
+            8 => prop::collection::vec((0..6u8, prop::bool::weighted(0.7)),
+                1..6).prop_map(Step::Commit),
             8 => Just(Step::Publish),
     1 => Just(Step::Many),
             1 => (1..8i64).prop_map(Step::Compact),
-            4 => (stream.clone(), any_spec()).prop_map(|(stream, spec)| Step::Watch { stream, spec }),
+            4 => (stream.clone(),
+                any_spec()).prop_map(|(stream, spec)| Step::Watch { stream, spec }),
             1 => (stream.clone(), any::<prop::sample::Index>())
                 .prop_map(|(stream, which)| Step::Cancel { stream, which }),
-            6 => (stream.clone(), 1..6usize).prop_map(|(stream, events)| Step::Take { stream, events }),
+            6 => (stream.clone(),
+                1..6usize).prop_map(|(stream, events)| Step::Take { stream, events }),
             5 => Just(Step::Plan),
             5 => (1..5usize).prop_map(Step::Read),
             5 => Just(Step::Supply),
@@ -98,7 +102,8 @@ fn key(k: u8) -> Bytes {
     Bytes::copy_from_slice(&[b'a' + k])
 }
 
-/// The hub calls this to wake a sleeping task. When the task is woken, it must find all of its work.
+/// The hub calls this to wake a sleeping task. When the task is woken, it must find all of its
+/// work.
 #[derive(Default)]
 struct WakeFlag(AtomicBool);
 

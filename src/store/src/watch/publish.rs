@@ -1,11 +1,12 @@
 //! Gives new events to synced watchers, or lets these watchers fall behind.
 //!
-//! A revision has a bounded cost. If it has many changes or too many matches, nobody gets it from the ring. A *sweep* then visits
-//! all watchers, a slice at a time, and makes those of its keys unsynced. An overfull ring is cut in slices too. The hub is
-//! *settled* when neither is in progress.
+//! A revision has a bounded cost. If it has many changes or too many matches, nobody gets it from
+//! the ring. A *sweep* then visits all watchers, a slice at a time, and makes those of its keys
+//! unsynced. An overfull ring is cut in slices too. The hub is *settled* when neither is in
+//! progress.
 //!
-//! Invariant: no revision is published during a sweep. So a watcher that the sweep has not reached lacks only the sweep's
-//! revisions, and no progress report includes them.
+//! Invariant: no revision is published during a sweep. So a watcher that the sweep has not reached
+//! lacks only the sweep's revisions, and no progress report includes them.
 
 use std::ops::ControlFlow;
 
@@ -19,8 +20,8 @@ use super::index::WatcherKey;
 use super::queue::{ITEM_BYTES, Item};
 use crate::command::{Event, KeyRange, RangeEnd};
 
-/// A slice of work has this many steps for each of its watchers. Looking at a watcher or an item is one step, and changing the
-/// state of a watcher takes all of them.
+/// A slice of work has this many steps for each of its watchers. Looking at a watcher or an item is
+/// one step, and changing the state of a watcher takes all of them.
 const STEPS_PER_CHANGE: usize = 16;
 
 /// The search for the synced watchers that have missed the revisions from `first` on.
@@ -35,13 +36,14 @@ pub(super) struct Sweep {
 }
 
 impl Hub {
-    /// Returns the number of steps after which the caller of [`Hub::publish`] should unlock the hub.
+    /// Returns the number of steps after which the caller of [`Hub::publish`] should unlock the
+    /// hub.
     pub fn steps_max(&self) -> usize {
         self.options.slice * STEPS_PER_CHANGE
     }
 
-    /// Publishes the changes of one revision. Every revision must be published, in order. Returns the number of steps, which is
-    /// bounded if the hub [was settled](Hub::is_settled).
+    /// Publishes the changes of one revision. Every revision must be published, in order. Returns
+    /// the number of steps, which is bounded if the hub [was settled](Hub::is_settled).
     pub fn publish(&mut self, revision: Revision, events: &[Event]) -> usize {
         self.reach(revision);
         let mut steps = 0;
@@ -55,16 +57,17 @@ impl Hub {
         steps + self.settle()
     }
 
-    /// Publishes a revision with many changes, all within a range. The watchers of this range read the events from the
-    /// history. Returns the number of steps.
+    /// Publishes a revision with many changes, all within a range. The watchers of this range read
+    /// the events from the history. Returns the number of steps.
     pub fn publish_many(&mut self, revision: Revision, range: &KeyRange) -> usize {
         self.reach(revision);
         self.sweep = Some(Sweep { first: revision, range: range.clone(), guards: true, at: 0 });
         self.settle()
     }
 
-    /// Handles the installation of a snapshot at `revision`. This member has not published the revisions up to
-    /// there. So every watcher is unsynced, beginning with the first revision that it has not got.
+    /// Handles the installation of a snapshot at `revision`. This member has not published the
+    /// revisions up to there. So every watcher is unsynced, beginning with the first revision that
+    /// it has not got.
     pub fn restore(&mut self, revision: Revision) {
         // Only an imported member can go back, and it serves nobody yet.
         assert!(
@@ -90,7 +93,8 @@ impl Hub {
             && !self.awaited.is_due(self.revision)
     }
 
-    /// Does a slice of the work that the published revisions have left. Returns the number of steps.
+    /// Does a slice of the work that the published revisions have left. Returns the number of
+    /// steps.
     pub fn settle(&mut self) -> usize {
         let mut steps = 0;
         while steps < self.steps_max() && !self.is_settled() {
@@ -125,7 +129,8 @@ impl Hub {
         self.revision = revision;
     }
 
-    /// Queues the events of the newest revision for their watchers. Queues nothing and breaks if there are too many matches.
+    /// Queues the events of the newest revision for their watchers. Queues nothing and breaks if
+    /// there are too many matches.
     fn queue_live(&mut self, events: &[Event], steps: &mut usize) -> ControlFlow<()> {
         let (revision, steps_max) = (self.revision, self.steps_max());
         let mut matched: Vec<(WatcherKey, StreamId, u64)> = Vec::new();
@@ -182,7 +187,8 @@ impl Hub {
         }
     }
 
-    /// Makes a watcher unsynced that has missed the published events from `next` on, and gives it a guard.
+    /// Makes a watcher unsynced that has missed the published events from `next` on, and gives it a
+    /// guard.
     fn fall_behind(&mut self, key: WatcherKey, next: Revision) {
         self.set_state(key, State::Unsynced, next);
         let old = std::mem::replace(&mut self.watchers.get(key).guard, self.guards.acquire(next));
@@ -206,8 +212,8 @@ impl Hub {
             steps += 1;
             if first_missing <= revision && concerned(watcher) {
                 steps += STEPS_PER_CHANGE;
-                // NB: A watcher with a start revision in the future keeps it, because it must not get earlier
-                // events (etcd#20221).
+                // NB: A watcher with a start revision in the future keeps it, because it must not
+                // get earlier events (etcd#20221).
                 let next = watcher.next.max(first_missing);
                 behind.push((*key, next));
             }
@@ -226,7 +232,8 @@ impl Hub {
         steps
     }
 
-    /// Removes the ring events up to `cut` from the next stream that has some. Returns the number of steps.
+    /// Removes the ring events up to `cut` from the next stream that has some. Returns the number
+    /// of steps.
     fn cut_ring(&mut self, cut: Revision) -> usize {
         if let Some(&(_, id)) = self.heads.first().filter(|(head, _)| *head <= cut) {
             return self.give_up_live(id, cut);
@@ -235,7 +242,8 @@ impl Hub {
         1
     }
 
-    /// Removes the ring events up to `cut` from a stream. Their watchers are then unsynced. Returns the number of steps.
+    /// Removes the ring events up to `cut` from a stream. Their watchers are then unsynced. Returns
+    /// the number of steps.
     pub(super) fn give_up_live(&mut self, id: StreamId, cut: Revision) -> usize {
         let lost = self.streams[&id].queue.live_up_to(cut, &self.ring);
         let mut first_lost: Option<Revision> = None;
@@ -256,7 +264,8 @@ impl Hub {
                 first_lost.is_none_or(|first| *revision < first)
             }
             Item::Progress { watcher, .. } => !lost.contains_key(watcher),
-            // Events from history that come after the lost ones will be read again together with them.
+            // Events from history that come after the lost ones will be read again together with
+            // them.
             Item::Live { watcher, .. } | Item::History { watcher, .. } => {
                 lost.get(watcher).is_none_or(|first| item.revision(ring) < Some(*first))
             }

@@ -1,12 +1,12 @@
-//! The messages that wait for one stream: events in the ring, events from history, and reports, in the order in
-//! which they will be sent.
+//! The messages that wait for one stream: events in the ring, events from history, and reports, in
+//! the order in which they will be sent.
 //!
-//! Nobody searches a queue for the items that have become void: those of a cancelled watcher, and outdated reports. They are
-//! skipped when they reach the front.
+//! Nobody searches a queue for the items that have become void: those of a cancelled watcher, and
+//! outdated reports. They are skipped when they reach the front.
 //!
 //! Invariants
-//! - All items of one watcher and revision are next to each other, so that a delivery can end after them. The
-//!   items of one watcher are ascending.
+//! - All items of one watcher and revision are next to each other, so that a delivery can end after
+//!   them. The items of one watcher are ascending.
 //! - The sums are those of the items. The charge covers their bytes.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -35,7 +35,8 @@ pub(super) enum Item {
     History { watcher: WatcherKey, portion: Box<Portion> },
     /// A progress report for one watcher.
     Progress { watcher: WatcherKey, revision: Revision },
-    /// A progress report for all watchers of the stream. It is void unless `epoch` is that of the queue.
+    /// A progress report for all watchers of the stream. It is void unless `epoch` is that of the
+    /// queue.
     StreamProgress { revision: Revision, epoch: u64 },
     /// The history that a watcher needs was compacted.
     Compacted { watcher: WatcherKey, compact: Revision },
@@ -197,8 +198,8 @@ impl Queue {
         })
     }
 
-    /// Returns the watchers with queued ring events up to `cut`, each with the revision of the first such
-    /// event.
+    /// Returns the watchers with queued ring events up to `cut`, each with the revision of the
+    /// first such event.
     pub fn live_up_to(&self, cut: Revision, ring: &Ring) -> BTreeMap<WatcherKey, Revision> {
         let mut first = BTreeMap::new();
         for item in &self.items {
@@ -213,7 +214,8 @@ impl Queue {
         first
     }
 
-    /// Returns the number and the bytes of the ring events at the front that belong to one watcher and one revision.
+    /// Returns the number and the bytes of the ring events at the front that belong to one watcher
+    /// and one revision.
     pub fn weigh_first_live(&self, ring: &Ring, prev_kv: bool) -> (usize, usize) {
         let Some(&Item::Live { watcher: own, place: first }) = self.items.front() else {
             return (0, 0);

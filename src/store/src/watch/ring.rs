@@ -1,12 +1,14 @@
 //! The events that synced watchers have not taken yet. Each event is stored once.
 //!
-//! Every event has a place, which is a number that is never used again. Queues refer to places. The ring
-//! removes events only from its old end. It removes events without references at once. If it exceeds its size
-//! limit, it also removes whole revisions that are still referenced.
+//! Every event has a place, which is a number that is never used again. Queues refer to places. The
+//! ring removes events only from its old end. It removes events without references at once. If it
+//! exceeds its size limit, it also removes whole revisions that are still referenced.
 //!
 //! Invariants
-//! - Places have no gap, and their revisions are ascending. `bytes` is the total size of the events.
-//! - The newest revision is never removed, however large it is. So watchers that take it at once still get it.
+//! - Places have no gap, and their revisions are ascending. `bytes` is the total size of the
+//!   events.
+//! - The newest revision is never removed, however large it is. So watchers that take it at once
+//!   still get it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -104,7 +106,8 @@ impl Ring {
         (self.bytes, self.events.len())
     }
 
-    /// Asserts the invariants. `references` has the places that queues refer to, with the number of references.
+    /// Asserts the invariants. `references` has the places that queues refer to, with the number of
+    /// references.
     pub fn check(&self, references: &std::collections::BTreeMap<u64, u32>) {
         assert_eq!(self.bytes, self.events.iter().map(|s| s.event.cost()).sum::<usize>());
         assert!(self.events.iter().is_sorted_by_key(|s| s.revision), "the ring is out of order");

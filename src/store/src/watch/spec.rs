@@ -79,7 +79,8 @@ impl WatchSpec {
     }
 }
 
-/// The confirmation of a new watcher. The client must get it before any [`Delivery`] for this watcher.
+/// The confirmation of a new watcher. The client must get it before any [`Delivery`] for this
+/// watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Registered {
     /// Its id on its stream.
@@ -94,7 +95,8 @@ pub enum RegisterError {
     /// The range cannot contain a key.
     #[error("the watched range is empty")]
     EmptyRange,
-    /// The start revision is negative. etcd responds as if it were compacted, with compact revision 0.
+    /// The start revision is negative. etcd responds as if it were compacted, with compact
+    /// revision 0.
     #[error("the start revision is negative")]
     NegativeStart,
     /// The stream already has a watcher with this id.
@@ -141,14 +143,15 @@ pub enum Delivery {
         /// The revision.
         revision: Revision,
     },
-    /// All watchers of the stream have got all events up to a revision. The message to the client has watch id
-    /// −1.
+    /// All watchers of the stream have got all events up to a revision. The message to the client
+    /// has watch id −1.
     StreamProgress {
         /// The revision.
         revision: Revision,
     },
-    /// The history that the watcher needs was compacted, and it gets nothing more. The watcher exists until its
-    /// client cancels it. (The message to the client has `canceled` set and header revision 0.)
+    /// The history that the watcher needs was compacted, and it gets nothing more. The watcher
+    /// exists until its client cancels it. (The message to the client has `canceled` set and header
+    /// revision 0.)
     Compacted {
         /// The id of the watcher.
         watch_id: i64,
@@ -187,7 +190,8 @@ pub struct Taken {
     pub more: bool,
     /// The memory of the events in the messages.
     pub charge: Charge,
-    /// The memory that the stream has to wait for. Reserve it, and pass it to [`Hub::grant`](super::Hub::grant).
+    /// The memory that the stream has to wait for. Reserve it, and pass it to
+    /// [`Hub::grant`](super::Hub::grant).
     pub need: Option<Need>,
 }
 
@@ -200,8 +204,8 @@ pub struct Need {
     pub bytes: usize,
 }
 
-/// Wakes a task when the hub has work for it. The hub calls it while it is locked, so it must only leave a
-/// note.
+/// Wakes a task when the hub has work for it. The hub calls it while it is locked, so it must only
+/// leave a note.
 pub trait Wake: Send + Sync {
     /// Leaves the note. Several calls may have the effect of one.
     fn wake(&self);

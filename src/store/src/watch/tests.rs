@@ -1,9 +1,9 @@
 //! Golden scripts for the hub. The store is a list of revisions that can be compacted.
 //!
-//! - `put` and `del` make one revision and publish it. `commit` only changes the store, and `publish` publishes
-//!   it later. Many bugs need a step between these two.
-//! - `catch_up` does rounds until no watcher waits for history. `plan`, `read` and `supply` are the steps of
-//!   one round.
+//! - `put` and `del` make one revision and publish it. `commit` only changes the store, and
+//!   `publish` publishes it later. Many bugs need a step between these two.
+//! - `catch_up` does rounds until no watcher waits for history. `plan`, `read` and `supply` are the
+//!   steps of one round.
 //! - Limits are given in events. Each event costs about 175 bytes.
 
 use std::collections::BTreeMap;
@@ -548,7 +548,8 @@ fn repeated_progress_requests_look_at_each_watcher_once() {
     assert!(LOOKUPS.get() <= WATCHERS, "{} lookups", LOOKUPS.get());
 }
 
-/// One revision deletes many keys. Each watcher gets its part of the encoded events, and then the next revision.
+/// One revision deletes many keys. Each watcher gets its part of the encoded events, and then the
+/// next revision.
 #[test]
 fn a_revision_with_many_deletes_is_encoded_once() {
     let key = |number: usize| Bytes::from(format!("k{number:04}"));
@@ -629,7 +630,8 @@ fn a_revision_with_many_changes_in_any_order_is_filtered_for_each_watcher() {
     }
 }
 
-/// Many streams get the same large events, from the ring or from history. The pool has room for a few of them.
+/// Many streams get the same large events, from the ring or from history. The pool has room for a
+/// few of them.
 #[test]
 fn streams_take_turns_when_memory_is_short() {
     for start in [0, 2] {
@@ -671,7 +673,8 @@ fn queues_that_nobody_reads_keep_to_the_budget() {
     hub.check();
 }
 
-/// Each of these first revisions makes a synced watcher fall behind: many changes, a full queue, and a full ring.
+/// Each of these first revisions makes a synced watcher fall behind: many changes, a full queue,
+/// and a full ring.
 #[test]
 fn a_compaction_cancels_a_synced_watcher_only_after_its_guard_has_expired() {
     let default = HubOptions::default();

@@ -1,5 +1,6 @@
-//! Everything in the store can be read, and all checksums are right. Each table has as many rows as LMDB counts.
-//! So the store notices data that the disk has lost (`storage::checksum`, `mvcc::codec`).
+//! Everything in the store can be read, and all checksums are right. Each table has as many rows as
+//! LMDB counts. So the store notices data that the disk has lost (`storage::checksum`,
+//! `mvcc::codec`).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;

@@ -1,5 +1,5 @@
-//! The commit index on disk is within the log on disk, because a member stores entries before it commits them
-//! (Raft, §5.3). The start itself checks only the log's end (`WalError::TooShort`).
+//! The commit index on disk is within the log on disk, because a member stores entries before it
+//! commits them (Raft, §5.3). The start itself checks only the log's end (`WalError::TooShort`).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;

@@ -1,5 +1,5 @@
-//! The log's entries have no gap, and no term is lower than the one before (Raft, §5.3: an entry is appended after
-//! the one that it names).
+//! The log's entries have no gap, and no term is lower than the one before (Raft, §5.3: an entry is
+//! appended after the one that it names).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;

@@ -1,5 +1,5 @@
-//! No entry is missing between the store's position and the beginning of the log. A gap would mean that the log
-//! was trimmed before the store had made the entries durable.
+//! No entry is missing between the store's position and the beginning of the log. A gap would mean
+//! that the log was trimmed before the store had made the entries durable.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;

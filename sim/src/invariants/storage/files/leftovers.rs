@@ -1,12 +1,13 @@
-//! A member's directory holds only files with known names, and few unfinished ones. After a start, there are no
-//! unfinished files at all, because the next opening removes what a crash has left (`storage::generations`,
-//! `wal`). The exception is the store of a transfer that a repair can continue.
+//! A member's directory holds only files with known names, and few unfinished ones. After a start,
+//! there are no unfinished files at all, because the next opening removes what a crash has left
+//! (`storage::generations`, `wal`). The exception is the store of a transfer that a repair can
+//! continue.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// How many generations of the store may exist at once: the active one, two old ones that are being removed, a snapshot
-/// that arrives, and the copy of a defragmentation.
+/// How many generations of the store may exist at once: the active one, two old ones that are being
+/// removed, a snapshot that arrives, and the copy of a defragmentation.
 const GENERATIONS_MAX: usize = 5;
 
 /// How many preallocated segments of the log may exist. The log keeps two ready.
@@ -59,8 +60,8 @@ impl Inventory {
         found
     }
 
-    /// Says whether there are no more files than allowed. A member may have more while it runs than directly after
-    /// it was opened.
+    /// Says whether there are no more files than allowed. A member may have more while it runs than
+    /// directly after it was opened.
     fn is_tidy(&self, opened: bool) -> bool {
         let (generations, under_way) =
             if opened { (1 + self.labels.min(2), 0) } else { (GENERATIONS_MAX, 1) };

@@ -1,6 +1,6 @@
-//! If the logs of two members have an entry with the same index and term, it is the same entry. If both members
-//! know an index as committed, its terms are equal. This is log matching and state machine safety for the data on
-//! the disks (Raft, figure 3).
+//! If the logs of two members have an entry with the same index and term, it is the same entry. If
+//! both members know an index as committed, its terms are equal. This is log matching and state
+//! machine safety for the data on the disks (Raft, figure 3).
 
 use std::collections::BTreeMap;
 

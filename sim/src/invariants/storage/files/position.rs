@@ -1,9 +1,9 @@
-//! The store's position is an entry of the log, or the place directly before the log's first entry. If the store
-//! is ahead, the log has lost its end, and promises with it (`datadir::boot`).
+//! The store's position is an entry of the log, or the place directly before the log's first entry.
+//! If the store is ahead, the log has lost its end, and promises with it (`datadir::boot`).
 //!
-//! Only one crash may leave the store ahead: the one between the two halves of a snapshot's installation. Then the
-//! store is still exactly at the snapshot's position.
-//! still stands exactly where the snapshot left it.
+//! Only one crash may leave the store ahead: the one between the two halves of a snapshot's
+//! installation. Then the store is still exactly at the snapshot's position. still stands exactly
+//! where the snapshot left it.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;

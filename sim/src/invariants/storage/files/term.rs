@@ -1,5 +1,5 @@
-//! The term on disk is not lower than the term of the last entry. A member that accepts an entry is in that
-//! entry's term, and stores both together (Raft, §5.1).
+//! The term on disk is not lower than the term of the last entry. A member that accepts an entry is
+//! in that entry's term, and stores both together (Raft, §5.1).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;

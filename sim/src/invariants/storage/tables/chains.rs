@@ -1,5 +1,5 @@
-//! Each row names the previous row of its key, unless a compaction has removed that row. Reads of older revisions
-//! follow these links (`mvcc::codec`'s `Chain`).
+//! Each row names the previous row of its key, unless a compaction has removed that row. Reads of
+//! older revisions follow these links (`mvcc::codec`'s `Chain`).
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,8 @@ pub fn check(image: &DiskImage) -> Option<Violation> {
             let (name, id, before) = (&image.name, row.id, before.map(|before| before.id));
             let (prev, depth) = (row.prev, row.depth);
             let text = format!(
-                "{name}: row {id} at depth {depth} names {prev:?}, but the previous row is {before:?}"
+                "{name}: row {id} at depth {depth} names {prev:?}, but the previous row is \
+                 {before:?}"
             );
             return Some(Violation::new("row-chains", text));
         }

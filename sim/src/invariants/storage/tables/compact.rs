@@ -1,6 +1,6 @@
-//! No compaction is in the future: the compact revision and the physically compacted revision are not above the current
-//! one. The compact revision is also the newest one whose physical compaction is done or pending (`mvcc::compaction`).
-//! etcd refuses to compact beyond the current revision.
+//! No compaction is in the future: the compact revision and the physically compacted revision are
+//! not above the current one. The compact revision is also the newest one whose physical compaction
+//! is done or pending (`mvcc::compaction`). etcd refuses to compact beyond the current revision.
 
 use mainstay_types::Revision;
 

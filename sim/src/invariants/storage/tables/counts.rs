@@ -1,5 +1,5 @@
-//! The number of live keys between two fences is the stored count. The store computes `count` from these numbers
-//! without looking at the keys, so they must be exact (`mvcc::counts`).
+//! The number of live keys between two fences is the stored count. The store computes `count` from
+//! these numbers without looking at the keys, so they must be exact (`mvcc::counts`).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;

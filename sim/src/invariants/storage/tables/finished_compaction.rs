@@ -1,5 +1,6 @@
-//! After a physical compaction, its unreachable rows are gone. These are the rows below it that a newer row up
-//! to it replaces, and the tombstones below it. Otherwise, their space would never become free (`mvcc::physical_compaction`).
+//! After a physical compaction, its unreachable rows are gone. These are the rows below it that a
+//! newer row up to it replaces, and the tombstones below it. Otherwise, their space would never
+//! become free (`mvcc::physical_compaction`).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;

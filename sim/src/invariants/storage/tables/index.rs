@@ -1,5 +1,5 @@
-//! Each key that has rows has one entry in the index, which agrees with its newest row. No other key has an entry
-//! (`mvcc`'s `Keys`).
+//! Each key that has rows has one entry in the index, which agrees with its newest row. No other
+//! key has an entry (`mvcc`'s `Keys`).
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,8 @@ mod tests {
             key.expect("some key was written twice").version -= 1;
         });
         assert_eq!(lies, ["index-names-newest"]);
-        // This removes the entry on the disk itself. The key is still counted, so a second check fails.
+        // This removes the entry on the disk itself. The key is still counted, so a second check
+        // fails.
         let missing = fires_on(|txn| txn.delete(Table::Keys, b"k01"));
         assert_eq!(missing, ["index-names-newest", "counts-are-true"]);
     }

@@ -1,5 +1,5 @@
-//! There is a row for each live key with a lease, and for no other key. A revoke finds its keys only by these rows
-//! (`lease::keys`).
+//! There is a row for each live key with a lease, and for no other key. A revoke finds its keys
+//! only by these rows (`lease::keys`).
 
 use bytes::Bytes;
 use mainstay_types::LeaseId;

@@ -1,4 +1,5 @@
-//! The lease of each live key exists, because a lease and its keys end in the same revision (etcd's API).
+//! The lease of each live key exists, because a lease and its keys end in the same revision (etcd's
+//! API).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;

@@ -1,5 +1,5 @@
-//! The members are those of Raft's configuration, with the same learners. One entry changes both tables, because a
-//! membership change takes effect as a whole (Ongaro's thesis, §4.1).
+//! The members are those of Raft's configuration, with the same learners. One entry changes both
+//! tables, because a membership change takes effect as a whole (Ongaro's thesis, §4.1).
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
-//! Log and store belong to the same cluster and the same data directory, because a vote counts only together with
-//! the directory that remembers it (`datadir::boot`).
+//! Log and store belong to the same cluster and the same data directory, because a vote counts only
+//! together with the directory that remembers it (`datadir::boot`).
 //!
-//! The store names the cluster in its first entry. It names the directory of each member once that member has
-//! published itself. Before that, there is nothing to compare.
-//! published itself; before that there is nothing to compare.
+//! The store names the cluster in its first entry. It names the directory of each member once that
+//! member has published itself. Before that, there is nothing to compare. published itself; before
+//! that there is nothing to compare.
 
 use mainstay_types::NodeId;
 

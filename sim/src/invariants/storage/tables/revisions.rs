@@ -1,6 +1,6 @@
-//! Each revision above the compact one, up to the current one, has rows that are numbered from 0 without a gap.
-//! There are none above the current revision. An entry makes all its changes in one revision, and an entry without
-//! changes makes no revision (`mvcc`).
+//! Each revision above the compact one, up to the current one, has rows that are numbered from 0
+//! without a gap. There are none above the current revision. An entry makes all its changes in one
+//! revision, and an entry without changes makes no revision (`mvcc`).
 
 use mainstay_types::Revision;
 

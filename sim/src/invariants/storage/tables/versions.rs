@@ -1,6 +1,6 @@
-//! The versions of a key count its writes since its creation. The first write has version 1, and its own revision
-//! as the create revision. Each further write adds one to the version and keeps the create revision. A tombstone
-//! has neither (etcd's data model).
+//! The versions of a key count its writes since its creation. The first write has version 1, and
+//! its own revision as the create revision. Each further write adds one to the version and keeps
+//! the create revision. A tombstone has neither (etcd's data model).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Configurations form one chain, and the quorums of two neighbours always overlap (Thesis, §4.1, §4.3).
+//! Configurations form one chain, and the quorums of two neighbours always overlap (Thesis, §4.1,
+//! §4.3).
 
 use mainstay_types::NodeId;
 

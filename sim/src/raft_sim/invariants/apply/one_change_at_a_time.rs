@@ -1,13 +1,13 @@
-//! A leader appends a membership change only after it has applied all earlier changes in its log and has committed
-//! an entry of its term (Thesis, §4.1; Ongaro on raft-dev, July 2015).
+//! A leader appends a membership change only after it has applied all earlier changes in its log
+//! and has committed an entry of its term (Thesis, §4.1; Ongaro on raft-dev, July 2015).
 
 use mainstay_raft::{Entry, Node, Payload, Role};
 use mainstay_types::Index;
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks entries that a node hands to its disk. `last_change` is the index of the last change that it handed over
-/// before.
+/// Checks entries that a node hands to its disk. `last_change` is the index of the last change that
+/// it handed over before.
 pub(in crate::raft_sim) fn one_change_at_a_time(
     node: &Node,
     entries: &[Entry],

@@ -1,5 +1,5 @@
-//! State machine safety: all machines apply the same entry at the same index, and only committed entries (Raft,
-//! figure 3).
+//! State machine safety: all machines apply the same entry at the same index, and only committed
+//! entries (Raft, figure 3).
 
 use mainstay_types::NodeId;
 

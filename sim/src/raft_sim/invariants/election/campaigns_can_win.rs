@@ -1,6 +1,6 @@
-//! A pre-vote keeps terms from growing without need: a node begins a term only if its log is good enough to win
-//! it. So its log holds everything that was committed when the node began to ask (Thesis, §9.6). Otherwise each
-//! such campaign costs the cluster an election that nobody can win.
+//! A pre-vote keeps terms from growing without need: a node begins a term only if its log is good
+//! enough to win it. So its log holds everything that was committed when the node began to ask
+//! (Thesis, §9.6). Otherwise each such campaign costs the cluster an election that nobody can win.
 
 use std::collections::BTreeMap;
 
@@ -23,9 +23,10 @@ pub(in crate::raft_sim) struct Question {
 
 /// Checks a node whose role or term has changed in a step. `before` is its role before the step.
 ///
-/// Some voter of every majority held the committed entry, and that voter rejects everybody who lacks it.
-/// Two campaigns are not judged: one that an old leader asked for, because it needs no pre-votes, and one of
-/// a node that has lost the end of its log in a crash, because a late yes may be about the log before it.
+/// Some voter of every majority held the committed entry, and that voter rejects everybody who
+/// lacks it. Two campaigns are not judged: one that an old leader asked for, because it needs no
+/// pre-votes, and one of a node that has lost the end of its log in a crash, because a late yes may
+/// be about the log before it.
 pub(in crate::raft_sim) fn campaigns_can_win(
     oracle: &mut Oracle,
     node: &Node,

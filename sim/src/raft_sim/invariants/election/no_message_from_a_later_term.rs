@@ -1,4 +1,5 @@
-//! A message never carries a higher term than its sender has (Raft, §5.1; the docs of the core's `message.rs`).
+//! A message never carries a higher term than its sender has (Raft, §5.1; the docs of the core's
+//! `message.rs`).
 
 use mainstay_raft::Envelope;
 

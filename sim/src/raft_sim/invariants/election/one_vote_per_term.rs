@@ -1,5 +1,5 @@
-//! A node gives one vote in each term, even if it loses power in between. A candidate votes for itself (Raft,
-//! §5.2; figure 2, "votedFor").
+//! A node gives one vote in each term, even if it loses power in between. A candidate votes for
+//! itself (Raft, §5.2; figure 2, "votedFor").
 
 use mainstay_raft::{Envelope, Message};
 

@@ -1,7 +1,7 @@
-//! A node asks for votes only when its term, its vote and its log are durable. Voters compare their logs with the
-//! log that the question names. If the end of that log were lost, they would elect a leader with a shorter log
-//! (see the docs of the core's `election.rs`). A question that leaves late, when the node no longer campauthenticates
-//! that term, cannot elect anybody.
+//! A node asks for votes only when its term, its vote and its log are durable. Voters compare their
+//! logs with the log that the question names. If the end of that log were lost, they would elect a
+//! leader with a shorter log (see the docs of the core's `election.rs`). A question that leaves
+//! late, when the node no longer campauthenticates that term, cannot elect anybody.
 
 use mainstay_raft::{Envelope, Message, Node, Role};
 

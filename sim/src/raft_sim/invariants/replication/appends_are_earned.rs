@@ -1,7 +1,7 @@
-//! The messages that a leader hears account for the appends that it sends. Otherwise each late rejection could make
-//! the leader send a whole window of appends again, and the follower may reject each of them in turn. The network
-//! then carries little else. A cluster may still make progress, so no other check sees it (Raft seed 200199946:
-//! 600 messages for each entry).
+//! The messages that a leader hears account for the appends that it sends. Otherwise each late
+//! rejection could make the leader send a whole window of appends again, and the follower may
+//! reject each of them in turn. The network then carries little else. A cluster may still make
+//! progress, so no other check sees it (Raft seed 200199946: 600 messages for each entry).
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ use crate::raft_sim::invariants::{Broken, Oracle, Verdict};
 /// What a leader may send before it has heard anything.
 const AT_FIRST: u64 = 32;
 
-/// How many appends each message from a peer may cause. The leader sends the entry itself, and sends it again
-/// after the peer has rejected a later append that arrived first. The network also copies requests and responses.
-/// The rest is reserve.
+/// How many appends each message from a peer may cause. The leader sends the entry itself, and
+/// sends it again after the peer has rejected a later append that arrived first. The network also
+/// copies requests and responses. The rest is reserve.
 const EACH: u64 = 8;
 
 /// The appends that a leader has sent to a peer in a term.
@@ -50,8 +50,8 @@ pub(in crate::raft_sim) fn appends_are_earned(oracle: &mut Oracle, envelope: &En
     Ok(())
 }
 
-/// Notes each message that a node hears, with the node's term, when it arrives for the first time. Also notes the
-/// other events that make a leader ask again.
+/// Notes each message that a node hears, with the node's term, when it arrives for the first time.
+/// Also notes the other events that make a leader ask again.
 pub(in crate::raft_sim) fn note_heard(oracle: &mut Oracle, id: NodeId, term: Term, input: &Input) {
     let peer = match input {
         Input::Message(envelope) if envelope.term == term => envelope.from,

@@ -1,5 +1,5 @@
-//! The disk holds every entry that its node takes to be durable. After a truncation or a snapshot, other entries
-//! may stand at the same indexes. A report about the old log must not count for them.
+//! The disk holds every entry that its node takes to be durable. After a truncation or a snapshot,
+//! other entries may stand at the same indexes. A report about the old log must not count for them.
 
 use mainstay_raft::Node;
 use mainstay_types::LogPosition;

@@ -1,13 +1,13 @@
-//! Leader append-only: a leader never overwrites or deletes an entry of its log; it only appends (Raft,
-//! figure 3).
+//! Leader append-only: a leader never overwrites or deletes an entry of its log; it only appends
+//! (Raft, figure 3).
 
 use mainstay_raft::{Node, Role};
 use mainstay_types::{LogPosition, Term};
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks a node after a step. Before the step, its log ended at `last`, and `led` is the term that it led, if
-/// any.
+/// Checks a node after a step. Before the step, its log ended at `last`, and `led` is the term that
+/// it led, if any.
 pub(in crate::raft_sim) fn leader_append_only(
     node: &Node,
     led: Option<Term>,

@@ -1,6 +1,6 @@
-//! Log matching: index and term identify an entry and everything before it (Raft, figure 3). The check runs when
-//! entries are handed to a disk. Each entry names the term of the one before, so equality also holds for all
-//! earlier entries.
+//! Log matching: index and term identify an entry and everything before it (Raft, figure 3). The
+//! check runs when entries are handed to a disk. Each entry names the term of the one before, so
+//! equality also holds for all earlier entries.
 
 use mainstay_raft::{Entry, Node};
 

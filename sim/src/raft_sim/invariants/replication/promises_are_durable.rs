@@ -1,9 +1,10 @@
-//! A node sends a promise only when its disk holds what the promise is about (Raft, §5.1, "before responding to
-//! RPCs"). For a vote, that is the vote and its term. For an acceptance, it is the term and every entry up to the
-//! one named. `promises_survive` checks the same after a power loss, but only chance brings that about.
+//! A node sends a promise only when its disk holds what the promise is about (Raft, §5.1, "before
+//! responding to RPCs"). For a vote, that is the vote and its term. For an acceptance, it is the
+//! term and every entry up to the one named. `promises_survive` checks the same after a power loss,
+//! but only chance brings that about.
 //!
-//! An acceptance may leave late, when its sender is already in another term. Then it no longer binds the sender,
-//! because the log of the old term may be truncated by then.
+//! An acceptance may leave late, when its sender is already in another term. Then it no longer
+//! binds the sender, because the log of the old term may be truncated by then.
 
 use mainstay_raft::{AppendResponse, Envelope, Message};
 use mainstay_types::LogPosition;
@@ -29,8 +30,8 @@ pub(in crate::raft_sim) fn promises_are_durable(member: &Member, envelope: &Enve
             };
             let Some(matched_term) = node.term_at(matched) else { return Ok(()) };
             let position = LogPosition::new(matched, matched_term);
-            // A torn hand-over may have left entries of a term on the disk, but not the hard state beside them.
-            // After a restart, the node takes its term from the entries.
+            // A torn hand-over may have left entries of a term on the disk, but not the hard state
+            // beside them. After a restart, the node takes its term from the entries.
             let durable = hard.term.max(disk.last().term);
             must!(
                 "promises_are_durable",

@@ -309,7 +309,8 @@ pub(super) async fn run_revoke_permission(shell: &Shell, matches: &ArgMatches) -
     }
     let role = lossy(role);
     let (key, end) = range(matches, range_words)?;
-    // As in etcdctl, this is the key of the command line. The request has a zero byte for an empty one.
+    // As in etcdctl, this is the key of the command line. The request has a zero byte for an empty
+    // one.
     let shown = &range_words[0][..];
     let sentence = match end.as_slice() {
         [] => [b"Permission of key ", shown].concat(),

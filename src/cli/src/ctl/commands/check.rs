@@ -1,6 +1,8 @@
-//! `check perf` and `check datascale`: write many keys, judge the performance of the cluster, and delete them again.
+//! `check perf` and `check datascale`: write many keys, judge the performance of the cluster, and
+//! delete them again.
 //!
-//! At the end, and after a signal, both delete all keys with their prefix. So they reject a prefix that already has keys.
+//! At the end, and after a signal, both delete all keys with their prefix. So they reject a prefix
+//! that already has keys.
 //!
 //! ```text
 //!   turns (a counter) ──→ client 1 … client n, one connection each ──→ latencies ──→ verdict
@@ -165,7 +167,8 @@ pub(super) async fn run_datascale(shell: &Shell, matches: &ArgMatches) -> Outcom
     let Load { keys, clients, .. } = *check.load;
     let before = check.resident_bytes("before").await?;
     let heading = format!(
-        "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {clients} concurrent clients].\n"
+        "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, \
+         {clients} concurrent clients].\n"
     );
     print(heading.as_bytes())?;
     let report = check.write(keys, Duration::ZERO, 512, 512).await?;
@@ -204,8 +207,8 @@ impl<'s> Check<'s> {
         ))
     }
 
-    /// Writes `most` keys from all clients. Two writes begin at least `pause` apart. After a signal, it deletes the keys
-    /// and returns an error.
+    /// Writes `most` keys from all clients. Two writes begin at least `pause` apart. After a
+    /// signal, it deletes the keys and returns an error.
     async fn write(
         &self,
         most: u64,
@@ -305,8 +308,11 @@ impl<'s> Check<'s> {
             Some(value) => Ok(value),
             None => {
                 print(
-                    format!("FAIL: Could not read process_resident_memory_bytes {when} the put operations.\n")
-                        .as_bytes(),
+                    format!(
+                        "FAIL: Could not read process_resident_memory_bytes {when} the put \
+                         operations.\n"
+                    )
+                    .as_bytes(),
                 )?;
                 Err(Failure::new(exit::ERROR, ""))
             }
@@ -325,8 +331,8 @@ mod tests {
             errors: BTreeMap::new(),
             took: Duration::from_secs(60),
         };
-        let expected = "PASS: Throughput is 151 writes/s\nPASS: Slowest request took 0.002000s\n\
-                        PASS: Stddev is 0.000000s\nPASS\n";
+        let expected = "PASS: Throughput is 151 writes/s\nPASS: Slowest request took \
+                        0.002000s\nPASS: Stddev is 0.000000s\nPASS\n";
         assert_eq!(good.verdict(150), (expected.to_owned(), true));
 
         let mut latencies = vec![0.002; 4000];

@@ -111,7 +111,8 @@ pub(super) async fn run_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
     Ok(())
 }
 
-/// Returns the environment variables with which the member `added` must be started. It has no name yet.
+/// Returns the environment variables with which the member `added` must be started. It has no name
+/// yet.
 pub(super) fn settings(name: &str, added: u64, members: &[Member], urls: &str) -> String {
     let mut cluster = Vec::new();
     for member in members {
@@ -166,8 +167,8 @@ pub(super) async fn run_promote(shell: &Shell, matches: &ArgMatches) -> Outcome 
     shell.print(&Changed(id, response))
 }
 
-/// Only the leader can transfer leadership. So this asks all endpoints at the same time whether they lead. It only waits for
-/// the response of the leader, because another endpoint may be frozen.
+/// Only the leader can transfer leadership. So this asks all endpoints at the same time whether
+/// they lead. It only waits for the response of the leader, because another endpoint may be frozen.
 pub(super) async fn run_move_leader(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let args = matches.arguments();
     let [target] = args.as_slice() else {

@@ -1,4 +1,5 @@
-//! `lock` and `elect`: wait for a lock or for the leadership of an election, and keep it until a signal comes.
+//! `lock` and `elect`: wait for a lock or for the leadership of an election, and keep it until a
+//! signal comes.
 
 use std::ffi::{OsStr, OsString};
 use std::future::Future;
@@ -136,7 +137,8 @@ pub(super) async fn run_lock(shell: &Shell, matches: &ArgMatches) -> Outcome {
     ran.and(ended)
 }
 
-/// Runs a command while the lock is held. Signals do not end this program meanwhile, because the command decides.
+/// Runs a command while the lock is held. Signals do not end this program meanwhile, because the
+/// command decides.
 async fn execute(shell: &Shell, exec: &[Vec<u8>], key: &[u8], revision: i64) -> Outcome {
     let words: Vec<OsString> = exec.iter().cloned().map(OsString::from_vec).collect();
     let mut child = std::process::Command::new(&words[0]);

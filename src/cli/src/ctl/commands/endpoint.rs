@@ -35,8 +35,8 @@ pub(super) fn group() -> Command {
         )
 }
 
-/// Returns the endpoints from the flags, or all URLs that the members publish. As in etcdctl, DNS only helps to find the
-/// members that publish them.
+/// Returns the endpoints from the flags, or all URLs that the members publish. As in etcdctl, DNS
+/// only helps to find the members that publish them.
 pub(super) async fn endpoints(shell: &Shell, all: bool) -> Outcome<Vec<String>> {
     if !all {
         return Ok(shell.globals.given_endpoints.clone());

@@ -142,7 +142,8 @@ fn bad_feature(text: String) -> Failure {
     Failure::new(exit::BAD_FEATURE, text)
 }
 
-/// Makes a write request from the flags and arguments. If there is no value, it reads `stdin` until its end.
+/// Makes a write request from the flags and arguments. If there is no value, it reads `stdin` until
+/// its end.
 pub(super) fn put_request(matches: &ArgMatches, stdin: &mut dyn Read) -> Outcome<PutRequest> {
     const NEEDS: &str = "put command needs 1 argument and input from stdin or 2 arguments";
     let mut args = matches.arguments().into_iter();

@@ -1,14 +1,17 @@
 //! `make-mirror`: copies keys to another cluster, and then every change.
 //!
-//! The mirror writes one thing after the other, and each revision of the source in transactions of its own. So the
-//! destination goes through the same states as the source, only later. It keeps leases and revisions of its own.
+//! The mirror writes one thing after the other, and each revision of the source in transactions of
+//! its own. So the destination goes through the same states as the source, only later. It keeps
+//! leases and revisions of its own.
 //!
-//! When a connection breaks or one of the clusters has no leader, the mirror waits and continues where it was. If a write had no
-//! response, the mirror repeats it, because the same keys get the same values. etcdctl ends in these cases.
+//! When a connection breaks or one of the clusters has no leader, the mirror waits and continues
+//! where it was. If a write had no response, the mirror repeats it, because the same keys get the
+//! same values. etcdctl ends in these cases.
 //!
-//! The source may compact a revision that the mirror still needs. Then the mirror copies all keys again, at a newer revision. It
-//! remembers which keys it has written, so it can delete those that the source has deleted meanwhile. It never deletes keys
-//! that the destination has from elsewhere. With `--rev`, it ends instead, as etcdctl does, because a copy would contain older keys.
+//! The source may compact a revision that the mirror still needs. Then the mirror copies all keys
+//! again, at a newer revision. It remembers which keys it has written, so it can delete those that
+//! the source has deleted meanwhile. It never deletes keys that the destination has from elsewhere.
+//! With `--rev`, it ends instead, as etcdctl does, because a copy would contain older keys.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -107,7 +110,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         };
         match result {
             Err(failure) if failure.text == COMPACTED => eprintln!(
-                "The source has compacted a revision that the mirror still needed. All keys are copied again."
+                "The source has compacted a revision that the mirror still needed. All keys are \
+                 copied again."
             ),
             result => return result,
         }
@@ -140,7 +144,8 @@ fn connect(shell: &Shell, matches: &ArgMatches, endpoint: &str) -> Outcome<Clien
     shell.connect(vec![endpoint.to_owned()], credentials, security)
 }
 
-/// The keys that the mirror has written to the destination and not deleted, with their names at the source.
+/// The keys that the mirror has written to the destination and not deleted, with their names at the
+/// source.
 type Keys = BTreeSet<Vec<u8>>;
 
 /// A mirror of all keys with a prefix.
@@ -160,8 +165,8 @@ impl Mirror {
         [self.prefix_there.as_bytes(), rest].concat().into()
     }
 
-    /// Copies all keys at the present revision, and returns this revision. It deletes the keys of an earlier copy that do not
-    /// exist any more.
+    /// Copies all keys at the present revision, and returns this revision. It deletes the keys of
+    /// an earlier copy that do not exist any more.
     async fn copy(&self, keys: &mut Keys) -> Outcome<i64> {
         let (mut key, range_end) = prefix_range(&self.prefix);
         let mut revision = 0;
@@ -198,7 +203,8 @@ impl Mirror {
     /// Copies the changes from a revision on. Only an error ends this.
     async fn follow(&self, revision: i64, keys: &mut Keys) -> Outcome {
         let (key, range_end) = prefix_range(&self.prefix);
-        // With progress reports, a new connection can continue at a recent revision, which is rarely compacted.
+        // With progress reports, a new connection can continue at a recent revision, which is
+        // rarely compacted.
         let progress_notify = true;
         let spec = WatchSpec { key, range_end, revision, progress_notify, ..WatchSpec::default() };
         let mut watcher = self.from.watch(spec);
@@ -274,8 +280,8 @@ fn is_put(event: &Event) -> bool {
     event.r#type == i32::from(EventType::Put)
 }
 
-/// Returns the keys that were written earlier and are missing in a page that begins with `first`. Unless there is more, the page
-/// reaches to the last key.
+/// Returns the keys that were written earlier and are missing in a page that begins with `first`.
+/// Unless there is more, the page reaches to the last key.
 fn missing(keys: &Keys, first: &[u8], page: &[KeyValue], more: bool) -> Vec<Vec<u8>> {
     let last = page.last().filter(|_| more).map(|kv| &kv.key[..]);
     let covered = keys.range(first.to_vec()..);
@@ -284,14 +290,16 @@ fn missing(keys: &Keys, first: &[u8], page: &[KeyValue], more: bool) -> Vec<Vec<
     covered.filter(is_missing).cloned().collect()
 }
 
-/// Tells whether a request can succeed later without an operator. A cluster without a leader returns the code `Unavailable` or
-/// `DeadlineExceeded`, depending on the moment. A busy one has too many requests.
+/// Tells whether a request can succeed later without an operator. A cluster without a leader
+/// returns the code `Unavailable` or `DeadlineExceeded`, depending on the moment. A busy one has
+/// too many requests.
 fn is_temporary(error: &Error) -> bool {
     matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)
         || error.to_string().ends_with("etcdserver: too many requests")
 }
 
-/// Cuts events into transactions. A transaction has events of one revision, at most `ops_max`, and no key twice.
+/// Cuts events into transactions. A transaction has events of one revision, at most `ops_max`, and
+/// no key twice.
 fn batches(events: &[Event], ops_max: usize) -> Vec<&[Event]> {
     let mut batches = Vec::new();
     let (mut begin, mut revision, mut keys) = (0, 0, BTreeSet::new());

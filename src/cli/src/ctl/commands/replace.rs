@@ -1,6 +1,7 @@
 //! `member replace`: replaces a dead member, step by step.
 //!
-//! The command can be repeated. It looks at the cluster each time and does the next step, or says why it cannot:
+//! The command can be repeated. It looks at the cluster each time and does the next step, or says
+//! why it cannot:
 //!
 //! | the cluster | the step |
 //! |---|---|
@@ -9,12 +10,12 @@
 //! | the successor is listed and was never started | say again how to start it |
 //! | the successor has started | promote it to a voter |
 //!
-//! The successor joins as a learner, because a voter that never starts would count against the quorum. Before the
-//! command removes anything, it checks that the remaining voters respond and are a quorum without the old member, and
-//! that the successor's URLs are free.
+//! The successor joins as a learner, because a voter that never starts would count against the
+//! quorum. Before the command removes anything, it checks that the remaining voters respond and are
+//! a quorum without the old member, and that the successor's URLs are free.
 //!
-//! The successor may have the name of the old member. So a learner that does not respond is replaced only by its id. By
-//! its name, it could be a successor that starts at this moment.
+//! The successor may have the name of the old member. So a learner that does not respond is
+//! replaced only by its id. By its name, it could be a successor that starts at this moment.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -93,8 +94,8 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
         }
         (Some(old), _) if old.is_learner && Some(old.id) != id => {
             return Err(format!(
-                "member {:x} ({}) is a learner that does not respond yet: wait until it serves. If it is dead, \
-                 replace it by its ID",
+                "member {:x} ({}) is a learner that does not respond yet: wait until it serves. \
+                 If it is dead, replace it by its ID",
                 old.id, old.name
             ));
         }
@@ -116,8 +117,8 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
                     Ok(Step::Replace { id: None, name, urls })
                 }
                 _ => Err(format!(
-                    "there is no member {}; see member list. If an earlier run has removed it, give --name and \
-                     --peer-urls of its successor",
+                    "there is no member {}; see member list. If an earlier run has removed it, \
+                     give --name and --peer-urls of its successor",
                     wanted.old
                 )),
             };
@@ -126,8 +127,8 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
     let shown = format!("{:x} ({})", old.id, old.name);
     if alive.contains(&old.id) {
         return Err(format!(
-            "member {shown} responds, so it is not dead. If it is the replacement, continue with the old member's ID instead of \
-             the name. Otherwise, stop it first"
+            "member {shown} responds, so it is not dead. If it is the replacement, continue with \
+             the old member's ID instead of the name. Otherwise, stop it first"
         ));
     }
     let others: Vec<&Member> = members.iter().filter(|member| member.id != old.id).collect();
@@ -136,8 +137,8 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
         (voters.clone().count(), voters.filter(|member| alive.contains(&member.id)).count());
     if healthy < all / 2 + 1 {
         return Err(format!(
-            "without member {shown}, {} of {all} voters must respond, and only {healthy} do: bring others \
-             back first",
+            "without member {shown}, {} of {all} voters must respond, and only {healthy} do: \
+             bring others back first",
             all / 2 + 1
         ));
     }
@@ -175,8 +176,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     };
     let request = MemberListRequest { linearizable: true };
     let listed = shell.client()?.member_list(request, shell.limit()).await.map_err(|error| {
-        let after = ": a member can be replaced only while a quorum of the others serves. Ask another member, and see \
-                     /usr/share/doc/mainstay/runbooks/lost-quorum.md";
+        let after = ": a member can be replaced only while a quorum of the others serves. Ask \
+                     another member, and see /usr/share/doc/mainstay/runbooks/lost-quorum.md";
         Failure::from(error).with_context("the cluster does not list its members: ", after)
     })?;
     let (alive, replicas) = alive(shell, &listed.members).await?;
@@ -213,8 +214,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
             let urls = successor.map(|member| member.peer_urls.join(",")).unwrap_or_default();
             let name = wanted.name_alone().unwrap_or("NAME");
             format!(
-                "Member {id:x} is a learner that was never started. Start it with an empty data directory and these \
-                 settings, and run this command again.\n{}",
+                "Member {id:x} is a learner that was never started. Start it with an empty data \
+                 directory and these settings, and run this command again.\n{}",
                 settings(name, id, &listed.members, &urls)
             )
         }
@@ -273,14 +274,16 @@ pub(super) async fn alive(
     Ok((alive, replicas))
 }
 
-/// Removes the old member, if it is still there, and adds the new one. Returns the instructions for the operator.
+/// Removes the old member, if it is still there, and adds the new one. Returns the instructions for
+/// the operator.
 async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcome<String> {
     let (id, was_voter) = (old.map(|old| old.id), old.is_some_and(|old| !old.is_learner));
     let (client, urls) = (shell.client()?, wanted.urls.join(","));
     let old = id.map_or_else(|| wanted.old.clone(), |id| format!("{id:x}"));
     let again =
         format!("mainstayctl member replace {old} --name={} --peer-urls={urls}", wanted.name);
-    // NB: A request without a response may have been executed. The command finds that out when it runs again.
+    // NB: A request without a response may have been executed. The command finds that out when it
+    // runs again.
     let failed = |error| {
         let after = format!(". To continue, run: {again}");
         Failure::from(error).with_context("", &after)
@@ -322,11 +325,10 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
         ));
     }
     Ok(format!(
-        "Member {old} is removed. Its replacement {new:x} is a learner, which does not vote yet.\n\n\
-         Next steps:\n\
-         1. Start the new member with an empty data directory and these settings:\n{}\n\
-         2. Unless it has --join, run this command again to make it a voter:\n\
-         {again}\n",
+        "Member {old} is removed. Its replacement {new:x} is a learner, which does not vote \
+         yet.\n\nNext steps:\n1. Start the new member with an empty data directory and these \
+         settings:\n{}\n2. Unless it has --join, run this command again to make it a \
+         voter:\n{again}\n",
         settings(&wanted.name, new, &added.members, &urls),
     ))
 }

@@ -1,6 +1,8 @@
-//! `replace-etcd`: guides through the replacement of a running etcd cluster by Mainstay, one member after the other.
+//! `replace-etcd`: guides through the replacement of a running etcd cluster by Mainstay, one member
+//! after the other.
 //!
-//! The command changes nothing. It looks at the cluster each time, checks it, and names the next step:
+//! The command changes nothing. It looks at the cluster each time, checks it, and names the next
+//! step:
 //!
 //! | the cluster | the step |
 //! |---|---|
@@ -9,12 +11,12 @@
 //! | neither | replace the next member at once, because nobody serves |
 //! | all run Mainstay | compare their data; there is no further step |
 //!
-//! Members of etcd and of Mainstay do not understand each other. So a step is rejected if it would leave neither of the two
-//! sides with a majority, unless no order can avoid this. With four members, for example, two have to be replaced
-//! right after one another.
+//! Members of etcd and of Mainstay do not understand each other. So a step is rejected if it would
+//! leave neither of the two sides with a majority, unless no order can avoid this. With four
+//! members, for example, two have to be replaced right after one another.
 //!
-//! When Mainstay has the majority, it stops the remaining members of etcd. So from then on, a member that does not respond is
-//! the next one.
+//! When Mainstay has the majority, it stops the remaining members of etcd. So from then on, a
+//! member that does not respond is the next one.
 //!
 //! A replaced member does not serve clients before a majority is replaced. It counts only if its
 //! metrics say that it has converted its data and waits.
@@ -50,7 +52,8 @@ const MINORS: std::ops::RangeInclusive<u32> = 5..=7;
 pub(super) fn definition() -> Command {
     command(
         "replace-etcd",
-        "Guides through the replacement of a running etcd cluster by Mainstay; run it before each step",
+        "Guides through the replacement of a running etcd cluster by Mainstay; run it before each \
+         step",
     )
     .arg(arguments("name or ID of the next member"))
     .arg(metrics_flag())
@@ -88,7 +91,8 @@ impl Seen {
         self.status.as_ref().is_some_and(|status| status.leader == self.member.id)
     }
 
-    /// Returns why this member does not serve as it should. `newest` is the last index of the cluster's log.
+    /// Returns why this member does not serve as it should. `newest` is the last index of the
+    /// cluster's log.
     fn problem(&self, newest: u64) -> Option<String> {
         let Some(status) = &self.status else { return Some("it does not respond".to_owned()) };
         let lag = newest.saturating_sub(status.raft_applied_index);
@@ -107,7 +111,8 @@ impl Seen {
 /// The next step. The numbers are indexes in the list of members.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Replace these members, one right after the other. `pauses` tells whether writes wait meanwhile.
+    /// Replace these members, one right after the other. `pauses` tells whether writes wait
+    /// meanwhile.
     Replace { members: Vec<usize>, pauses: bool },
     /// These members run Mainstay and get the state of the cluster.
     Wait { members: Vec<usize> },
@@ -115,13 +120,14 @@ enum Step {
     Done,
 }
 
-/// Decides about the next step, or says what is wrong. `wanted` is the name or the id of a member, or empty.
+/// Decides about the next step, or says what is wrong. `wanted` is the name or the id of a member,
+/// or empty.
 fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
     for Seen { member, .. } in seen {
         if member.name.is_empty() {
             return Err(format!(
-                "member {:x} was added and has never started, so a change of the members is under way: start or remove it \
-                 first",
+                "member {:x} was added and has never started, so a change of the members is under \
+                 way: start or remove it first",
                 member.id
             ));
         }
@@ -160,7 +166,8 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
     }
     check_versions(seen, &etcds)?;
     let mut order = etcds.clone();
-    // The leader comes last, because etcd drops the writes that reach it while it passes its leadership on.
+    // The leader comes last, because etcd drops the writes that reach it while it passes its
+    // leadership on.
     order.sort_by_key(|place| seen[*place].leads());
     if !wanted.is_empty() {
         let id = hex_id(wanted.as_bytes()).ok();
@@ -210,7 +217,8 @@ fn check_versions(seen: &[Seen], etcds: &[usize]) -> Result<(), String> {
             (Some(Ok(3)), Some(Ok(minor))) if MINORS.contains(&minor) => minor,
             _ => {
                 return Err(format!(
-                    "{} runs etcd {}, and only members of etcd 3.{} to 3.{} can be replaced: upgrade etcd first",
+                    "{} runs etcd {}, and only members of etcd 3.{} to 3.{} can be replaced: \
+                     upgrade etcd first",
                     one.name(),
                     status.version,
                     MINORS.start(),
@@ -348,8 +356,14 @@ fn advice(command: &CommandLine, seen: &[Seen], step: &Step) -> String {
 fn outlook(seen: &[Seen], members: &[usize], pauses: bool) -> String {
     if pauses {
         return match members.len() {
-            1 => " Reads and writes wait from the end of its etcd until it runs Mainstay. A rehearsal keeps that short.\n",
-            _ => " Do this without a break, because reads and writes wait until all of them run Mainstay.\n",
+            1 => {
+                " Reads and writes wait from the end of its etcd until it runs Mainstay. A \
+                 rehearsal keeps that short.\n"
+            }
+            _ => {
+                " Do this without a break, because reads and writes wait until all of them run \
+                 Mainstay.\n"
+            }
         }
         .to_owned();
     }
@@ -362,10 +376,14 @@ fn outlook(seen: &[Seen], members: &[usize], pauses: bool) -> String {
     for one in seen.iter().filter(|one| !serves(one)) {
         let name = one.name();
         text.push_str(&match one.program {
-            Program::Etcd => format!("{name} has no quorum but accepts connections, so its clients stall. Stop it now.\n"),
+            Program::Etcd => format!(
+                "{name} has no quorum but accepts connections, so its clients stall. Stop it \
+                 now.\n"
+            ),
             Program::Unknown => format!(
-                "{name} does not respond. If you have replaced it, wait or read its log. Otherwise, Mainstay has stopped its \
-                 etcd: keep the data directory, although etcd's log says to remove it.\n"
+                "{name} does not respond. If you have replaced it, wait or read its log. \
+                 Otherwise, Mainstay has stopped its etcd: keep the data directory, although \
+                 etcd's log says to remove it.\n"
             ),
             Program::Mainstay => format!("{name} waits for a majority and serves nobody.\n"),
         });
@@ -377,8 +395,9 @@ fn outlook(seen: &[Seen], members: &[usize], pauses: bool) -> String {
 mod tests {
     use super::*;
 
-    /// Makes one member for each letter. `l` is the leader of etcd, `e` another etcd, and `x` an etcd without a
-    /// leader. `w` is a Mainstay that waits, and `m` one that serves. `?` does not respond.
+    /// Makes one member for each letter. `l` is the leader of etcd, `e` another etcd, and `x` an
+    /// etcd without a leader. `w` is a Mainstay that waits, and `m` one that serves. `?` does not
+    /// respond.
     fn cluster(letters: &str) -> Vec<Seen> {
         let leader = letters.find('l').or(letters.find('m')).map_or(0, |place| place as u64 + 1);
         let one = |(id, letter): (u64, char)| {

@@ -160,7 +160,9 @@ pub(super) async fn fetch(
     let took = shell.runtime.now() - began;
     log(
         "fetched snapshot",
-        serde_json::json!({ "endpoint": endpoint, "size": size(bytes), "took": format!("{took:.1?}") }),
+        serde_json::json!({
+            "endpoint": endpoint, "size": size(bytes), "took": format!("{took:.1?}")
+        }),
     );
     Ok(version)
 }
@@ -177,7 +179,8 @@ fn tell(told: &mut Instant, now: Instant, done: u64, left: u64) {
     }
 }
 
-/// A file that grows, and the hash of all but its last bytes, which are the hash that it should have.
+/// A file that grows, and the hash of all but its last bytes, which are the hash that it should
+/// have.
 struct Arriving {
     file: Box<dyn DiskFile>,
     bytes: u64,

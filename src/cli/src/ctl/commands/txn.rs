@@ -60,8 +60,8 @@ fn read(stdin: &mut dyn BufRead, interactive: bool) -> Outcome<TxnRequest> {
     Ok(request)
 }
 
-/// Reads a line. Returns `None` for an empty line, which ends a part. If the input ends before that, it is an
-/// error.
+/// Reads a line. Returns `None` for an empty line, which ends a part. If the input ends before
+/// that, it is an error.
 fn next_line(stdin: &mut dyn BufRead) -> Outcome<Option<Vec<u8>>> {
     let mut line = Vec::new();
     stdin.read_until(b'\n', &mut line).map_err(|error| invalid(error.to_string()))?;
@@ -118,7 +118,8 @@ fn compare(line: &[u8]) -> Outcome<Compare> {
     })
 }
 
-/// Parses `"key") op "value"`. If this fails, returns the key and the operator as far as they could be parsed.
+/// Parses `"key") op "value"`. If this fails, returns the key and the operator as far as they could
+/// be parsed.
 fn operands(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>, Vec<u8>), (Vec<u8>, Vec<u8>)> {
     let Some((key, rest)) = quoted(text) else { return Err((Vec::new(), Vec::new())) };
     let Some(rest) = rest.strip_prefix(b")") else { return Err((key, Vec::new())) };
@@ -167,7 +168,8 @@ mod tests {
 
     #[test]
     fn a_transaction_has_three_parts() {
-        let text = "mod(\"k\") > \"3\"\nvalue(\"k\") = \"a b\"\n\nput k 'v w' --prev-kv\nget k --prefix\n\ndel k z\n\n";
+        let text = "mod(\"k\") > \"3\"\nvalue(\"k\") = \"a b\"\n\nput k 'v w' --prev-kv\nget k \
+                    --prefix\n\ndel k z\n\n";
         let request = outcome(text).expect("it parses");
         assert_eq!(request.compare[0].target_union, Some(TargetUnion::ModRevision(3)));
         assert_eq!(request.compare[1].target_union, Some(TargetUnion::Value("a b".into())));

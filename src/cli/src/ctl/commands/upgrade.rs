@@ -14,15 +14,23 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn definition() -> Command {
     group("upgrade", "Shows and ends a rolling upgrade")
-        .subcommand(command("finalize", "Switches to the newest formats. Afterwards, no member can go back to an older release"))
-        .subcommand(command("status", "Shows the release and the format levels of each member, and whether a rollback is possible"))
+        .subcommand(command(
+            "finalize",
+            "Switches to the newest formats. Afterwards, no member can go back to an older release",
+        ))
+        .subcommand(command(
+            "status",
+            "Shows the release and the format levels of each member, and whether a rollback is \
+             possible",
+        ))
 }
 
 pub(super) async fn run(shell: &Shell, action: &str) -> Outcome {
     let (client, limit) = (shell.client()?, shell.limit().map(|limit| limit + MEMBER_TIMEOUT));
     let explain = |error: mainstay_client::Error| match error.code() {
         tonic::Code::Unimplemented => failed(
-            "this member knows no format levels. Give --endpoints of a member that runs a release of Mainstay",
+            "this member knows no format levels. Give --endpoints of a member that runs a release \
+             of Mainstay",
         ),
         _ => error.into(),
     };

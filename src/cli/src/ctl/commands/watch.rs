@@ -1,5 +1,5 @@
-//! `watch`: prints events when they arrive. It can also run a command for each event, or read several watches
-//! from stdin.
+//! `watch`: prints events when they arrive. It can also run a command for each event, or read
+//! several watches from stdin.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -119,8 +119,8 @@ pub(super) async fn run(
     Err(Failure::new(exit::INTERRUPTED, "watch is canceled by the server"))
 }
 
-/// Reads watches from stdin and runs them at the same time. A line without a key watches the key from the
-/// environment.
+/// Reads watches from stdin and runs them at the same time. A line without a key watches the key
+/// from the environment.
 async fn interactive(shell: &Shell, environment_keys: &[Vec<u8>]) -> Outcome<u8> {
     let client = shell.client()?;
     let (ask, _) = broadcast::channel(16);

@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use super::{Object, items, string};
 
-/// The items of a list are matched by the first of these fields that tells them apart, or else by their position.
+/// The items of a list are matched by the first of these fields that tells them apart, or else by
+/// their position.
 const ITEM_NAMES: [&str; 4] = ["name", "type", "uid", "key"];
 
 /// One field that was added, changed or removed.
@@ -27,7 +28,8 @@ enum Step<'a> {
 
 type Found<'a> = Vec<(Vec<Step<'a>>, [Option<&'a Value>; 2])>;
 
-/// Returns the changes between two versions, without Kubernetes' own records of them (`managedFields` and `generation`).
+/// Returns the changes between two versions, without Kubernetes' own records of them
+/// (`managedFields` and `generation`).
 pub(in crate::ctl) fn field_changes(
     old: &Object,
     new: &Object,
@@ -126,13 +128,16 @@ pub(in crate::ctl) struct Author {
     pub managers: Vec<String>,
     /// The time by the API server's clock, in whole seconds.
     pub time: Option<String>,
-    /// Whether a field has changed that none of the managers owns. After several writes, that hints at a further author.
+    /// Whether a field has changed that none of the managers owns. After several writes, that hints
+    /// at a further author.
     pub is_partial: bool,
 }
 
-/// Returns who has made `new` from `old`, as far as `metadata.managedFields` tells. Without `old`, it returns the latest manager.
+/// Returns who has made `new` from `old`, as far as `metadata.managedFields` tells. Without `old`,
+/// it returns the latest manager.
 ///
-/// Kubernetes records no manager for a deletion, for the binding of a pod, and for a write that only removes fields.
+/// Kubernetes records no manager for a deletion, for the binding of a pod, and for a write that
+/// only removes fields.
 pub(in crate::ctl) fn author(old: Option<&Object>, new: &Object) -> Author {
     let entries = items(&new.metadata()["managedFields"]);
     let time = |entry: &Value| entry["time"].as_str().map(str::to_owned);
@@ -156,7 +161,8 @@ pub(in crate::ctl) fn author(old: Option<&Object>, new: &Object) -> Author {
     let written: Vec<_> =
         changed.into_iter().filter(|(_, [_, new])| new.is_some()).map(|(path, _)| path).collect();
     if chosen.is_empty() {
-        // A manager that writes twice in one second keeps its entry. It is the only one that owns all the written fields.
+        // A manager that writes twice in one second keeps its entry. It is the only one that owns
+        // all the written fields.
         chosen.extend(entries.iter().filter(|it| {
             !written.is_empty() && written.iter().all(|path| owns(&it["fieldsV1"], path))
         }));

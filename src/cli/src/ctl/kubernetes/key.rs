@@ -23,7 +23,8 @@ pub(in crate::ctl) struct ObjectKey<'a> {
     pub name: &'a str,
 }
 
-/// Returns the root of a key or a prefix. It ends with `/registry/`, or else after the first part of the path.
+/// Returns the root of a key or a prefix. It ends with `/registry/`, or else after the first part
+/// of the path.
 pub(in crate::ctl) fn root_of(key: &[u8]) -> Option<&str> {
     let key = std::str::from_utf8(key).ok()?;
     let registry = key.find(DEFAULT_ROOT).map(|at| at + DEFAULT_ROOT.len());

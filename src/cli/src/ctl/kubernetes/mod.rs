@@ -1,7 +1,8 @@
 //! Reads the keys and values of a Kubernetes API server.
 //!
-//! A value is protobuf, JSON or CBOR, and it may be encrypted. [`decode`] gives the same tree for the first three: the JSON that
-//! `kubectl get -o json` shows, without the resource version, which is not stored. Nothing here encodes or decrypts a value.
+//! A value is protobuf, JSON or CBOR, and it may be encrypted. [`decode`] gives the same tree for
+//! the first three: the JSON that `kubectl get -o json` shows, without the resource version, which
+//! is not stored. Nothing here encodes or decrypts a value.
 
 mod changes;
 mod key;
@@ -75,13 +76,15 @@ pub(super) fn decode(value: &[u8]) -> Content {
     .map_or(Content::Other, |tree| Content::Object(Object { encoding, tree }))
 }
 
-/// Tells whether a key and its value look like those of Kubernetes. Unlike [`decode`], it reads only the first bytes.
+/// Tells whether a key and its value look like those of Kubernetes. Unlike [`decode`], it reads
+/// only the first bytes.
 pub(super) fn is_probable(key: &[u8], value: &[u8]) -> bool {
     let starts: [&[u8]; 5] = [ENCRYPTED, PROTOBUF, CBOR, b"{\"apiVersion\":", b"{\"kind\":"];
     key.starts_with(DEFAULT_ROOT.as_bytes()) || starts.iter().any(|start| value.starts_with(start))
 }
 
-/// Kubernetes writes text as byte strings. It marks real bytes with the tag that asks for base64 (RFC 8949, section 3.4.5.2).
+/// Kubernetes writes text as byte strings. It marks real bytes with the tag that asks for base64
+/// (RFC 8949, section 3.4.5.2).
 fn from_cbor(item: Cbor) -> Value {
     match item {
         Cbor::Bool(it) => it.into(),
@@ -91,7 +94,8 @@ fn from_cbor(item: Cbor) -> Value {
         Cbor::Text(it) => it.into(),
         Cbor::Array(items) => items.into_iter().map(from_cbor).collect(),
         Cbor::Map(pairs) => {
-            // NB: Only strings are names. The text of a key that is a map would double its escapes at each level.
+            // NB: Only strings are names. The text of a key that is a map would double its escapes
+            // at each level.
             let pairs = pairs
                 .into_iter()
                 .map(|(key, value)| (string(&from_cbor(key)).to_owned(), from_cbor(value)));
@@ -128,13 +132,15 @@ impl Content {
         if let Self::Object(object) = self { Some(object) } else { None }
     }
 
-    /// Tells whether the deletion of the object has begun. That is unknown for an encrypted one, so the result is `false`.
+    /// Tells whether the deletion of the object has begun. That is unknown for an encrypted one, so
+    /// the result is `false`.
     pub fn is_terminating(&self) -> bool {
         self.object().is_some_and(|it| it.metadata()["deletionTimestamp"].is_string())
     }
 
-    /// Returns the kind and the name with its namespace, such as `("Pod", "shop/db-0")`. If the value does not tell them, the
-    /// result has the resource and the name from the key. For a value of another application, it is `None`.
+    /// Returns the kind and the name with its namespace, such as `("Pod", "shop/db-0")`. If the
+    /// value does not tell them, the result has the resource and the name from the key. For a value
+    /// of another application, it is `None`.
     pub fn title(&self, key: &[u8]) -> Option<(String, String)> {
         let qualified = |namespace: &str, name: &str| {
             if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
@@ -166,7 +172,8 @@ impl Object {
 
     /// Tells whether a field of this object may hold a secret. `path` names the field from the top.
     ///
-    /// NB: The annotations of a Secret count too, because `kubectl apply` stores a copy of the data there.
+    /// NB: The annotations of a Secret count too, because `kubectl apply` stores a copy of the data
+    /// there.
     fn is_secret(&self, path: &[&str]) -> bool {
         self.kind() == "Secret"
             && !matches!(path, [] | ["apiVersion" | "kind" | "type" | "immutable" | "metadata"])

@@ -1,13 +1,16 @@
 //! Converts Kubernetes' protobuf to its JSON, with a table of field numbers.
 //!
-//! The crate k8s-pb has generated types instead. They cannot list their fields or become JSON, and there are 1,260 to compile.
+//! The crate k8s-pb has generated types instead. They cannot list their fields or become JSON, and
+//! there are 1,260 to compile.
 //!
-//! `scripts/kubernetes-fields` writes `fields.txt`. Each line has a message and its fields, as `NUMBER:NAME:TYPE`.
+//! `scripts/kubernetes-fields` writes `fields.txt`. Each line has a message and its fields, as
+//! `NUMBER:NAME:TYPE`.
 //! - JSON merges a field without a name into its parent.
-//! - A type that begins with `[]` is a list, and one with `{}` is a map. With `!`, JSON also shows a zero. A leading dot stands for
-//!   the package of the message.
+//! - A type that begins with `[]` is a list, and one with `{}` is a map. With `!`, JSON also shows
+//!   a zero. A leading dot stands for the package of the message.
 //!
-//! A field that the table lacks is shown as `#NUMBER`. So the objects of a newer Kubernetes lose only some names.
+//! A field that the table lacks is shown as `#NUMBER`. So the objects of a newer Kubernetes lose
+//! only some names.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -1,4 +1,5 @@
-//! Tests with made-up values. `jepsen/e2e/kubernetes/objects.sh` compares all objects of a real API server with its JSON.
+//! Tests with made-up values. `jepsen/e2e/kubernetes/objects.sh` compares all objects of a real API
+//! server with its JSON.
 
 use prost::encoding::{WireType, encode_key, encode_varint};
 use serde_json::json;
@@ -62,7 +63,10 @@ fn a_secret_shows_only_the_sizes_of_its_data_its_annotations_and_its_unknown_fie
         json!({"name": "login", "namespace": "shop", "annotations": {"applied": hidden}});
     assert_eq!(
         secret.redacted(),
-        json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {"password": hidden}, "#99": hidden})
+        json!({
+            "apiVersion": "v1", "kind": "Secret", "metadata": metadata,
+            "data": {"password": hidden}, "#99": hidden
+        })
     );
 }
 
@@ -105,11 +109,11 @@ fn damaged_values_cause_no_panic() {
 
 #[test]
 fn other_values_are_recognised() {
-    assert!(
-        matches!(decode(b"k8s:enc:kms:v2:vault:\xff:"), Content::Encrypted(how) if how == "kms, key vault")
-    );
+    assert!(matches!(decode(b"k8s:enc:kms:v2:vault:\xff:"), Content::Encrypted(how)
+            if how == "kms, key vault"));
     assert!(matches!(decode(br#"{"kind": "apple"}"#), Content::Other));
-    let cbor = b"\xd9\xd9\xf7\xa4\x44kind\x41K\x48metadata\xa0\x4aapiVersion\x42v1\x41x\x82\xd6\x41\xff\xf9\x38\x00";
+    let cbor =
+        b"\xd9\xd9\xf7\xa4\x44kind\x41K\x48metadata\xa0\x4aapiVersion\x42v1\x41x\x82\xd6\x41\xff\xf9\x38\x00";
     assert_eq!(
         object(cbor).tree,
         json!({"apiVersion": "v1", "kind": "K", "metadata": {}, "x": ["/w==", 0.5]})
@@ -153,12 +157,14 @@ fn keys_are_split_like_the_api_server_joins_them() {
 
 #[test]
 fn items_of_lists_are_matched_by_their_names() {
-    let old = of(
-        json!({"list": [{"name": "a", "n": 1}, {"name": "b"}], "order": [{"name": "a"}, {"name": "b"}], "metadata": {"generation": 1}}),
-    );
-    let new = of(
-        json!({"list": [{"name": "c"}, {"name": "a", "n": 2}], "order": [{"name": "b"}, {"name": "a"}], "metadata": {"labels": {"x/y": "z"}}}),
-    );
+    let old = of(json!({
+        "list": [{"name": "a", "n": 1}, {"name": "b"}], "order": [{"name": "a"}, {"name": "b"}],
+        "metadata": {"generation": 1}
+    }));
+    let new = of(json!({
+        "list": [{"name": "c"}, {"name": "a", "n": 2}], "order": [{"name": "b"}, {"name": "a"}],
+        "metadata": {"labels": {"x/y": "z"}}
+    }));
     let fields: Vec<String> =
         field_changes(&old, &new, false).into_iter().map(|it| it.field).collect();
     assert_eq!(fields, ["list[a].n", "list[b]", "list[c]", "order", "metadata.labels[x/y]"]);

@@ -4,7 +4,8 @@ use mainstay_metrics::stats::units::printable;
 use saphyr::{Scalar, Yaml, YamlEmitter};
 use serde_json::Value;
 
-/// Returns one document without its leading `---`. It has no control characters other than line breaks.
+/// Returns one document without its leading `---`. It has no control characters other than line
+/// breaks.
 pub(in crate::ctl) fn yaml(tree: &Value) -> String {
     let mut text = String::new();
     YamlEmitter::new(&mut text).dump(&node(tree)).expect("a string accepts any text");

@@ -11,7 +11,8 @@ use serde_json::Value;
 use super::{Lines, Object, Printable, Style, encoded, quote};
 use crate::ctl::commands::prefix_end;
 
-/// A change, with the message that reports it. The responses to all changes have a header and nothing else.
+/// A change, with the message that reports it. The responses to all changes have a header and
+/// nothing else.
 pub(crate) struct Done {
     pub sentence: Vec<u8>,
     pub header: Option<ResponseHeader>,

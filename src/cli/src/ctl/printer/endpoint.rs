@@ -93,8 +93,8 @@ impl EndpointStatus {
     fn row(&self) -> Vec<String> {
         let it = &self.status;
         let bytes = |value: i64| size(u64::try_from(value).unwrap_or(0));
-        // These are whole numbers. The share of used space is rounded down, so the share of unused space is
-        // rounded up.
+        // These are whole numbers. The share of used space is rounded down, so the share of unused
+        // space is rounded up.
         let unused = match it.db_size {
             0 => 0,
             all => 100 - it.db_size_in_use.saturating_mul(100) / all,

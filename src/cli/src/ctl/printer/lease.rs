@@ -1,6 +1,6 @@
-//! The results of lease commands. In etcd's client, these are structs that embed the header. So in JSON, the
-//! fields of the header are beside the others, and zeros are printed. The protobuf format only contains the
-//! header.
+//! The results of lease commands. In etcd's client, these are structs that embed the header. So in
+//! JSON, the fields of the header are beside the others, and zeros are printed. The protobuf format
+//! only contains the header.
 
 use mainstay_proto::etcdserverpb::{
     LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse,

@@ -7,8 +7,8 @@
 //! - `protobuf` with the message;
 //! - `table`.
 //!
-//! If a result does not support the format, the error comes only when it is printed, as in etcdctl. The request
-//! was already executed then.
+//! If a result does not support the format, the error comes only when it is printed, as in etcdctl.
+//! The request was already executed then.
 
 pub(super) mod auth;
 pub(super) mod cluster;

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use super::{Printable, Style};
 use crate::ctl::text::columns;
 
-/// Tells whether every member can still run with a release that supports only the cluster's level, although one has a newer release.
+/// Tells whether every member can still run with a release that supports only the cluster's level,
+/// although one has a newer release.
 fn may_roll_back(status: &UpgradeStatusResponse) -> bool {
     let (level, members) = (status.cluster_level, &status.members);
     members.iter().any(|it| it.supported_level > level)
@@ -20,12 +21,14 @@ fn advice(status: &UpgradeStatusResponse) -> String {
     let newest = members.iter().map(|it| it.supported_level).fold(level, u32::max);
     if newest == level {
         return format!(
-            "There is nothing to finalize. Each member needs a release that supports level {level}."
+            "There is nothing to finalize. Each member needs a release that supports level \
+             {level}."
         );
     }
     let rollback = match may_roll_back(status) {
         true => format!(
-            "Rollback is possible: each member can go back to a release that supports level {level}."
+            "Rollback is possible: each member can go back to a release that supports level \
+             {level}."
         ),
         false => {
             "Rollback is not possible for members whose stores have a higher level.".to_owned()
@@ -72,11 +75,15 @@ impl Printable for UpgradeStatusResponse {
         let member = |it: &MemberLevels| {
             json!({
                 "id": it.id, "name": it.name, "release": it.release, "error": it.error,
-                "supported_level": it.supported_level, "store_level": it.store_level, "is_converting": it.is_converting,
+                "supported_level": it.supported_level, "store_level": it.store_level,
+                "is_converting": it.is_converting,
             })
         };
         let members: Vec<Value> = self.members.iter().map(member).collect();
-        json!({ "cluster_level": self.cluster_level, "may_roll_back": may_roll_back(self), "members": members })
+        json!({
+            "cluster_level": self.cluster_level, "may_roll_back": may_roll_back(self),
+            "members": members
+        })
     }
 }
 
@@ -87,7 +94,8 @@ impl Printable for FinalizeUpgradeResponse {
             format!("There is nothing to finalize. The cluster has format level {cluster_level}.\n")
         } else {
             format!(
-                "The cluster has format level {cluster_level} now. The members convert their stores in the background.\n"
+                "The cluster has format level {cluster_level} now. The members convert their \
+                 stores in the background.\n"
             )
         };
         text.into_bytes()

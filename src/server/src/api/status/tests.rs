@@ -8,7 +8,8 @@ use super::*;
 
 /// Makes a list of errors with etcd's codes and messages, and checks that the list is complete.
 macro_rules! table {
-    ($all:ident, $error:ident: $($variant:ident $(($argument:expr))? => $code:ident, $text:literal;)*) => {
+    ($all:ident,
+        $error:ident: $($variant:ident $(($argument:expr))? => $code:ident, $text:literal;)*) => {
         fn $all() -> Vec<($error, Code, &'static str)> {
             #[allow(dead_code)]
             fn is_complete(error: &$error) {
@@ -41,7 +42,8 @@ table! { rejections, Rejection:
     AuthOldRevision => InvalidArgument, "etcdserver: revision of auth store is old";
     AuthNotEnabled => FailedPrecondition, "etcdserver: authentication is not enabled";
     AuthFailed => InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
-    NoPasswordUser => Unknown, "auth: authentication failed, password was given for no password user";
+    NoPasswordUser
+        => Unknown, "auth: authentication failed, password was given for no password user";
     InvalidAuthManagement => InvalidArgument, "etcdserver: invalid auth management";
     RootUserMissing => FailedPrecondition, "etcdserver: root user does not exist";
     RootRoleMissing => FailedPrecondition, "etcdserver: root user does not have root role";
@@ -57,17 +59,23 @@ table! { rejections, Rejection:
     MemberIdExists => FailedPrecondition, "etcdserver: member ID already exist";
     PeerUrlsExist => FailedPrecondition, "etcdserver: Peer URLs already exists";
     NotLearner => FailedPrecondition, "etcdserver: can only promote a learner member";
-    LearnerNotReady => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
+    LearnerNotReady
+        => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync \
+            with leader";
     TooManyLearners => FailedPrecondition, "etcdserver: too many learner members in cluster";
-    NotEnoughStarted => Unknown, "etcdserver: re-configuration failed due to not enough started members";
+    NotEnoughStarted
+        => Unknown, "etcdserver: re-configuration failed due to not enough started members";
     UnhealthyCluster => Unavailable, "etcdserver: unhealthy cluster";
 }
 
 table! { reconfigurations, UnsafeChange:
-    NotEnoughStarted => Unknown, "etcdserver: re-configuration failed due to not enough started members";
+    NotEnoughStarted
+        => Unknown, "etcdserver: re-configuration failed due to not enough started members";
     Unhealthy => Unavailable, "etcdserver: unhealthy cluster";
     Unknown => NotFound, "etcdserver: member not found";
-    LearnerNotReady => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
+    LearnerNotReady
+        => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync \
+            with leader";
 }
 
 table! { downgrades, DowngradeError:
@@ -96,22 +104,37 @@ macro_rules! serve_errors {
 }
 
 serve_errors! {
-    Rejected(example().0, example().1) => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
+    Rejected(example().0, example().1)
+        => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
     NoBackup("why".to_owned()) => FailedPrecondition, "mainstay: why";
-    TablesFull("leases") => ResourceExhausted, "mainstay: there is no memory for further leases; remove some, or raise the server's --memory-budget-bytes";
-    NoMemory(mainstay_budget::Shortage::Busy) => Unavailable, "mainstay: the member is short of memory, and this client uses more than its share; try again later";
-    EntryTooLarge(9) => ResourceExhausted, "mainstay: the request deletes or copies more keys than fit into 9 bytes of memory; split it into smaller ranges, or raise the memory limit of all members";
-    TooManyAlarms => ResourceExhausted, "mainstay: there are too many alarms; clear some with `alarm disarm`";
+    TablesFull("leases")
+        => ResourceExhausted, "mainstay: there is no memory for further leases; remove some, or \
+            raise the server's --memory-budget-bytes";
+    NoMemory(mainstay_budget::Shortage::Busy)
+        => Unavailable, "mainstay: the member is short of memory, and this client uses more than \
+            its share; try again later";
+    EntryTooLarge(9)
+        => ResourceExhausted, "mainstay: the request deletes or copies more keys than fit into 9 \
+            bytes of memory; split it into smaller ranges, or raise the memory limit of all \
+            members";
+    TooManyAlarms
+        => ResourceExhausted, "mainstay: there are too many alarms; clear some with `alarm disarm`";
     NoLeader => Unavailable, "etcdserver: no leader";
     Timeout => Unavailable, "etcdserver: request timed out";
-    TimeoutLeaderFailed => Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
-    TimeoutConnectionLost => Unavailable, "etcdserver: request timed out, possibly due to connection lost";
-    TimeoutNotApplied => Unavailable, "etcdserver: request timed out, waiting for the applied index took too long";
+    TimeoutLeaderFailed
+        => Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
+    TimeoutConnectionLost
+        => Unavailable, "etcdserver: request timed out, possibly due to connection lost";
+    TimeoutNotApplied
+        => Unavailable, "etcdserver: request timed out, waiting for the applied index took too \
+            long";
     Deadline => DeadlineExceeded, "context deadline exceeded";
     TooManyRequests => Unknown, "etcdserver: too many requests";
     TooLarge => InvalidArgument, "etcdserver: request is too large";
     Stopped => Unavailable, "etcdserver: server stopped";
-    CorruptMember => Unavailable, "mainstay: the data of this member is corrupt, so another member has to respond";
+    CorruptMember
+        => Unavailable, "mainstay: the data of this member is corrupt, so another member has to \
+            respond";
     NotForLearner => FailedPrecondition, "etcdserver: rpc not supported for learner";
     GarbledVersion => InvalidArgument, "etcdserver: invalid client api version";
     InvalidToken => Unauthenticated, "etcdserver: invalid auth token";
@@ -123,11 +146,18 @@ serve_errors! {
     TransferTimeout => Unknown, "etcdserver: request timed out, leader transfer took too long";
     NotPrimaryLessor => Unknown, "not a primary lessor";
     UnsafeChange(UnsafeChange::Unhealthy) => Unavailable, "etcdserver: unhealthy cluster";
-    NoSpaceForCopy(9, 8) => ResourceExhausted, "mainstay: a defragmentation needs 9 bytes of free disk space for a copy of the store and for the reserve, and 8 are free";
-    NotUpgraded(mainstay_types::FormatLevel::new(2), "why".to_owned()) => FailedPrecondition, "mainstay: the cluster cannot be raised to format level 2: why. Upgrade, start or remove such members, and try again";
+    NoSpaceForCopy(9, 8)
+        => ResourceExhausted, "mainstay: a defragmentation needs 9 bytes of free disk space for a \
+            copy of the store and for the reserve, and 8 are free";
+    NotUpgraded(mainstay_types::FormatLevel::new(2), "why".to_owned())
+        => FailedPrecondition, "mainstay: the cluster cannot be raised to format level 2: why. \
+            Upgrade, start or remove such members, and try again";
     NotDefragmented("why".to_owned()) => Unknown, "mainstay: why";
-    NotFinalized => FailedPrecondition, "mainstay: the cluster has an older format level; run `mainstayctl upgrade finalize` first";
-    DowngradeError(DowngradeError::Target) => InvalidArgument, "etcdserver: invalid downgrade target version";
+    NotFinalized
+        => FailedPrecondition, "mainstay: the cluster has an older format level; run `mainstayctl \
+            upgrade finalize` first";
+    DowngradeError(DowngradeError::Target)
+        => InvalidArgument, "etcdserver: invalid downgrade target version";
 }
 
 #[test]

@@ -1,17 +1,17 @@
 //! The JSON gateway. Clients without gRPC send JSON objects to the paths below `/v3/`.
 //!
-//! The gateway turns the JSON of a request into protobuf and calls the gRPC services in this process. So the
-//! services treat the call like any other one. They check the caller, apply the limits and count the call. Then
-//! the gateway turns the response into JSON.
+//! The gateway turns the JSON of a request into protobuf and calls the gRPC services in this
+//! process. So the services treat the call like any other one. They check the caller, apply the
+//! limits and count the call. Then the gateway turns the response into JSON.
 //!
 //! - [`paths`] has the table of the paths. All other facts about methods and messages come from the
 //!   [descriptors](mainstay_proto::descriptors).
-//! - [`request`] and [`response`] translate the bodies. [`reader`] reads the JSON of a message, and [`writer`] writes it
-//!   piece by piece.
+//! - [`request`] and [`response`] translate the bodies. [`reader`] reads the JSON of a message, and
+//!   [`writer`] writes it piece by piece.
 //!
-//! The JSON has protobuf's standard form. 64-bit integers are strings, bytes are base64, and zeros are left out.
-//! The names are those of the .proto files, but the client may also write them in camel case. A stream has one
-//! line for each message.
+//! The JSON has protobuf's standard form. 64-bit integers are strings, bytes are base64, and zeros
+//! are left out. The names are those of the .proto files, but the client may also write them in
+//! camel case. A stream has one line for each message.
 //!
 //! [`websocket`] serves the same paths to browsers that need a stream in both directions.
 
@@ -54,7 +54,8 @@ mod writer;
 /// The prefixes of the paths. The second one is older.
 const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
 
-/// The length of the header of a gRPC message: a flag for compression, and the length of the message.
+/// The length of the header of a gRPC message: a flag for compression, and the length of the
+/// message.
 const HEAD_BYTES: usize = 5;
 
 /// A client puts this before the name of a header that is meant for the gRPC service.
@@ -69,7 +70,8 @@ struct Gateway<G> {
     local: LocalMember,
 }
 
-/// Returns the routes of a gateway to these services. A gRPC message may have `message_bytes_max` bytes.
+/// Returns the routes of a gateway to these services. A gRPC message may have `message_bytes_max`
+/// bytes.
 pub fn routes<G, B>(grpc: G, local: &LocalMember, message_bytes_max: usize) -> Router
 where
     G: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
@@ -198,8 +200,8 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     }
     metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     metadata.insert("te", HeaderValue::from_static("trailers"));
-    // With this header, the services know that the call comes from a gateway. Then they do not use the certificate
-    // to identify the caller.
+    // With this header, the services know that the call comes from a gateway. Then they do not use
+    // the certificate to identify the caller.
     metadata.insert("grpcgateway-accept", HeaderValue::from_static("application/json"));
     Ok(metadata)
 }

@@ -1,4 +1,5 @@
-//! Translates complete bodies, without a connection and without a service. The tests with hostile input use this module.
+//! Translates complete bodies, without a connection and without a service. The tests with hostile
+//! input use this module.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;

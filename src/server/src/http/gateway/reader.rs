@@ -1,16 +1,19 @@
 //! Reads a message from JSON, by the same rules as etcd.
 //!
-//! etcd's gateway uses the JSON of Go's protobuf library. It is stricter in some places than protobuf's documentation, and more
-//! lenient in others:
-//! - A field may come only once, also under its other name, and also as null. A message has at most one field of a `oneof`.
-//! - Bytes are base64 with the standard alphabet or the one for URLs, but not with both. The text has its whole padding, or none.
-//!   Line breaks in it are ignored.
+//! etcd's gateway uses the JSON of Go's protobuf library. It is stricter in some places than
+//! protobuf's documentation, and more lenient in others:
+//! - A field may come only once, also under its other name, and also as null. A message has at most
+//!   one field of a `oneof`.
+//! - Bytes are base64 with the standard alphabet or the one for URLs, but not with both. The text
+//!   has its whole padding, or none. Line breaks in it are ignored.
 //! - A number may be a string, and may have a fraction or an exponent if its value is an integer.
 //! - An enum is a name or a number. Unknown names count as left out, like unknown fields.
 //!
-//! The error messages are those of that library, with one exception: errors in the syntax have the words of our own parser.
+//! The error messages are those of that library, with one exception: errors in the syntax have the
+//! words of our own parser.
 //!
-//! Left out: the library reads only the beginning of a number in a string, so it accepts `"1,x"`. Here, this is an error.
+//! Left out: the library reads only the beginning of a number in a string, so it accepts `"1,x"`.
+//! Here, this is an error.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -26,8 +29,8 @@ use tonic::Status;
 
 use crate::api::status::rejected;
 
-/// The maximum depth of messages. Only transactions can be nested so deep. Each one in another needs two messages, and its operations
-/// need another two.
+/// The maximum depth of messages. Only transactions can be nested so deep. Each one in another
+/// needs two messages, and its operations need another two.
 const DEPTH_MAX: usize = 2 * TXN_DEPTH_MAX + 1;
 
 /// The maximum depth of objects and lists. It also concerns unknown fields.
@@ -35,7 +38,8 @@ const BRACKETS_MAX: usize = 10_000;
 
 /// Reads a message.
 ///
-/// NB: The error may quote the text. Requests about users contain passwords, so their errors only name the place.
+/// NB: The error may quote the text. Requests about users contain passwords, so their errors only
+/// name the place.
 pub(super) fn from_json(kind: &MessageDescriptor, json: &[u8]) -> Result<DynamicMessage, Status> {
     let text = std::str::from_utf8(json)
         .map_err(|_| Status::invalid_argument("proto: syntax error: invalid UTF-8 in string"))?;

@@ -1,12 +1,13 @@
-//! The direction from the client to the services. A body with JSON becomes a body with gRPC messages.
+//! The direction from the client to the services. A body with JSON becomes a body with gRPC
+//! messages.
 //!
-//! If the method takes a stream, the client may send several JSON objects one after the other. Each object is
-//! passed on as soon as it is complete. Like etcd, a method without a stream takes the first object and ignores
-//! the rest. If the body is empty, its message is empty, too.
+//! If the method takes a stream, the client may send several JSON objects one after the other. Each
+//! object is passed on as soon as it is complete. Like etcd, a method without a stream takes the
+//! first object and ignores the rest. If the body is empty, its message is empty, too.
 //!
-//! A body that cannot be read ends with an error. The service then drops the call without a response, because it
-//! assumes that the client is gone. So [`Requests`] also sends the reason to the part of the gateway that responds
-//! the client.
+//! A body that cannot be read ends with an error. The service then drops the call without a
+//! response, because it assumes that the client is gone. So [`Requests`] also sends the reason to
+//! the part of the gateway that responds the client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -43,8 +44,8 @@ struct Scanner {
 impl Scanner {
     /// Continues to read. Returns the length of the object if it is complete.
     ///
-    /// If the text does not begin with an object, the function treats it as complete, so that the parser can
-    /// reject it.
+    /// If the text does not begin with an object, the function treats it as complete, so that the
+    /// parser can reject it.
     fn end(&mut self, text: &[u8]) -> Option<usize> {
         while let Some(&byte) = text.get(self.at) {
             self.at += 1;
@@ -106,8 +107,8 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Reads the messages for a method. The text of a message may have at most `text_bytes_max` bytes. If the body
-    /// cannot be read, the receiver gets the reason.
+    /// Reads the messages for a method. The text of a message may have at most `text_bytes_max`
+    /// bytes. If the body cannot be read, the receiver gets the reason.
     pub(super) fn new(
         body: Body,
         method: &MethodDescriptor,

@@ -1,7 +1,7 @@
 //! The direction from the services to the client. gRPC messages and errors become JSON.
 //!
-//! The gateway translates a response while the client reads it. So the JSON of a large response is never in memory as a
-//! whole, and the events of a slow watcher wait as for every other client.
+//! The gateway translates a response while the client reads it. So the JSON of a large response is
+//! never in memory as a whole, and the events of a slow watcher wait as for every other client.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -129,7 +129,8 @@ impl Messages {
 /// The body of a response that the gateway translates while the client reads it.
 pub(super) struct Pieces {
     messages: Messages,
-    /// The first piece. The gateway had to read it earlier, because the status of the response depends on it.
+    /// The first piece. The gateway had to read it earlier, because the status of the response
+    /// depends on it.
     first: Option<Piece>,
     ended: bool,
 }
@@ -150,7 +151,8 @@ impl http_body::Body for Pieces {
     type Data = Bytes;
     type Error = Status;
 
-    /// NB: An error ends the connection. Only this tells the client that it has got a part of a message.
+    /// NB: An error ends the connection. Only this tells the client that it has got a part of a
+    /// message.
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -226,8 +228,8 @@ fn http_status(code: Code) -> StatusCode {
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        // Many servers use this number when the client has cancelled the request. The HTTP standard does not
-        // define it.
+        // Many servers use this number when the client has cancelled the request. The HTTP standard
+        // does not define it.
         Code::Cancelled => StatusCode::from_u16(499).expect("three digits"),
         Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,

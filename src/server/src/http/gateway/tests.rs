@@ -206,7 +206,8 @@ impl http_body::Body for Response {
     }
 }
 
-/// Returns the JSON of a response that arrives in pieces of 10,000 bytes and ends with this status. Also returns the counter.
+/// Returns the JSON of a response that arrives in pieces of 10,000 bytes and ends with this status.
+/// Also returns the counter.
 fn respond(path: &str, message: &[u8], status: &'static str) -> (Messages, Arc<AtomicUsize>) {
     let length = u32::try_from(message.len()).expect("short").to_be_bytes();
     let bytes = [&[0][..], &length, message].concat();
@@ -432,14 +433,17 @@ const WORDS: [&str; 18] = [
 
 proptest! {
     #[test]
-    fn messages_survive_the_way_through_json(choices in proptest::collection::vec(any::<u8>(), 400)) {
+    fn messages_survive_the_way_through_json(
+        choices in proptest::collection::vec(any::<u8>(), 400)
+    ) {
         for method in methods().values() {
             for kind in [method.input(), method.output()] {
                 let message = message(&kind, &mut choices.iter().copied(), 6);
                 let json = written(&message);
                 prop_assert_eq!(&json, &written_by_library(&message));
                 let read = from_json(&kind, json.as_bytes()).map_err(|error| error.to_string());
-                // Compare the bytes, because a zero that was set and a zero that was left out are encoded alike.
+                // Compare the bytes, because a zero that was set and a zero that was left out are
+                // encoded alike.
                 let read = read.map(|message| message.encode_to_vec());
                 prop_assert_eq!(read, Ok(message.encode_to_vec()), "{}", json);
             }
@@ -461,7 +465,9 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_object_is_rejected(choices in proptest::collection::vec(any::<u8>(), 100), at in any::<usize>()) {
+    fn a_cut_object_is_rejected(
+        choices in proptest::collection::vec(any::<u8>(), 100), at in any::<usize>()
+    ) {
         let kind = kind("TxnRequest");
         let json = written(&message(&kind, &mut choices.iter().copied(), 5));
         prop_assert!(from_json(&kind, &json.as_bytes()[..at % json.len()]).is_err());

@@ -1,12 +1,12 @@
-//! WebSocket connections to the paths of the gateway, on HTTP/1.1. A browser needs them for streams, because it cannot
-//! send a request in pieces.
+//! WebSocket connections to the paths of the gateway, on HTTP/1.1. A browser needs them for
+//! streams, because it cannot send a request in pieces.
 //!
-//! Each message of the client is one JSON object of the request. Each line of the response is one message for the
-//! client, and a long one has several frames. The connection ends with the response, when the client closes it, or
-//! when the member stops.
+//! Each message of the client is one JSON object of the request. Each line of the response is one
+//! message for the client, and a long one has several frames. The connection ends with the
+//! response, when the client closes it, or when the member stops.
 //!
-//! A browser cannot set the header `Authorization` here. So, as with etcd, the client may send the subprotocols `Bearer`
-//! and its token.
+//! A browser cannot set the header `Authorization` here. So, as with etcd, the client may send the
+//! subprotocols `Bearer` and its token.
 
 use std::convert::Infallible;
 use std::io;
@@ -44,7 +44,8 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 use crate::frontend::LocalMember;
 
-/// RFC 6455 defines this string. A server adds it to the client's key, to show that it knows the protocol.
+/// RFC 6455 defines this string. A server adds it to the client's key, to show that it knows the
+/// protocol.
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// The size of the buffer for reads. Every connection has one, also if it only watches.
@@ -124,7 +125,8 @@ pub(super) fn accept(
             // A long line comes in several pieces, which become frames of one message.
             let (mut part, mut write_buffer) = (Data::Text, claim.charge(0));
             while let Some(frame) = body.frame().await {
-                // The client has got a part of a message, so the connection must not end in the usual way.
+                // The client has got a part of a message, so the connection must not end in the
+                // usual way.
                 let Ok(frame) = frame else { return };
                 let Ok(mut piece) = frame.into_data() else { continue };
                 let ends_line = piece.ends_with(b"\n");
@@ -186,8 +188,8 @@ impl http_body::Body for Messages {
     }
 }
 
-/// Translates between the stream traits of hyper and tokio. It counts the bytes since the last message, and charges the most
-/// that it has seen, because the library keeps its buffers.
+/// Translates between the stream traits of hyper and tokio. It counts the bytes since the last
+/// message, and charges the most that it has seen, because the library keeps its buffers.
 struct Socket(Upgraded, Arc<AtomicUsize>, Charge);
 
 impl AsyncRead for Socket {

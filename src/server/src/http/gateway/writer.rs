@@ -1,15 +1,18 @@
 //! Writes an encoded message as JSON, while its bytes arrive.
 //!
-//! A list can have many megabytes, and a watcher may not read its events. If the gateway translated a message as a whole, it would
-//! delay all other requests, and the text would stay in memory until the client reads it. A [`Writer`] keeps only its place in
-//! the message. So the gateway translates as much as the client reads.
+//! A list can have many megabytes, and a watcher may not read its events. If the gateway translated
+//! a message as a whole, it would delay all other requests, and the text would stay in memory until
+//! the client reads it. A [`Writer`] keeps only its place in the message. So the gateway translates
+//! as much as the client reads.
 //!
-//! The JSON has protobuf's standard form. 64-bit integers are strings, bytes are base64, and zeros are left out.
+//! The JSON has protobuf's standard form. 64-bit integers are strings, bytes are base64, and zeros
+//! are left out.
 //!
 //! Invariants:
-//! - The encoding is canonical, as all services write it: the fields come in the order of their numbers, each of them once.
-//!   Another message is an error.
-//! - A piece of text has at least [`PIECE_BYTES`], except for the last one of a message. So a small message is one piece.
+//! - The encoding is canonical, as all services write it: the fields come in the order of their
+//!   numbers, each of them once. Another message is an error.
+//! - A piece of text has at least [`PIECE_BYTES`], except for the last one of a message. So a small
+//!   message is one piece.
 
 use std::collections::VecDeque;
 use std::io::Write as _;
@@ -21,8 +24,8 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use tonic::Status;
 
-/// A piece of text ends when it has this length. A connection collects several pieces before it writes to its socket, and keeps
-/// them if the client does not read.
+/// A piece of text ends when it has this length. A connection collects several pieces before it
+/// writes to its socket, and keeps them if the client does not read.
 pub(super) const PIECE_BYTES: usize = 8 << 10;
 
 /// The maximum length of a field's number, and of the number or length that follows it.
@@ -123,7 +126,8 @@ impl Writer {
         Self { open: vec![open], value: None }
     }
 
-    /// Continues until the piece of text is full, or until more bytes have to arrive. Returns `true` at the end of the message.
+    /// Continues until the piece of text is full, or until more bytes have to arrive. Returns
+    /// `true` at the end of the message.
     pub(super) fn write(&mut self, from: &mut Arrived, into: &mut Vec<u8>) -> Result<bool, Status> {
         while into.len() < PIECE_BYTES {
             if let Some(value) = &mut self.value {
@@ -213,7 +217,8 @@ impl Open {
 }
 
 impl Value {
-    /// Continues to write a value. Returns `false` if the piece of text is full, or if more bytes have to arrive.
+    /// Continues to write a value. Returns `false` if the piece of text is full, or if more bytes
+    /// have to arrive.
     fn write(&mut self, from: &mut Arrived, into: &mut Vec<u8>) -> Result<bool, Status> {
         if self.kind == Kind::Bytes {
             return Ok(self.write_base64(from, into));
@@ -237,7 +242,8 @@ impl Value {
         Ok(true)
     }
 
-    /// Writes bytes as base64 text up to its closing quotation mark. Returns `false` like [`Self::write`].
+    /// Writes bytes as base64 text up to its closing quotation mark. Returns `false` like
+    /// [`Self::write`].
     fn write_base64(&mut self, from: &mut Arrived, into: &mut Vec<u8>) -> bool {
         while self.left > 0 {
             // Three bytes are four characters. Only the last ones may be fewer.

@@ -1,6 +1,8 @@
-//! The content of the status page. `page.html` has its frame, its style, and the script that refreshes it.
+//! The content of the status page. `page.html` has its frame, its style, and the script that
+//! refreshes it.
 //!
-//! NB: Clients choose keys, and members choose names. So every string goes through [`element`], which escapes it.
+//! NB: Clients choose keys, and members choose names. So every string goes through [`element`],
+//! which escapes it.
 
 use mainstay_config::ETCD_VERSION;
 use mainstay_metrics::stats::{Busy, Notice, Stats, Verdict, WINDOW, units};
@@ -14,7 +16,8 @@ use crate::http::health::alarm_name;
 /// The number of prefixes in each of the two tables.
 const PREFIXES_SHOWN: usize = 8;
 
-/// Makes the whole page. `verdict` is `None` until the keys are compared. `busiest` is `None` if the page must not show keys.
+/// Makes the whole page. `verdict` is `None` until the keys are compared. `busiest` is `None` if
+/// the page must not show keys.
 pub(super) fn page(
     local: &LocalMember,
     stats: &Stats,
@@ -30,8 +33,8 @@ pub(super) fn page(
         timestamp(local.runtime().wall())[..19].replace('T', " "),
     );
     let footer = format!(
-        "The metrics are those of {name}. Rates and latencies cover the last {} seconds. \
-         For all members, run “mainstayctl top”. For advice, run “mainstayctl doctor”.",
+        "The metrics are those of {name}. Rates and latencies cover the last {} seconds. For all \
+         members, run “mainstayctl top”. For advice, run “mainstayctl doctor”.",
         WINDOW.as_secs()
     );
     let content = [
@@ -87,7 +90,8 @@ fn notices(local: &LocalMember, stats: &Stats, verdict: Option<&Verdict>) -> Str
         return element(
             "p",
             "notice good",
-            "Healthy. The leader is stable, all members are connected and have the same keys, and no alarm is on.",
+            "Healthy. The leader is stable, all members are connected and have the same keys, and \
+             no alarm is on.",
         );
     }
     let class = |it: &Notice| if it.is_error { "notice bad" } else { "notice warn" };
@@ -170,7 +174,8 @@ fn prefixes(busiest: Option<Vec<Busy>>) -> String {
                 &element(
                     "p",
                     "dim",
-                    "Key prefixes are hidden, because authentication is on or clients need a certificate.",
+                    "Key prefixes are hidden, because authentication is on or clients need a \
+                     certificate.",
                 ),
             );
         }

@@ -1,12 +1,13 @@
 //! `/status`: the state of this member and its view of the cluster, as one page for people.
 //!
-//! A task looks at the member every [`INTERVAL`], and a background thread makes the page from the recent looks. A request only
-//! gets the finished page, so readers cost almost nothing. The page needs no quorum, and it loads nothing from elsewhere. Another
-//! task compares the keys of the members, because the page calls a cluster healthy only after that.
+//! A task looks at the member every [`INTERVAL`], and a background thread makes the page from the
+//! recent looks. A request only gets the finished page, so readers cost almost nothing. The page
+//! needs no quorum, and it loads nothing from elsewhere. Another task compares the keys of the
+//! members, because the page calls a cluster healthy only after that.
 //!
-//! The busiest prefixes come from the store's history, so a write pays nothing for them. The page hides them while
-//! authentication is on, because a metrics port knows no users. It also hides them if clients need a certificate and a metrics
-//! port does not ask for one.
+//! The busiest prefixes come from the store's history, so a write pays nothing for them. The page
+//! hides them while authentication is on, because a metrics port knows no users. It also hides them
+//! if clients need a certificate and a metrics port does not ask for one.
 
 mod html;
 
@@ -32,10 +33,11 @@ use crate::maintenance::{Periodic, corruption};
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Forbids the browser to load anything but the page itself.
-const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:";
+const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
+                      connect-src 'self'; img-src data:";
 
-/// Starts the task that keeps the page current, and returns the routes that serve it. With `hides_keys`, the page never shows
-/// a prefix.
+/// Starts the task that keeps the page current, and returns the routes that serve it. With
+/// `hides_keys`, the page never shows a prefix.
 pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
     let mut looks = Looks::default();
     let page = Arc::new(Mutex::new(looks.next_page(local, hides_keys, None)));

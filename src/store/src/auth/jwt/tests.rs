@@ -8,7 +8,8 @@ use super::*;
 /// An RSA key for tests. Making one takes seconds.
 const RSA: &[u8] = include_bytes!("../fixtures/rsa.pem");
 
-/// A key from `openssl ecparam -name secp521r1 -genkey -noout`, because ring cannot make keys on this curve.
+/// A key from `openssl ecparam -name secp521r1 -genkey -noout`, because ring cannot make keys on
+/// this curve.
 const P521: &[u8] = include_bytes!("../fixtures/p521.pem");
 
 const METHODS: [&str; 13] = [
@@ -82,7 +83,8 @@ fn forge(header: &str, claims: &str, signer: Option<&Jwt>) -> String {
     format!("{signed}.{}", BASE64.encode(signature.unwrap_or_default()))
 }
 
-/// The attacks are those of RFC 8725, section 2, and of CVE-2015-9235, CVE-2018-0114 and CVE-2022-21449.
+/// The attacks are those of RFC 8725, section 2, and of CVE-2015-9235, CVE-2018-0114 and
+/// CVE-2022-21449.
 #[test]
 fn the_published_attacks_fail_with_every_method() {
     const CLAIMS: &str = r#"{"username":"alice","revision":17,"exp":1900000000}"#;

@@ -1,5 +1,5 @@
-//! Every command must be the same after encoding and decoding. Commands that etcd has must be encoded like in
-//! etcd.
+//! Every command must be the same after encoding and decoding. Commands that etcd has must be
+//! encoded like in etcd.
 
 use mainstay_proto::TXN_DEPTH_MAX;
 use proptest::collection::vec;
@@ -184,13 +184,16 @@ fn op() -> impl Strategy<Value = Op> {
 
 proptest! {
     #[test]
-    fn every_command_reads_back(id: [u64; 3], user in "[a-z]{0,5}", auth_revision: u64, op in op()) {
+    fn every_command_reads_back(
+        id: [u64; 3], user in "[a-z]{0,5}", auth_revision: u64, op in op()
+    ) {
         let [member, boot, sequence] = id;
         let named = RequestId { member: NodeId(member.max(1)), boot, sequence };
         for id in [named, RequestId::anonymous(sequence)] {
             let clients = [0, 7].map(|credential| Sender::Client { credential });
             for sender in [Sender::Unmarked, Sender::Member].into_iter().chain(clients) {
-                let command = Command { id, sender, user: user.clone(), auth_revision, op: op.clone() };
+                let command =
+                    Command { id, sender, user: user.clone(), auth_revision, op: op.clone() };
                 prop_assert_eq!(Command::decode(&command.encode()), Ok(command));
             }
         }

@@ -1,4 +1,5 @@
-//! Tests with damaged files. For any bytes, the reader must stop, and it must return sorted rows or an error.
+//! Tests with damaged files. For any bytes, the reader must stop, and it must return sorted rows or
+//! an error.
 
 use proptest::prelude::*;
 
@@ -6,10 +7,12 @@ use super::*;
 
 const SOUND: &[u8] = include_bytes!("../fixtures/etcd-3.7.db");
 
-/// Calls every function that reads a file, and returns the rows. To test other bytes, pass them to this function.
+/// Calls every function that reads a file, and returns the rows. To test other bytes, pass them to
+/// this function.
 fn try_all(bytes: &[u8]) -> Result<Content, FileError> {
     if let Ok(image) = Image::open(Box::new(Memory(bytes.to_vec())), "test.db") {
-        // For a damaged file, the results do not matter. The calls only have to return without a panic.
+        // For a damaged file, the results do not matter. The calls only have to return without a
+        // panic.
         let _ = image.check_hash();
         let _ = status(&image);
         let _ = hash_kv(&image, 0);
@@ -54,8 +57,8 @@ fn a_flipped_bit_in_the_tree_is_found_or_changes_one_row() {
     let content = try_all(&sound).expect("sound");
     let (mut rejected, mut changed) = (0, 0);
     for at in 0..sound.len() {
-        // Keys and values are the largest part of the file, and their bytes are all alike. So try only some of
-        // them.
+        // Keys and values are the largest part of the file, and their bytes are all alike. So try
+        // only some of them.
         let in_record = at % 4096 < 700;
         if !in_record && at % 97 != 0 {
             continue;
@@ -132,7 +135,8 @@ proptest! {
 
     #[test]
     fn random_damage_never_panics_or_hangs(
-        edits in proptest::collection::vec((any::<prop::sample::Index>(), 0..700_usize, any::<u64>(), 1..9_usize), 1..12),
+        edits in proptest::collection::vec((any::<prop::sample::Index>(), 0..700_usize,
+            any::<u64>(), 1..9_usize), 1..12),
         len in prop_oneof![3 => Just(None), 1 => any::<prop::sample::Index>().prop_map(Some)],
         etcds: bool,
     ) {

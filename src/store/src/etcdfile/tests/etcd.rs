@@ -1,5 +1,6 @@
-//! Tests with files from real etcds of the versions 3.4.23 and 3.7.1. Each file was written after puts, deletes, a
-//! lease, a value of 9 kB and a compaction. The expected numbers come from the tool of etcd 3.7.
+//! Tests with files from real etcds of the versions 3.4.23 and 3.7.1. Each file was written after
+//! puts, deletes, a lease, a value of 9 kB and a compaction. The expected numbers come from the
+//! tool of etcd 3.7.
 
 use mainstay_types::Revision;
 

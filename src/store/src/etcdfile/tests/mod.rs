@@ -1,4 +1,5 @@
-//! Tests that compare the reader with the writer, read files from real etcds, and read damaged files.
+//! Tests that compare the reader with the writer, read files from real etcds, and read damaged
+//! files.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,10 +1,12 @@
 //! Reads protobuf fields strictly: in ascending order, each at most once, and no unknown ones.
 //!
-//! The usual decoder ignores unknown fields. It would read a damaged record as a valid one of another type.
+//! The usual decoder ignores unknown fields. It would read a damaged record as a valid one of
+//! another type.
 
 use prost::encoding::encode_varint;
 
-/// The fields of a message that are not read yet. Each method returns `None` if the next field is invalid.
+/// The fields of a message that are not read yet. Each method returns `None` if the next field is
+/// invalid.
 pub(super) struct Fields<'a>(&'a [u8]);
 
 const VARINT: u64 = 0;

@@ -1,8 +1,9 @@
 //! The members of the cluster according to the log.
 //!
-//! etcd stores its members twice: in its database, and in Raft's configuration. In releases of etcd 3.5, both could differ,
-//! because 3.5 itself reads the members from an older store. The database then still lists a removed member, or it lists a
-//! voter as a learner. With the members of the database, the majority would be wrong. So the log is asked too.
+//! etcd stores its members twice: in its database, and in Raft's configuration. In releases of etcd
+//! 3.5, both could differ, because 3.5 itself reads the members from an older store. The database
+//! then still lists a removed member, or it lists a voter as a learner. With the members of the
+//! database, the majority would be wrong. So the log is asked too.
 //!
 //! A snapshot record contains the whole configuration at its index. Later entries change it.
 
@@ -71,15 +72,17 @@ impl MemberLog {
         self.snapshot = Some((index, RaftMembers { voters: ids(false), learners: ids(true) }));
     }
 
-    /// Returns the index of the first entry that may have changed the members since the last snapshot record.
+    /// Returns the index of the first entry that may have changed the members since the last
+    /// snapshot record.
     pub(super) fn needed_from(&self) -> u64 {
         self.snapshot.as_ref().map_or(0, |(index, _)| index.0.saturating_add(1))
     }
 
     /// Returns the configuration after an entry. Returns `None` if the log does not tell it.
     ///
-    /// etcd checks a change when it applies the entry, and may reject it. An addition was accepted if the database lists the
-    /// member now. The configuration itself tells everything about the other changes.
+    /// etcd checks a change when it applies the entry, and may reject it. An addition was accepted
+    /// if the database lists the member now. The configuration itself tells everything about the
+    /// other changes.
     pub fn at(&self, applied: Index, is_listed: impl Fn(NodeId) -> bool) -> Option<RaftMembers> {
         let (begin, mut members) = self.snapshot.clone()?;
         let later = self.changes.iter().filter(|(index, _)| **index > begin && **index <= applied);

@@ -7,18 +7,19 @@
 //!   record:   length │ type, checksum, data (protobuf) │ zeros to a multiple of 8
 //! ```
 //!
-//! The checksum is a CRC-32C over the data of all records since the first segment. Each segment begins with the
-//! value at its start. So reading can begin at any segment, and a missing segment is noticed.
+//! The checksum is a CRC-32C over the data of all records since the first segment. Each segment
+//! begins with the value at its start. So reading can begin at any segment, and a missing segment
+//! is noticed.
 //!
-//! A later entry replaces the earlier entry with the same index and all entries after it, because the leader of a
-//! newer term has overwritten them.
+//! A later entry replaces the earlier entry with the same index and all entries after it, because
+//! the leader of a newer term has overwritten them.
 //!
 //! # What the reader guarantees
 //! - It accepts any bytes. It never panics, and it always ends.
 //! - If a record is damaged, the error names the file and the offset. A *torn* record is no damage.
 //!   It is the last one, and a kill or a power loss has cut it off at the end of a sector.
-//! - The checksum does not cover the type of a record. So the reader accepts only the forms that etcd writes, and a
-//!   record with a changed type does not have the form of the other type.
+//! - The checksum does not cover the type of a record. So the reader accepts only the forms that
+//!   etcd writes, and a record with a changed type does not have the form of the other type.
 //! - It keeps only the entries after the given index in memory.
 
 mod fields;
@@ -75,10 +76,11 @@ pub struct EtcdWal {
     pub vote: Option<NodeId>,
     /// An index that is committed. etcd does not sync it each time, so it may be too low.
     pub commit: Index,
-    /// The position before the first of the entries, or `None` if the log does not contain the requested index.
+    /// The position before the first of the entries, or `None` if the log does not contain the
+    /// requested index.
     pub begin: Option<LogPosition>,
-    /// The entries after the requested index, without a gap. If the member has received a snapshot since then, only the
-    /// entries after the snapshot.
+    /// The entries after the requested index, without a gap. If the member has received a snapshot
+    /// since then, only the entries after the snapshot.
     pub entries: Vec<WalEntry>,
     /// The highest index of a snapshot record. etcd has committed and applied everything up to it.
     pub snapshot: Index,
@@ -140,15 +142,17 @@ impl EtcdWal {
     ) -> Result<Self, FileError> {
         let shown = || dir.display().to_string();
         let names = segments(disk, dir)?;
-        // A segment may contain older entries again, because a new leader overwrites the end of the log. So the
-        // last segment that began at `after` or before has this entry or an earlier version of it.
+        // A segment may contain older entries again, because a new leader overwrites the end of the
+        // log. So the last segment that began at `after` or before has this entry or an earlier
+        // version of it.
         let Some(mut first) = names.iter().rposition(|name| name.index <= after.0) else {
             let why = "the log begins after the last entry in the database";
             return Err(FileError::Damaged { path: shown(), offset: 0, why });
         };
         loop {
             let wal = Self::read_segments(disk, dir, &names[first..], after, options.is_live)?;
-            // The last snapshot record and the entries after it tell the members. They can be in an earlier segment.
+            // The last snapshot record and the entries after it tell the members. They can be in an
+            // earlier segment.
             let needed = wal.members.needed_from();
             if !options.since_snapshot || first == 0 || names[first].index <= needed {
                 return Ok(wal);
@@ -207,8 +211,8 @@ impl EtcdWal {
         }
     }
 
-    /// Returns the name and the content of a segment that continues this log and that no etcd can read. It keeps
-    /// etcd from starting on the log.
+    /// Returns the name and the content of a segment that continues this log and that no etcd can
+    /// read. It keeps etcd from starting on the log.
     ///
     /// The segment is complete, and its checksums are correct. So etcd does not repair it.
     pub fn barrier(&self, after: Index) -> (String, Vec<u8>) {
@@ -439,8 +443,8 @@ impl Reading {
         }
         self.wal.snapshot = self.wal.snapshot.max(Index(index));
         self.wal.members.snapshot(Index(index), conf_state.unwrap_or_default()).ok_or(FORM)?;
-        // A snapshot of the member itself ends at an entry of its log. A snapshot from the leader replaces the log, and the
-        // log then does not contain the entry.
+        // A snapshot of the member itself ends at an entry of its log. A snapshot from the leader
+        // replaces the log, and the log then does not contain the entry.
         let position = LogPosition::new(Index(index), Term(term));
         let is_own = self.wal.position_at(position.index) == Some(position);
         if index > 0 && index >= self.after.0 && !is_own {

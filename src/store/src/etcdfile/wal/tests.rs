@@ -253,14 +253,16 @@ proptest! {
     ) {
         let disk = sample(false);
         let names = disk.list(Path::new(DIR)).expect("listed");
-        let file = disk.open(&Path::new(DIR).join(&names[1]), OpenMode::Write).expect("it is there");
+        let file =
+            disk.open(&Path::new(DIR).join(&names[1]), OpenMode::Write).expect("it is there");
         file.write_at(&bytes, at as u64).expect("written");
         // The result does not matter.
         let _ = read(&disk, 3);
     }
 }
 
-/// A log of etcd 3.7.1: a member that was started, wrote ten keys, granted a lease and made a snapshot.
+/// A log of etcd 3.7.1: a member that was started, wrote ten keys, granted a lease and made a
+/// snapshot.
 #[test]
 fn a_log_of_etcd_is_read() {
     let bytes = include_bytes!("../fixtures/etcd-3.7.wal");

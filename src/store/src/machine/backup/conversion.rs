@@ -278,7 +278,8 @@ impl Conversion {
         Ok(false)
     }
 
-    /// Deletes the stored rows before etcd's `next` one. Returns `false` if the step must end first.
+    /// Deletes the stored rows before etcd's `next` one. Returns `false` if the step must end
+    /// first.
     fn delete_compacted(
         &mut self,
         stored: &mut StoredRows,

@@ -1,9 +1,11 @@
 //! The hash of `Maintenance.Hash`: CRC-32C over everything that a backup contains.
 //!
-//! etcd hashes its buckets in the order of their names. For each one, it hashes the name and then all keys and values. It
-//! leaves out three records that may differ between members with the same data ([`LEFT_OUT`]).
+//! etcd hashes its buckets in the order of their names. For each one, it hashes the name and then
+//! all keys and values. It leaves out three records that may differ between members with the same
+//! data ([`LEFT_OUT`]).
 //!
-//! NB: Members whose compactions are not equally far have different hashes, as in etcd. HashKV has no such exception.
+//! NB: Members whose compactions are not equally far have different hashes, as in etcd. HashKV has
+//! no such exception.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,13 @@
 //! Backups: the state of the machine as a database file of etcd, and new clusters from such files.
 //!
-//! **Saving** ([`Backup`]). Stored rows never change, so a backup reads them in many short views and still contains one
-//! revision. The same is true for a [snapshot](super::snapshot) for a peer. The first pages of the file contain its
-//! length. So a backup reads all rows twice: first for their sizes, which needs no decompression, and then for their bytes. It needs no temporary file.
+//! **Saving** ([`Backup`]). Stored rows never change, so a backup reads them in many short views
+//! and still contains one revision. The same is true for a [snapshot](super::snapshot) for a peer.
+//! The first pages of the file contain its length. So a backup reads all rows twice: first for
+//! their sizes, which needs no decompression, and then for their bytes. It needs no temporary file.
 //!
-//! **Restoring** ([`restore`]). The rows go to a new store, which stands before the first log entry. The server then
-//! applies the entries of the initial members, which contain the new members.
+//! **Restoring** ([`restore`]). The rows go to a new store, which stands before the first log
+//! entry. The server then applies the entries of the initial members, which contain the new
+//! members.
 //!
 //! | bucket of etcd | saved | restored |
 //! |---|---|---|
@@ -16,12 +18,14 @@
 //! | `members`, `members_removed`, `cluster` | as stored | left out, because the new cluster has its own members |
 //! | `meta` | position, compact revision | compact revision |
 //!
-//! **Importing** ([`Conversion`]). The store of an etcd member becomes the store of the same member. So it keeps
-//! everything in the table, and stands at the last entry that etcd had applied.
+//! **Importing** ([`Conversion`]). The store of an etcd member becomes the store of the same
+//! member. So it keeps everything in the table, and stands at the last entry that etcd had applied.
 //!
 //! # Invariants
-//! - HashKV has the same result for the file, for the member that saved it, and for a member that was restored from it.
-//! - While a [`Backup`] exists, the store keeps rows that compaction would remove. So drop a backup that nobody reads.
+//! - HashKV has the same result for the file, for the member that saved it, and for a member that
+//!   was restored from it.
+//! - While a [`Backup`] exists, the store keeps rows that compaction would remove. So drop a backup
+//!   that nobody reads.
 //!
 //! Left out: the hashes of earlier compactions, which etcd's files do not contain either.
 
@@ -37,7 +41,8 @@ pub use receive::{RestoreError, RestoreOptions, Restored, restore};
 pub use send::{Backup, BackupError, Piece};
 pub use take_over::{EtcdMember, TakeoverError};
 
-/// The storage version in the files. etcd 3.6 and later versions accept it. Earlier versions ignore it.
+/// The storage version in the files. etcd 3.6 and later versions accept it. Earlier versions ignore
+/// it.
 const STORAGE_VERSION: &str = "3.6.0";
 
 /// The longest name of a user or role. A name is a key in a backup, and etcd's format limits those.

@@ -49,8 +49,8 @@ pub enum RestoreError {
 /// The options of [`restore`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
-    /// Added to the revision. If it is not 0, all older revisions are compacted. So clients with old revisions learn that
-    /// they must read everything again.
+    /// Added to the revision. If it is not 0, all older revisions are compacted. So clients with
+    /// old revisions learn that they must read everything again.
     pub bump_revision: u64,
     /// The format level of the store.
     pub level: FormatLevel,

@@ -39,8 +39,9 @@ pub enum BackupError {
     Table(Table),
     /// A user or role has a name that the format cannot hold. Earlier releases accepted such names.
     #[error(
-        "a backup cannot hold the {kind} whose name begins with {start:?}, because the name exceeds {NAME_BYTES_MAX} bytes; \
-         find it with `mainstayctl {kind} list` and remove it with `mainstayctl {kind} delete`"
+        "a backup cannot hold the {kind} whose name begins with {start:?}, because the name \
+         exceeds {NAME_BYTES_MAX} bytes; find it with `mainstayctl {kind} list` and remove it \
+         with `mainstayctl {kind} delete`"
     )]
     LongName {
         /// `user` or `role`.
@@ -80,7 +81,8 @@ pub struct Backup {
     writer: Option<Writer>,
     /// The key of the last row that the current pass has taken.
     after: Vec<u8>,
-    /// Finds missing revisions in the pass that verifies the rows. A restore would reject such a file.
+    /// Finds missing revisions in the pass that verifies the rows. A restore would reject such a
+    /// file.
     gap_check: GapCheck,
     layout: Option<Layout>,
     hasher: Sha256,
@@ -128,7 +130,8 @@ impl Backup {
         self.layout.map(|layout| layout.file_bytes())
     }
 
-    /// Does a small part of the work. Call it until it returns the hash, on a thread that may wait for the disk.
+    /// Does a small part of the work. Call it until it returns the hash, on a thread that may wait
+    /// for the disk.
     ///
     /// # Errors
     /// If the store is damaged, or if a name is too long for the format.
@@ -177,8 +180,8 @@ impl Backup {
         std::mem::take(&mut self.small)
     }
 
-    /// Passes the rows of one view to `each`. Returns `false` if there were none. If it only `measures`, the rows have
-    /// no content.
+    /// Passes the rows of one view to `each`. Returns `false` if there were none. If it only
+    /// `measures`, the rows have no content.
     pub(super) fn next_rows(
         &mut self,
         measures: bool,

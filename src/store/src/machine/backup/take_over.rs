@@ -15,12 +15,13 @@ use crate::etcdfile::{FileError, Image, MemberLog};
 use crate::machine::tables;
 use crate::storage::{BulkLoader, Table, Write};
 
-/// The versions of a cluster whose data was tried. Data of other versions may contain something that this program
-/// does not know.
+/// The versions of a cluster whose data was tried. Data of other versions may contain something
+/// that this program does not know.
 const VERSIONS: [Version; 3] =
     [Version::new(3, 5, 0), Version::new(3, 6, 0), Version::new(3, 7, 0)];
 
-/// Since this version, etcd relies on the members in its database. Before, Raft's configuration counts.
+/// Since this version, etcd relies on the members in its database. Before, Raft's configuration
+/// counts.
 const MEMBERS_IN_DATABASE: Version = Version::new(3, 7, 0);
 
 /// Why the state of an etcd member cannot be taken over.
@@ -31,8 +32,8 @@ pub enum TakeoverError {
     File(#[from] FileError),
     /// The cluster has another version.
     #[error(
-        "the cluster has version {0}, and this release takes over clusters of version 3.5, 3.6 and 3.7. Upgrade etcd \
-         first, or save a snapshot and use `snapshot restore`"
+        "the cluster has version {0}, and this release takes over clusters of version 3.5, 3.6 \
+         and 3.7. Upgrade etcd first, or save a snapshot and use `snapshot restore`"
     )]
     Version(Version),
     /// A downgrade of the cluster is under way.
@@ -203,8 +204,8 @@ impl EtcdMember {
 
     /// Returns Raft's configuration.
     ///
-    /// NB: The row `confState` of etcd can be older than the members, for example after `snapshot restore`. So etcd
-    /// computes the configuration from the members too.
+    /// NB: The row `confState` of etcd can be older than the members, for example after
+    /// `snapshot restore`. So etcd computes the configuration from the members too.
     fn conf_state(&self) -> ConfState {
         let mut state = ConfState::of_voters(self.membership.voters());
         state.learners = self.membership.learners().collect();

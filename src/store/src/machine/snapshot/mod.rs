@@ -1,4 +1,5 @@
-//! Sends the whole state of the machine to a peer that needs entries that the log does not have any more.
+//! Sends the whole state of the machine to a peer that needs entries that the log does not have any
+//! more.
 //!
 //! ```text
 //!   Header  position, configuration, revision, compact revision and cluster
@@ -7,26 +8,27 @@
 //!   Trailer the number of rows and a checksum of everything
 //! ```
 //!
-//! **Sending** ([`Sender`]) reads the small tables in one view at the start, and the rows in many short views.
-//! The result is still consistent, because rows never change, and rows that are written later come after the
-//! last row of the start. Only physical compaction could delete rows that are needed. The sender prevents that as long as
-//! it exists, so drop a sender whose transfer stalls.
+//! **Sending** ([`Sender`]) reads the small tables in one view at the start, and the rows in many
+//! short views. The result is still consistent, because rows never change, and rows that are
+//! written later come after the last row of the start. Only physical compaction could delete rows
+//! that are needed. The sender prevents that as long as it exists, so drop a sender whose transfer
+//! stalls.
 //!
-//! **Receiving** ([`Receiver`]) builds a store in a separate directory. The index of keys, the counts and the
-//! keys of leases are not sent, because the receiver computes them from the rows. The store is used only after
-//! the trailer was correct, the finished store could be opened, and its state matches the header. Then the
-//! caller may make its directory the current one and pass the store to
-//! [`Machine::install`](super::Machine::install).
+//! **Receiving** ([`Receiver`]) builds a store in a separate directory. The index of keys, the
+//! counts and the keys of leases are not sent, because the receiver computes them from the rows.
+//! The store is used only after the trailer was correct, the finished store could be opened, and
+//! its state matches the header. Then the caller may make its directory the current one and pass
+//! the store to [`Machine::install`](super::Machine::install).
 //!
 //! # Invariants
-//! - Memory is limited on both sides. It depends on the small tables and the size of a batch, not on the number
-//!   of keys.
+//! - Memory is limited on both sides. It depends on the small tables and the size of a batch, not
+//!   on the number of keys.
 //! - If a part is missing, repeated, in the wrong place or damaged, the whole snapshot is rejected.
 //! - A rejected or unfinished snapshot only leaves a directory that must be deleted, unless
 //!   [`Receiver::resume`] continues it at a checkpoint.
 //!
-//! Left out: the transfer of the parts, which `transport` does. After an interruption, it lets the sender go back to the
-//! first part that has not arrived ([`Sender::rewind`]).
+//! Left out: the transfer of the parts, which `transport` does. After an interruption, it lets the
+//! sender go back to the first part that has not arrived ([`Sender::rewind`]).
 
 mod receiver;
 mod sender;
@@ -50,8 +52,9 @@ pub enum Chunk {
     Header(Header),
     /// Rows of small tables.
     Tables(Vec<TableRow>),
-    /// Rows of table `Rows`: key and value as stored, ascending. From format level 2 on, a pair may be a compressed block of rows
-    /// ([`SentBlock`](crate::storage::SentBlock)), which the receiver stores as it is.
+    /// Rows of table `Rows`: key and value as stored, ascending. From format level 2 on, a pair may
+    /// be a compressed block of rows ([`SentBlock`](crate::storage::SentBlock)), which the receiver
+    /// stores as it is.
     Rows(Vec<(Bytes, Bytes)>),
     /// The last part.
     Trailer(Trailer),
@@ -72,7 +75,8 @@ pub struct Header {
     pub compact_revision: Option<Revision>,
     /// The cluster that it belongs to.
     pub cluster_id: ClusterId,
-    /// The size of the sender's store, which is about the disk space that the receiver needs. 0 if it is unknown.
+    /// The size of the sender's store, which is about the disk space that the receiver needs. 0 if
+    /// it is unknown.
     pub store_bytes: u64,
     /// The format level of the cluster after that entry.
     pub level: FormatLevel,
@@ -94,7 +98,8 @@ pub struct TableRow {
 pub struct Trailer {
     /// The number of all rows.
     pub rows: u64,
-    /// A CRC-32C over the numbers of the header and over key and value of every row, in the order of sending.
+    /// A CRC-32C over the numbers of the header and over key and value of every row, in the order
+    /// of sending.
     pub crc32c: u32,
 }
 
@@ -129,7 +134,8 @@ impl Tally {
     }
 }
 
-/// The small tables that are sent, in this order. `Keys`, `Counts` and `LeaseKeys` are computed from the rows.
+/// The small tables that are sent, in this order. `Keys`, `Counts` and `LeaseKeys` are computed
+/// from the rows.
 pub(super) const SMALL_TABLES: [Table; 9] = [
     Table::Leases,
     Table::Members,

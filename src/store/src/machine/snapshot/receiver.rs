@@ -61,7 +61,8 @@ pub enum ReceiveError {
     Rejected,
 }
 
-/// A part whose rows are decompressed and verified. That is half of the work and needs no [`Receiver`], so another thread can do it.
+/// A part whose rows are decompressed and verified. That is half of the work and needs no
+/// [`Receiver`], so another thread can do it.
 pub struct Decoded {
     chunk: Chunk,
     /// The content of each pair of [`Chunk::Rows`].
@@ -85,7 +86,8 @@ impl From<Chunk> for Decoded {
     fn from(mut chunk: Chunk) -> Self {
         let mut memory = size_of::<Self>();
         let mut detach = |key: &mut Bytes, value: &mut Bytes| {
-            // Slices would keep the buffers of the connection in the batch, and those are up to four times larger.
+            // Slices would keep the buffers of the connection in the batch, and those are up to
+            // four times larger.
             (*key, *value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
             memory += size_of::<TableRow>() + key.len() + value.len();
         };
@@ -342,15 +344,15 @@ impl Begun {
     }
 }
 
-/// Counts the keys of the finished store. It uses short views, although nobody waits for them. A long view
-/// would prevent LMDB from using pages again that the writes of the counts free.
+/// Counts the keys of the finished store. It uses short views, although nobody waits for them. A
+/// long view would prevent LMDB from using pages again that the writes of the counts free.
 pub(in crate::machine) fn count_keys<E: From<Corruption> + From<StorageError>>(
     loader: &mut BulkLoader,
 ) -> Result<(), E> {
     let mut counts = CountsBuilder::default();
     let mut next: Bound<Bytes> = Bound::Unbounded;
-    // The counts have a table of their own. So the keys are written once, and not before each view, because each write
-    // waits for the disk.
+    // The counts have a table of their own. So the keys are written once, and not before each view,
+    // because each write waits for the disk.
     let storage = loader.written()?.clone();
     loop {
         let mut writes = Vec::new();

@@ -17,7 +17,8 @@ use crate::storage::{Damage, SentBlock, Table};
 /// The approximate size of a part in bytes. A part with one large row may be larger.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// The rows of a part are at most about this many times as large without compression. The receiver keeps their keys in memory.
+/// The rows of a part are at most about this many times as large without compression. The receiver
+/// keeps their keys in memory.
 const GROWTH_MAX: usize = 16;
 
 /// The maximum number of rows that are read in one view.
@@ -29,8 +30,8 @@ const REWIND_CHUNKS_MAX: usize = 4096;
 /// The size of a row in addition to its bytes.
 const ROW_OVERHEAD: usize = 32;
 
-/// A snapshot that is being sent. The sending member cannot delete compacted rows while it exists, so drop it
-/// if the transfer stalls.
+/// A snapshot that is being sent. The sending member cannot delete compacted rows while it exists,
+/// so drop it if the transfer stalls.
 pub struct Sender {
     store: Store,
     hold: CompactionGuard,
@@ -73,8 +74,9 @@ impl Sender {
         let (conf_state, cluster_id) = (state.conf_state.clone(), state.membership.cluster_id());
         let level = state.membership.level();
         drop(state);
-        // NB: Take the hold before the view. Otherwise, physical compaction could delete some rows of a compaction in
-        // between. The small tables need not wait for a running step, because the receiver can repeat it.
+        // NB: Take the hold before the view. Otherwise, physical compaction could delete some rows
+        // of a compaction in between. The small tables need not wait for a running step, because
+        // the receiver can repeat it.
         let hold = store.hold_compaction();
         let header = Header {
             format: FORMAT,
@@ -132,8 +134,8 @@ impl Sender {
         &self.header
     }
 
-    /// Returns the next part, or `None` after the trailer. This reads from the disk, so do not call it on a
-    /// thread that must not wait.
+    /// Returns the next part, or `None` after the trailer. This reads from the disk, so do not call
+    /// it on a thread that must not wait.
     ///
     /// If a row is damaged or missing, the snapshot ends without a trailer, so nobody installs it.
     pub fn next_chunk(&mut self) -> Option<Chunk> {
@@ -147,8 +149,8 @@ impl Sender {
         Some(chunk)
     }
 
-    /// Goes back, so that the next part is the one after the first `chunks` parts. Returns false if that is too far back,
-    /// or if there were not so many parts.
+    /// Goes back, so that the next part is the one after the first `chunks` parts. Returns false if
+    /// that is too far back, or if there were not so many parts.
     pub fn rewind(&mut self, chunks: u64) -> bool {
         if let Some(at) = self.earlier.iter().position(|cursor| cursor.chunks == chunks) {
             self.cursor = self.earlier[at].clone();
@@ -214,7 +216,8 @@ impl Sender {
         rows
     }
 
-    /// Returns the next rows, or nothing at the end. In a cluster with packed stores, a whole block takes the place of its rows.
+    /// Returns the next rows, or nothing at the end. In a cluster with packed stores, a whole block
+    /// takes the place of its rows.
     fn next_rows(&mut self) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
         loop {
             let (blocks, last) = self.next_blocks()?;
@@ -228,7 +231,8 @@ impl Sender {
         }
     }
 
-    /// Returns the next whole blocks. If there are none, it also returns the last row before the next chance.
+    /// Returns the next whole blocks. If there are none, it also returns the last row before the
+    /// next chance.
     fn next_blocks(&mut self) -> Result<(Vec<(Bytes, Bytes)>, Bytes), Corruption> {
         let view = self.hold.view();
         let (mut blocks, mut bytes) = (Vec::new(), 0);

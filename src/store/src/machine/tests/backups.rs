@@ -1,4 +1,5 @@
-//! Backups: a file of etcd's that says what the machine says, and a machine made of it that says the same.
+//! Backups: a file of etcd's that says what the machine says, and a machine made of it that says
+//! the same.
 
 use std::sync::Arc;
 
@@ -134,7 +135,8 @@ fn a_backup_is_of_one_moment_whatever_is_written_and_removed_meanwhile() {
     assert_eq!(told(&copy), wanted);
 }
 
-/// Physical compaction removes rows that created or deleted a key. It also leaves rows that others have replaced.
+/// Physical compaction removes rows that created or deleted a key. It also leaves rows that others
+/// have replaced.
 #[test]
 fn a_backup_is_right_at_every_step_of_a_compaction() {
     let delete = |key| DeleteRange { range: KeyRange::One(bytes(key)), prev_kv: false };
@@ -227,7 +229,8 @@ fn a_bumped_revision_has_the_hashes_of_etcd() {
     world.apply_op(put("a", 0));
     assert_eq!(hash(&mut world, 0), 3_324_257_727);
 
-    // Its backups have the row without a key, too. A member that is restored from one agrees with the others.
+    // Its backups have the row without a key, too. A member that is restored from one agrees with
+    // the others.
     for compaction_steps in [0, 100] {
         for _ in 0..compaction_steps {
             physical_compaction(&mut world, 7);

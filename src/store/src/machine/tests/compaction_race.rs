@@ -1,4 +1,5 @@
-//! A reader of all rows begins while a step of compaction has deleted a key's value and its tombstone, but has not committed.
+//! A reader of all rows begins while a step of compaction has deleted a key's value and its
+//! tombstone, but has not committed.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -32,7 +33,8 @@ fn world() -> World {
     world
 }
 
-/// Begins a reader during the step that deletes. When the reader has the first row, it calls its argument, which lets the step commit.
+/// Begins a reader during the step that deletes. When the reader has the first row, it calls its
+/// argument, which lets the step commit.
 fn race<R: FnOnce(&dyn Fn()) -> T + Send, T: Send>(begin: impl FnOnce(&mut World) -> R) -> T {
     let mut world = world();
     let store = world.machine().reader().store();

@@ -1,12 +1,15 @@
-//! Flips random bits in the used pages of stores with small keys, leases and users, one bit at a time.
+//! Flips random bits in the used pages of stores with small keys, leases and users, one bit at a
+//! time.
 //!
-//! Each damaged store has to serve reads, send a snapshot, save a backup, defragment itself, and apply more entries. Each of
-//! these may fail, but none may panic or give a wrong result. A flip in a leaf happens after the
-//! start for every second seed, because a start reads the leaves of small tables only.
+//! Each damaged store has to serve reads, send a snapshot, save a backup, defragment itself, and
+//! apply more entries. Each of these may fail, but none may panic or give a wrong result. A flip in
+//! a leaf happens after the start for every second seed, because a start reads the leaves of small
+//! tables only.
 //!
 //! Half of the stores are packed.
 //!
-//! LMDB may crash on a damaged page, so the flips run in a child process. This command runs a thousand:
+//! LMDB may crash on a damaged page, so the flips run in a child process. This command runs a
+//! thousand:
 //!
 //! ```text
 //! FLIPS=1000 cargo test -p mainstay-store --lib random_flips -- --nocapture
@@ -191,7 +194,8 @@ impl Sample {
         for ((name, trial), right) in TRIALS.into_iter().zip(&self.right) {
             let (_dir, machine) = self.open(flip(!is_late), flip(is_late));
             let Some(mut machine) = machine else { return "rejected at the start".to_owned() };
-            // After damage to its newer meta page, a store is one commit behind. A member then replays its log.
+            // After damage to its newer meta page, a store is one commit behind. A member then
+            // replays its log.
             if machine.applied().index.next() != self.later[0].index {
                 return "one commit behind".to_owned();
             }
@@ -206,7 +210,8 @@ impl Sample {
             for (actual, right) in results.iter().zip(right).filter(|(a, b)| a != b) {
                 if actual.is_some() || is_copy {
                     return format!(
-                        "WRONG in {name}, seed {seed}, byte {at}: {actual:.300?} instead of {right:.300?}"
+                        "WRONG in {name}, seed {seed}, byte {at}: {actual:.300?} instead of \
+                         {right:.300?}"
                     );
                 }
                 verdict = "noticed";

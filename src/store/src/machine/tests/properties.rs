@@ -1,5 +1,5 @@
-//! Random logs. Two machines that differ in all local conditions must have the same state, and a replay after a
-//! crash must lead to the same state again.
+//! Random logs. Two machines that differ in all local conditions must have the same state, and a
+//! replay after a crash must lead to the same state again.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +57,8 @@ fn any_delete() -> impl Strategy<Value = DeleteRange> {
 }
 
 fn any_txn() -> impl Strategy<Value = Txn> {
-    let op = prop_oneof![3 => any_put().prop_map(TxnOp::Put), 2 => any_delete().prop_map(TxnOp::DeleteRange)];
+    let op = prop_oneof![3 => any_put().prop_map(TxnOp::Put), 2 =>
+        any_delete().prop_map(TxnOp::DeleteRange)];
     let ops = prop::collection::vec(op, 0..4);
     (any_key(), 0..3i64, ops.clone(), ops).prop_map(|(key, version, success, failure)| Txn {
         compares: vec![Compare {
@@ -106,7 +107,8 @@ fn any_draft() -> impl Strategy<Value = Draft> {
             name: format!("m{}", member.0),
             client_urls: vec![],
         }),
-        1 => (member.clone(), 1..3u64).prop_map(|(member, store_id)| Op::MemberStoreSet { member, store_id }),
+        1 => (member.clone(),
+            1..3u64).prop_map(|(member, store_id)| Op::MemberStoreSet { member, store_id }),
         1 => (0..9u64).prop_map(|n| Op::ClusterVersionSet { version: format!("3.{n}.0") }),
         2 => (0..12u64).prop_map(|n| Op::DowngradeSet {
             target: (n < 9).then(|| format!("3.{n}.0")),
@@ -133,8 +135,8 @@ fn any_draft() -> impl Strategy<Value = Draft> {
     ]
 }
 
-/// Mostly operations that may share a commit. Their transactions read what earlier entries have written, also at older
-/// revisions, and some of them are rejected after their first changes.
+/// Mostly operations that may share a commit. Their transactions read what earlier entries have
+/// written, also at older revisions, and some of them are rejected after their first changes.
 fn any_draft_of_a_group() -> impl Strategy<Value = Draft> {
     let key = || "[a-c]".prop_map(|key| bytes(&key));
     let put = || {
@@ -148,7 +150,8 @@ fn any_draft_of_a_group() -> impl Strategy<Value = Draft> {
     let read = (one(), prop_oneof![Just(0), 1..100i64]);
     let op = prop_oneof![
         8 => put().prop_map(TxnOp::Put),
-        4 => read.prop_map(|(key, revision)| TxnOp::Range(Range { revision, ..Range::newest(key) })),
+        4 => read.prop_map(|(key, revision)| TxnOp::Range(Range { revision,
+            ..Range::newest(key) })),
         1 => one().prop_map(|range| TxnOp::DeleteRange(DeleteRange { range, prev_kv: true })),
     ];
     let ops = prop::collection::vec(op, 0..4);
@@ -248,8 +251,8 @@ pub(super) fn told(applied: &[Applied]) -> Vec<String> {
     lines
 }
 
-/// Returns everything that a client can find out about a state: the hashes at all readable revisions, and the
-/// tables.
+/// Returns everything that a client can find out about a state: the hashes at all readable
+/// revisions, and the tables.
 pub(super) fn dump(machine: &Machine) -> Vec<String> {
     let reader = machine.reader();
     let store = reader.store();
@@ -267,7 +270,8 @@ pub(super) fn dump(machine: &Machine) -> Vec<String> {
     lines
 }
 
-/// Reads the keys that the outcomes have left for later, so that they no longer keep the store open.
+/// Reads the keys that the outcomes have left for later, so that they no longer keep the store
+/// open.
 pub(super) fn settled(mut applied: Applied) -> Applied {
     applied.outcomes = applied.outcomes.into_iter().map(|(id, it)| (id, it.settled())).collect();
     applied
@@ -286,8 +290,9 @@ pub(super) fn physical_compaction(world: &mut World, rows: usize) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 10))]
 
-    /// One machine applies entry by entry and keeps everything in memory. The other one applies batches,
-    /// flushes, compacts physically, converts its store, and is restarted at any time. Their results must be equal.
+    /// One machine applies entry by entry and keeps everything in memory. The other one applies
+    /// batches, flushes, compacts physically, converts its store, and is restarted at any time.
+    /// Their results must be equal.
     #[test]
     fn machines_that_differ_in_everything_local_agree(
         log in any_log(60),
@@ -296,7 +301,7 @@ proptest! {
         let mut calm = World::new();
         calm.log = log.clone();
         let calm_told: Vec<Applied> =
-            log.iter().map(|entry| settled(calm.machine().apply(std::slice::from_ref(entry)))).collect();
+            log.chunks(1).map(|entry| settled(calm.machine().apply(entry))).collect();
         calm.machine().check();
 
         let mut busy = World::new();
@@ -318,8 +323,8 @@ proptest! {
                 }
                 2 => physical_compaction(&mut busy, 100),
                 3 => {
-                    // The results of replayed entries were already reported before the restart, so drop them
-                    // here.
+                    // The results of replayed entries were already reported before the restart, so
+                    // drop them here.
                     let applied = busy.machine().applied().index;
                     busy.crash();
                     let applied = usize::try_from(applied.0).unwrap();
@@ -341,7 +346,8 @@ proptest! {
         prop_assert_eq!(dump(busy.machine()), dump(calm.machine()));
     }
 
-    /// The size of a page decides which entries share a commit. No client may notice it, also in old values and counts.
+    /// The size of a page decides which entries share a commit. No client may notice it, also in
+    /// old values and counts.
     #[test]
     fn entries_in_a_group_have_the_effect_of_single_ones(
         log in log_of(any_draft_of_a_group(), 200),
@@ -349,7 +355,8 @@ proptest! {
     ) {
         let results = [1, page].map(|page| {
             let mut world = World::new();
-            let applied: Vec<_> = log.chunks(page).map(|page| settled(world.machine().apply(page))).collect();
+            let applied: Vec<_> =
+                log.chunks(page).map(|page| settled(world.machine().apply(page))).collect();
             world.machine().check();
             let store = world.machine().reader().store();
             let read = |revision, count_only| {
@@ -361,8 +368,8 @@ proptest! {
         prop_assert_eq!(&results[0], &results[1]);
     }
 
-    /// After a crash, the store is at the state of some durable entry. From each such entry, a replay must lead
-    /// to the same state, also if it begins with the first entry of the log.
+    /// After a crash, the store is at the state of some durable entry. From each such entry, a
+    /// replay must lead to the same state, also if it begins with the first entry of the log.
     #[test]
     fn the_log_replays_from_every_durable_index(log in any_log(30)) {
         let mut whole = World::new();

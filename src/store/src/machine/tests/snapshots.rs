@@ -403,8 +403,8 @@ fn another_clusters_snapshot_is_rejected() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 10))]
 
-    /// Takes a snapshot of any state, with any progress of flush and physical compaction. The snapshot must have the same
-    /// state, and the rest of the log must lead to the same result.
+    /// Takes a snapshot of any state, with any progress of flush and physical compaction. The
+    /// snapshot must have the same state, and the rest of the log must lead to the same result.
     #[test]
     fn a_snapshot_of_any_state_is_that_state(
         mut log in any_log(60),

@@ -100,7 +100,8 @@ fn a_row_that_compaction_keeps_is_missed() {
         // A second compaction removes the tombstone of `b`.
         member.apply(put("d", "4"));
         member.apply(Op::Compact { revision: 6, physical: false });
-        // Physical compaction has not deleted the tombstone yet, so the new row of `b` names it as its previous row.
+        // Physical compaction has not deleted the tombstone yet, so the new row of `b` names it as
+        // its previous row.
         for key in ["a", "b"] {
             member.apply(put(key, "5"));
         }
@@ -119,8 +120,8 @@ fn a_row_that_compaction_keeps_is_missed() {
     assert_eq!(found.kvs.len(), 3, "`b` was deleted, and all its rows then are gone");
     assert!(member.store().hash_kv(0).is_ok() && member.store().hash_kv(7).is_ok());
 
-    // First the old row of `a`, which only the newer row of `a` names. Then the row of `c`, which only the
-    // index names.
+    // First the old row of `a`, which only the newer row of `a` names. Then the row of `c`, which
+    // only the index names.
     let member = compacted(Some((2, Table::Rows)));
     assert!(member.store().range(&everything()).is_ok(), "nothing of the present is missing");
     assert_eq!(member.store().range(&past), Err(Rejection::Damaged));

@@ -1,6 +1,6 @@
-//! Hashes that a real etcd (3.4.23) returned for these operations. This version does not remember hashes of
-//! compactions, and it rejects the compact revision itself. So the tests only use later revisions, for which
-//! all versions agree.
+//! Hashes that a real etcd (3.4.23) returned for these operations. This version does not remember
+//! hashes of compactions, and it rejects the compact revision itself. So the tests only use later
+//! revisions, for which all versions agree.
 
 use mainstay_types::Revision;
 
@@ -86,8 +86,9 @@ fn hashes_are_those_of_a_real_etcd() {
     check(&member, 7, &[(9, 1_938_573_589)]);
 }
 
-/// Issue: right after a compaction, HashKV returned the hash of a state that never existed. Physical compaction counted
-/// as complete before its transaction was committed, so rows that still existed were hashed.
+/// Issue: right after a compaction, HashKV returned the hash of a state that never existed.
+/// Physical compaction counted as complete before its transaction was committed, so rows that still
+/// existed were hashed.
 #[test]
 fn a_step_of_a_compaction_keeps_few_long_keys_in_memory() {
     let (mut member, key) = (Member::new(), "k".repeat(300_000));
@@ -125,7 +126,8 @@ fn the_hash_is_the_same_at_every_moment_of_the_compaction() {
         let mut more = true;
         while more {
             let step = store.storage().maintenance(|txn| {
-                // Two steps in one transaction. Others see their effect on physical compaction before the commit.
+                // Two steps in one transaction. Others see their effect on physical compaction
+                // before the commit.
                 for _ in 0..2 {
                     let progress = store.compaction_step(txn, 3).expect("nothing is damaged");
                     assert_eq!(hashes(), wanted, "while r{compact} is physically compacted");
@@ -139,9 +141,10 @@ fn the_hash_is_the_same_at_every_moment_of_the_compaction() {
     }
 }
 
-/// Issue: a compaction's rows were deleted without its hash, because ten later compactions existed, but the
-/// tenth was not durable yet. After a crash, the tenth was gone, and the first one needed its hash again. All
-/// members stopped with "the store has no row for revision r2" and could not start again (seed 210008405).
+/// Issue: a compaction's rows were deleted without its hash, because ten later compactions existed,
+/// but the tenth was not durable yet. After a crash, the tenth was gone, and the first one needed
+/// its hash again. All members stopped with "the store has no row for revision r2" and could not
+/// start again (seed 210008405).
 #[test]
 fn a_compaction_is_forgotten_only_when_ten_later_ones_are_durable() {
     let mut member = Member::new();
@@ -154,10 +157,11 @@ fn a_compaction_is_forgotten_only_when_ten_later_ones_are_durable() {
     (4..14).for_each(|revision| compact(&mut member, revision));
     member.flush();
     compact(&mut member, 14);
-    // Enough steps to reach the rows of the first compaction, if it counted as forgotten, but not enough to
-    // delete all of them.
+    // Enough steps to reach the rows of the first compaction, if it counted as forgotten, but not
+    // enough to delete all of them.
     assert_eq!(member.physical_compaction(1, 3), CompactionProgress::More);
-    // The data that was not durable is gone, and physical compaction may run before it is applied again.
+    // The data that was not durable is gone, and physical compaction may run before it is applied
+    // again.
     member.stop();
     member.open();
     assert_eq!(member.physical_compaction(1000, 1000), CompactionProgress::Idle);

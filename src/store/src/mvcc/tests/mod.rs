@@ -18,8 +18,8 @@ use crate::command::{Event, Op, Outcome};
 use crate::mvcc::{CompactionProgress, Store};
 use crate::storage::{Storage, StorageOptions};
 
-/// A store in its own directory and the log that it applies. After a restart, the entries that were not durable
-/// are applied again.
+/// A store in its own directory and the log that it applies. After a restart, the entries that were
+/// not durable are applied again.
 pub(super) struct Member {
     dir: TempDir,
     store: Option<Store>,

@@ -1,7 +1,7 @@
 //! A slow and simple version of etcd's data model: one list of all rows.
 //!
-//! It shares no code with the store. To find a state, it goes through all rows, and it counts by counting. The
-//! tests compare the store with it.
+//! It shares no code with the store. To find a state, it goes through all rows, and it counts by
+//! counting. The tests compare the store with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Runs random operations against the store and the model. All replies, the history, hashes and counts must be
-//! equal, with flushes, crashes and physical compactions in between.
+//! Runs random operations against the store and the model. All replies, the history, hashes and
+//! counts must be equal, with flushes, crashes and physical compactions in between.
 
 use mainstay_types::{LeaseId, Revision};
 use proptest::collection::vec;

@@ -13,8 +13,8 @@
 //! | `rows`, `keys`, `counts` | shows what is stored |
 //! | `times N put K V` | repeats a put; `#` is the number of the repetition |
 //!
-//! In a transaction, `C` is a compare like `version(a)=1`. `OP` is `put(a,1)`, `del(a,b)`, `get(a,b,rev=3)` or a
-//! nested transaction in the form `[ if … ]`.
+//! In a transaction, `C` is a compare like `version(a)=1`. `OP` is `put(a,1)`, `del(a,b)`,
+//! `get(a,b,rev=3)` or a nested transaction in the form `[ if … ]`.
 
 use std::fmt::Write as _;
 use std::ops::Bound;

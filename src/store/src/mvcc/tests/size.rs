@@ -22,7 +22,8 @@ fn small_random_values_take_less_space_than_in_etcd() {
                 member.flush();
             }
         }
-        // etcd stores a page element of 16 bytes, a revision of 17, and a message with 12 further ones. It fills nine tenths of a page.
+        // etcd stores a page element of 16 bytes, a revision of 17, and a message with 12 further
+        // ones. It fills nine tenths of a page.
         let etcd = KEYS * (16 + 17 + 12 + prefix.len() + 8 + value_bytes) * 10 / 9;
         let used = member.store().storage().used_bytes();
         assert!(

@@ -1,5 +1,5 @@
-//! Readers run beside a writer, flushes, and logical and physical compactions. Their order differs from run to run, so the
-//! tests only assert what must be true in every order.
+//! Readers run beside a writer, flushes, and logical and physical compactions. Their order differs
+//! from run to run, so the tests only assert what must be true in every order.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,8 +12,9 @@ use crate::mvcc::{Budget, Store};
 
 const KEYS: u32 = 1500;
 
-/// Writes the number of the round to the first and the last key in one transaction. So a list of one revision
-/// has the same number in both. Another key between them is created and deleted again and again.
+/// Writes the number of the round to the first and the last key in one transaction. So a list of
+/// one revision has the same number in both. Another key between them is created and deleted again
+/// and again.
 fn round(number: u32) -> Op {
     let value = bytes(&number.to_string());
     let put =
@@ -47,8 +48,8 @@ fn check_list(store: &Store, revision: i64) {
     }
 }
 
-/// Reads the history from its start. The state that results from the events must be equal to a list at the same
-/// revision.
+/// Reads the history from its start. The state that results from the events must be equal to a list
+/// at the same revision.
 fn follow(store: &Store, stop: &AtomicBool) {
     let mut next = Revision(1);
     let mut living = BTreeMap::new();
@@ -57,7 +58,8 @@ fn follow(store: &Store, stop: &AtomicBool) {
         let batch = match store.history(next, Budget { revisions: 50, bytes: 10_000 }) {
             Ok(batch) => batch,
             Err(Rejection::Compacted(compact)) => {
-                // A compaction went beyond this revision. Start again from a list, as a client does.
+                // A compaction went beyond this revision. Start again from a list, as a client
+                // does.
                 let outcome = store.range(&Range { revision: compact.0, ..everything() });
                 let Ok(outcome) = outcome else { continue };
                 living = outcome.kvs.into_iter().map(|kv| (kv.key, kv.mod_revision)).collect();

@@ -1,7 +1,7 @@
 //! Deletes ranges of any length.
 //!
-//! Entries are applied in the order of the log, so a long deletion delays all later ones. That is why it goes through
-//! its keys only once, and allocates memory for many rows at a time.
+//! Entries are applied in the order of the log, so a long deletion delays all later ones. That is
+//! why it goes through its keys only once, and allocates memory for many rows at a time.
 
 use std::collections::BTreeMap;
 
@@ -98,7 +98,8 @@ impl Writer<'_> {
         if written.len() < self.pending.keys.len() / 8 {
             self.pending.keys.extend(written);
         } else {
-            // The keys are in ascending order, so building a map of them is much faster than adding each one.
+            // The keys are in ascending order, so building a map of them is much faster than adding
+            // each one.
             self.pending.keys.append(&mut BTreeMap::from_iter(written));
         }
     }
@@ -112,7 +113,8 @@ impl Writer<'_> {
     ) -> Result<Option<Bytes>, Corruption> {
         let (from, to) = bounds_after(range, after, Direction::Up);
         let (mut passed, mut last) = (0, None);
-        // The row of each deletion has a copy of its key, so these copies are freed after the batch.
+        // The row of each deletion has a copy of its key, so these copies are freed after the
+        // batch.
         let mut copier = Copier::default();
         self.read_view().walk(from, to, Direction::Up, |key, state| {
             if !state.tombstone {

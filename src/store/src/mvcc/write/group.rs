@@ -1,16 +1,19 @@
 //! Lets several entries share one writer, and so one view and one commit.
 //!
-//! A commit takes the locks that all readers need. If a reader has a view just then, the commit also starts a new layer of the
-//! overlay. With many serving threads, this would happen for most entries, and it would double the time to apply them.
+//! A commit takes the locks that all readers need. If a reader has a view just then, the commit
+//! also starts a new layer of the overlay. With many serving threads, this would happen for most
+//! entries, and it would double the time to apply them.
 //!
-//! So entries that follow each other form a *group*. Each entry has its own revision, outcome and events, and it reads the changes
-//! of the earlier ones from the writer's buffer. Readers see the whole group at once.
+//! So entries that follow each other form a *group*. Each entry has its own revision, outcome and
+//! events, and it reads the changes of the earlier ones from the writer's buffer. Readers see the
+//! whole group at once.
 //!
 //! Invariants:
 //! - Groups differ between members, so they never affect an outcome, an event or a row.
-//! - All entries of a group read and write only single keys. A range would need the counts at each revision.
-//! - Only the last entry creates or deletes keys, or changes their leases. So the counts and the tables of leases are right for
-//!   every entry, although they change only with the commit.
+//! - All entries of a group read and write only single keys. A range would need the counts at each
+//!   revision.
+//! - Only the last entry creates or deletes keys, or changes their leases. So the counts and the
+//!   tables of leases are right for every entry, although they change only with the commit.
 
 use bytes::Bytes;
 use mainstay_types::{LogPosition, Revision};
@@ -19,8 +22,8 @@ use super::Writer;
 use crate::command::Event;
 use crate::mvcc::read_view::PendingKey;
 
-/// The maximum number of entries and of rows before the last entry of a group. Readers wait for the commit, which takes about a
-/// microsecond per row.
+/// The maximum number of entries and of rows before the last entry of a group. Readers wait for the
+/// commit, which takes about a microsecond per row.
 const GROUP_MAX: usize = 64;
 
 /// The entries of a writer before the current one.
@@ -43,8 +46,9 @@ impl Group {
 }
 
 impl Writer<'_> {
-    /// Ends an entry that has used only single keys, and returns its events. Then the caller may [`resume`](Self::resume) or
-    /// [`finish`](Self::finish). Returns `None` and changes nothing if no further entry may join the group.
+    /// Ends an entry that has used only single keys, and returns its events. Then the caller may
+    /// [`resume`](Self::resume) or [`finish`](Self::finish). Returns `None` and changes nothing if
+    /// no further entry may join the group.
     pub fn pause(&mut self) -> Option<Vec<Event>> {
         let is_update = |event: &Event| matches!(event, Event::Put { .. }) && !event.is_create();
         let has_room = self.group.entries.max(self.pending.rows.len()) < GROUP_MAX;

@@ -1,7 +1,8 @@
 //! Deletes the many keys of a range without a look at each of them.
 //!
-//! The counts say how many keys there are, so the outcome is known at once. The rows and the new states of the keys follow
-//! from the state before, so their computation is deferred (see `storage/deferred.rs`). Everybody else goes on meanwhile.
+//! The counts say how many keys there are, so the outcome is known at once. The rows and the new
+//! states of the keys follow from the state before, so their computation is deferred (see
+//! `storage/deferred.rs`). Everybody else goes on meanwhile.
 //!
 //! Invariants:
 //! - The rows and states are those of an ordinary deletion ([`Writer::delete_range`]).
@@ -38,8 +39,8 @@ pub(super) struct LazyDelete {
 }
 
 impl Writer<'_> {
-    /// Deletes a range of keys. Defers the work for each key if this is the only change of the entry, and the machine
-    /// wants it.
+    /// Deletes a range of keys. Defers the work for each key if this is the only change of the
+    /// entry, and the machine wants it.
     pub(super) fn delete_now_or_lazily(
         &mut self,
         delete: &DeleteRange,
@@ -54,8 +55,8 @@ impl Writer<'_> {
         self.do_delete(&delete.range)
     }
 
-    /// Deletes a range of keys, and defers the work for each key. Returns the number of keys. This must be the only
-    /// change of the entry.
+    /// Deletes a range of keys, and defers the work for each key. Returns the number of keys. This
+    /// must be the only change of the entry.
     ///
     /// `leased` must contain the lease of each key in the range that has one.
     fn delete_lazily(

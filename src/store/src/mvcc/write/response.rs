@@ -1,12 +1,14 @@
 //! The keys in the response to a write: the results of a transaction's ranges, and previous states.
 //!
-//! Every member applies every entry, and applies it again after a crash. So an entry does only what changes the state.
-//! Its reads are for one client, and a small request can ask for the whole store many times.
+//! Every member applies every entry, and applies it again after a crash. So an entry does only what
+//! changes the state. Its reads are for one client, and a small request can ask for the whole store
+//! many times.
 //!
 //! Invariants:
 //! - A member without the waiting client reads nothing for the response.
-//! - The member with the client reads only single keys while it applies the entry, up to an [`Allowance`]. It reads all
-//!   others after the commit, while the client reads the response ([`Later`]).
+//! - The member with the client reads only single keys while it applies the entry, up to an
+//!   [`Allowance`]. It reads all others after the commit, while the client reads the response
+//!   ([`Later`]).
 //! - A read sees exactly the earlier writes of its transaction, whenever it runs.
 
 use mainstay_types::Revision;
@@ -21,12 +23,14 @@ use crate::mvcc::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 type Position = (Revision, u32);
 
 impl Writer<'_> {
-    /// Says whether a client of this member waits for the outcome of the current entry. Otherwise, the outcome has no keys.
+    /// Says whether a client of this member waits for the outcome of the current entry. Otherwise,
+    /// the outcome has no keys.
     pub fn respond(&mut self, is_awaited: bool) {
         self.allowance = is_awaited.then(Allowance::new);
     }
 
-    /// Leaves all keys of the current entry's outcome for later, because earlier entries have read enough.
+    /// Leaves all keys of the current entry's outcome for later, because earlier entries have read
+    /// enough.
     pub fn respond_later(&mut self) {
         self.allowance.iter_mut().for_each(Allowance::spend_all);
     }

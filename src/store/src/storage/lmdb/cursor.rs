@@ -1,4 +1,5 @@
-//! Scans the logical keys of a table. The cursor descends into the rows of long keys and verifies what it passes.
+//! Scans the logical keys of a table. The cursor descends into the rows of long keys and verifies
+//! what it passes.
 
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
@@ -23,7 +24,8 @@ pub(in crate::storage) struct Cursor<'t> {
     layers: Vec<Level<'t>>,
     layers_db: Db,
     map: Map,
-    /// The addresses that were read ahead, if this scan does that. The rows of the history mostly follow each other in the file.
+    /// The addresses that were read ahead, if this scan does that. The rows of the history mostly
+    /// follow each other in the file.
     ahead: Option<std::ops::Range<usize>>,
     /// The current list, and its entries that the scan has not returned yet.
     open: Option<(LongKeyList<'t>, std::ops::Range<usize>)>,
@@ -35,7 +37,8 @@ pub(in crate::storage) struct Cursor<'t> {
 /// A scan of the physical rows of a table or of one layer.
 struct Level<'t> {
     tree: Tree<'t>,
-    /// The rows from the start of the scan to the end of the tree. So the first row beyond the scan can be verified.
+    /// The rows from the start of the scan to the end of the tree. So the first row beyond the scan
+    /// can be verified.
     rows: Rows<'t>,
     /// The physical key where the scan ends.
     end: Bound<Vec<u8>>,
@@ -65,8 +68,8 @@ impl<'t> Cursor<'t> {
         order: Order,
     ) -> Result<Self, StorageError> {
         let tree = lmdb.tree(Some(table), txn);
-        // LMDB has no empty key. All keys are greater, so an empty lower bound is no bound, and an empty upper
-        // bound leaves no keys.
+        // LMDB has no empty key. All keys are greater, so an empty lower bound is no bound, and an
+        // empty upper bound leaves no keys.
         let from = match from {
             Bound::Included([]) | Bound::Excluded([]) => Bound::Unbounded,
             bound => bound,
@@ -164,7 +167,8 @@ impl<'t> Cursor<'t> {
             }
             Node::Layer(layer) => layer,
         };
-        // A bound in this row also limits the layer. Any other bound has the whole layer on one side.
+        // A bound in this row also limits the layer. Any other bound has the whole layer on one
+        // side.
         let outer = &self.layers.last().unwrap_or(&self.top).ends;
         let end = |place: &Option<Place>, bound| match (place, key_of(bound)) {
             (Some(place), Some(bound)) if place.key == key => place.below(layer, bound).map(Some),

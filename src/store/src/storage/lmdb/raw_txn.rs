@@ -24,7 +24,8 @@ use crate::storage::writeback::in_steps;
 /// The pages of a transaction that has written more go to the disk in small steps.
 const LARGE_BYTES: usize = 64 << 10;
 
-/// A write transaction on the trees as they are. It stores its first error, like [`WriteTxn`](crate::storage::WriteTxn).
+/// A write transaction on the trees as they are. It stores its first error, like
+/// [`WriteTxn`](crate::storage::WriteTxn).
 pub(in crate::storage) struct RawTxn<'e> {
     lmdb: &'e Lmdb,
     txn: RwTxn<'e>,
@@ -199,8 +200,8 @@ impl<'e> RawTxn<'e> {
         table: Table,
         entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     ) -> Result<(), StorageError> {
-        // Append the keys after the last existing one. This needs no search and leaves full pages instead of
-        // half-full ones.
+        // Append the keys after the last existing one. This needs no search and leaves full pages
+        // instead of half-full ones.
         let last = self.lmdb.tree(Some(table), &self.txn).last()?.map(|(key, _)| key.to_vec());
         let appends = |(key, value): &(&[u8], Option<&[u8]>)| {
             value.is_some()
@@ -215,7 +216,8 @@ impl<'e> RawTxn<'e> {
             let mut cursor = self.lmdb.db(table).iter_mut(&mut self.txn)?;
             while let Some((key, Some(value))) = entries.next_if(appends) {
                 let value = stored(table, key, value, &mut self.checksummed);
-                // SAFETY: key and value are in memory of their own, because this transaction is borrowed mutably.
+                // SAFETY: key and value are in memory of their own, because this transaction is
+                // borrowed mutably.
                 unsafe { cursor.put_current_with_options::<Raw>(PutFlags::APPEND, key, value)? };
             }
         }

@@ -1,4 +1,5 @@
-//! A block: a run of rows in one value of LMDB. It never changes, and it needs nothing outside itself.
+//! A block: a run of rows in one value of LMDB. It never changes, and it needs nothing outside
+//! itself.
 //!
 //! ```text
 //!   block  crc │ number of rows u16 │ widths u16 │ size of the rows u64 │ first revision u64 │ an entry for each row │ the payloads
@@ -7,14 +8,16 @@
 //!
 //! An entry counts its revision from the block's first revision.
 //!
-//! Each row is compressed on its own, so a lookup decompresses only what it needs. Its dictionary is its *base*: the earlier row of
-//! the block with the most similar user key. That is the key's previous version if the block has one, and otherwise usually an
-//! object of the same kind. A row that does not shrink stays *raw*, and readers borrow it from LMDB's map. If it is short, it may
+//! Each row is compressed on its own, so a lookup decompresses only what it needs. Its dictionary
+//! is its *base*: the earlier row of the block with the most similar user key. That is the key's
+//! previous version if the block has one, and otherwise usually an object of the same kind. A row
+//! that does not shrink stays *raw*, and readers borrow it from LMDB's map. If it is short, it may
 //! be *spliced* instead: it lacks the part of its user key that a raw base has too.
 //!
 //! `widths` has the bytes of an entry's first three numbers, in four bits each.
 //!
-//! The first two numbers of an entry are big-endian, and all others are little-endian. `crc` is the CRC-32C of the block's key in LMDB and of all that follows the crc.
+//! The first two numbers of an entry are big-endian, and all others are little-endian. `crc` is the
+//! CRC-32C of the block's key in LMDB and of all that follows the crc.
 
 use std::cell::RefCell;
 use std::cmp::Ordering;
@@ -34,8 +37,8 @@ const HEADER_BYTES: usize = 24;
 const RAW: u16 = u16::MAX;
 const ALONE: u16 = u16::MAX - 1;
 
-/// Marks the `base` of a spliced row. Its payload begins with three bytes: the offset of the missing part in the row, its offset in
-/// the base, and its length.
+/// Marks the `base` of a spliced row. Its payload begins with three bytes: the offset of the
+/// missing part in the row, its offset in the base, and its length.
 const SPLICED: u16 = 1 << 14;
 
 /// A row is spliced only if that saves about this many bytes.
@@ -52,11 +55,12 @@ const GUESSES_MAX: usize = 6;
 
 const ROWS_MAX: usize = 2048;
 
-/// A block has at most this many times its usual size before compression. That limits the work for one block.
+/// A block has at most this many times its usual size before compression. That limits the work for
+/// one block.
 const GROWTH_MAX: usize = 16;
 
-/// A block of large rows has at least this many, so that the unused part of its last page matters little. More rows
-/// would make it expensive to remove one.
+/// A block of large rows has at least this many, so that the unused part of its last page matters
+/// little. More rows would make it expensive to remove one.
 const ROWS_MIN: usize = 4;
 
 /// Compression is not tried for shorter rows.
@@ -72,7 +76,8 @@ pub(super) const PAGE_HEADER_BYTES: usize = 16;
 const FAST_LEVEL: i32 = -1;
 const HUFFMAN_LEVEL: i32 = 1;
 
-/// A shorter frame with a dictionary gets no Huffman code. Each write and each read would spend most of its time on the code's table.
+/// A shorter frame with a dictionary gets no Huffman code. Each write and each read would spend
+/// most of its time on the code's table.
 const HUFFMAN_BYTES_MIN: usize = 512;
 
 thread_local! {
@@ -80,7 +85,8 @@ thread_local! {
     static COMPRESSOR: RefCell<CCtx<'static>> = RefCell::new(CCtx::create());
 }
 
-/// Compresses data. NB: zstd treats a dictionary as plain content only if it does not begin with zstd's magic number.
+/// Compresses data. NB: zstd treats a dictionary as plain content only if it does not begin with
+/// zstd's magic number.
 pub(super) fn compress(data: &[u8], dictionary: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.reserve(zstd_safe::compress_bound(data.len()));
@@ -94,7 +100,8 @@ pub(super) fn compress(data: &[u8], dictionary: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Reverses [`compress`]. Returns `None` if the data is damaged, or would be longer than `bytes_max`.
+/// Reverses [`compress`]. Returns `None` if the data is damaged, or would be longer than
+/// `bytes_max`.
 pub(super) fn decompress(frame: &[u8], dictionary: &[u8], bytes_max: u64) -> Option<Vec<u8>> {
     let bytes = zstd_safe::get_frame_content_size(frame).ok()?.filter(|it| *it <= bytes_max)?;
     let mut data = Vec::with_capacity(usize::try_from(bytes).ok()?);
@@ -104,7 +111,8 @@ pub(super) fn decompress(frame: &[u8], dictionary: &[u8], bytes_max: u64) -> Opt
     Some(data)
 }
 
-/// Returns the part of a row that serves as a dictionary. Its checksum could be zstd's magic number, and its flags cannot.
+/// Returns the part of a row that serves as a dictionary. Its checksum could be zstd's magic
+/// number, and its flags cannot.
 fn dictionary_of(row: &[u8]) -> &[u8] {
     row.get(4..).unwrap_or_default()
 }
@@ -168,7 +176,8 @@ pub(super) struct Block<'t> {
     first_revision: u64,
     /// The numbers of the first row.
     first: (u64, u32),
-    /// The offsets of the fields in an entry, without the first one, which is 0. The last one is the length of an entry.
+    /// The offsets of the fields in an entry, without the first one, which is 0. The last one is
+    /// the length of an entry.
     offsets: [usize; 4],
     entries: &'t [u8],
     payloads: &'t [u8],
@@ -251,7 +260,8 @@ impl<'t> Block<'t> {
     /// Returns the place of a row. The caller passes the block's `name`, which saves a cache miss.
     #[inline]
     pub fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
-        // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a binary search.
+        // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a
+        // binary search.
         let (wanted, first, end) = (numbers(key), self.first, numbers(name));
         let between = self.rows() as f64 - 1.0 - (f64::from(end.1) - f64::from(first.1));
         let density = between / (end.0 as f64 - first.0 as f64).max(1.0);

@@ -1,8 +1,9 @@
 //! The *change buffer* has the committed changes of the indexes that their trees do not have yet.
 //!
-//! Clients choose the keys, so each write would change another page of a large index. Instead, a commit appends its changes to a
-//! *journal*, and merges them into this sorted buffer in memory. It also *sweeps*: it moves the next part of the buffer into the
-//! trees, in the order of the keys. So a page gets many changes when its turn comes, and each commit does a similar amount of work.
+//! Clients choose the keys, so each write would change another page of a large index. Instead, a
+//! commit appends its changes to a *journal*, and merges them into this sorted buffer in memory. It
+//! also *sweeps*: it moves the next part of the buffer into the trees, in the order of the keys. So
+//! a page gets many changes when its turn comes, and each commit does a similar amount of work.
 //!
 //! ```text
 //!   commit ──→ journal: [ piece │ piece │ piece │ new ]      a piece is deleted when the buffer has nothing of it any more
@@ -10,9 +11,10 @@
 //! ```
 //!
 //! Invariants:
-//! - The journal has all changes since its first piece, so a start can rebuild the buffer. That repeats some swept changes, which
-//!   does no harm.
-//! - The sweep of one commit is limited ([`Pace`]). If it has to do more, it gets commits of its own.
+//! - The journal has all changes since its first piece, so a start can rebuild the buffer. That
+//!   repeats some swept changes, which does no harm.
+//! - The sweep of one commit is limited ([`Pace`]). If it has to do more, it gets commits of its
+//!   own.
 //! - A buffer never changes. A commit makes a new one, and views keep the old one.
 
 use std::ops::{Bound, Range};
@@ -24,7 +26,8 @@ use super::super::schema::Table;
 use super::block::{compress, decompress};
 use super::{BUFFERED, JOURNAL, PhysicalRows, WriteTxn, physical, seal, unseal};
 
-/// A change begins with the lengths of its key and its value (u32, little-endian), and the number of its table.
+/// A change begins with the lengths of its key and its value (u32, little-endian), and the number
+/// of its table.
 const HEADER_BYTES: usize = 9;
 
 /// The length that stands for a deletion.
@@ -39,7 +42,8 @@ const PIECE_OVERHEAD: u64 = 1024;
 /// A journal with more rounds of changes delays the next commit until the sweep has caught up.
 const ROUNDS_MAX: f64 = 1.5;
 
-/// The filter has at most this many bytes for each change. Then it passes 3 to 6 % of the absent keys.
+/// The filter has at most this many bytes for each change. Then it passes 3 to 6 % of the absent
+/// keys.
 const FILTER_BYTES_PER_CHANGE: usize = 4;
 
 /// A table, a key, and the new value if there is one.
@@ -236,7 +240,8 @@ impl<'b> Changes<'b> {
 pub(super) struct Pace {
     /// One round takes about this many bytes of changes.
     pub round_bytes: usize,
-    /// The most changes that one commit sweeps. Each of them may cause a dirty page, which the transaction keeps in memory.
+    /// The most changes that one commit sweeps. Each of them may cause a dirty page, which the
+    /// transaction keeps in memory.
     pub swept_max: usize,
 }
 
@@ -250,7 +255,8 @@ impl Pace {
 /// The state of the journal and the sweep.
 #[derive(Clone, Default)]
 pub(super) struct Journal {
-    /// The position of its first piece, and that of the next one. Each piece advances the position by its length.
+    /// The position of its first piece, and that of the next one. Each piece advances the position
+    /// by its length.
     pub positions: Range<u64>,
     /// The place in the buffer where the sweep continues.
     sweep_at: usize,
@@ -301,12 +307,14 @@ impl Journal {
         (self.positions.end - self.positions.start) as f64 / pace.round_bytes as f64
     }
 
-    /// Tells whether the sweep needs a commit of its own, before one with this many bytes of changes.
+    /// Tells whether the sweep needs a commit of its own, before one with this many bytes of
+    /// changes.
     pub fn is_behind(&self, buffer: &ChangeBuffer, bytes: usize, pace: Pace) -> bool {
         buffer.len() > pace.swept_max && (pace.is_direct(bytes) || self.rounds(pace) > ROUNDS_MAX)
     }
 
-    /// Commits ascending changes, and returns the new buffer. Without changes, it sweeps as much as it may.
+    /// Commits ascending changes, and returns the new buffer. Without changes, it sweeps as much as
+    /// it may.
     pub fn commit(
         &mut self,
         txn: &mut WriteTxn<'_>,
@@ -324,7 +332,8 @@ impl Journal {
             ChangeBuffer::default()
         } else {
             let newer = self.append(&mut txn.raw, changes);
-            // Where the sweep arrives, the changes are twice as dense as on average. It hurries if the journal is too long.
+            // Where the sweep arrives, the changes are twice as dense as on average. It hurries if
+            // the journal is too long.
             let share = 2.0 * (bytes as f64 + PIECE_OVERHEAD as f64) / pace.round_bytes as f64
                 * self.rounds(pace).max(1.0).powi(2);
             let wanted =

@@ -1,5 +1,6 @@
-//! A *key block* has a run of entries of [`Table::Keys`] in one page. Neighbouring keys mostly begin alike, so each entry stores
-//! only the rest of its key. The first entry stores its whole key.
+//! A *key block* has a run of entries of [`Table::Keys`] in one page. Neighbouring keys mostly
+//! begin alike, so each entry stores only the rest of its key. The first entry stores its whole
+//! key.
 //!
 //! ```text
 //!   key block  crc │ entries
@@ -10,8 +11,8 @@
 //!
 //! Invariants:
 //! - A key block is stored under its last key, and key blocks do not overlap.
-//! - The tree of [`Table::Keys`] keeps the keys that are too long for a key block, and those that are not converted yet. No key
-//!   is in both places.
+//! - The tree of [`Table::Keys`] keeps the keys that are too long for a key block, and those that
+//!   are not converted yet. No key is in both places.
 
 use std::cmp::Ordering;
 use std::ops::{Bound, Range, RangeBounds};
@@ -96,7 +97,8 @@ enum Search<'t> {
     Between,
 }
 
-/// Searches without assembling any key. Returns `None` if the entries are damaged or end before the key.
+/// Searches without assembling any key. Returns `None` if the entries are damaged or end before the
+/// key.
 #[inline]
 fn search<'t>(mut entries: &'t [u8], key: &[u8]) -> Option<Search<'t>> {
     // The previous entry is less than the key, and shares this many bytes with it.
@@ -121,7 +123,8 @@ fn search<'t>(mut entries: &'t [u8], key: &[u8]) -> Option<Search<'t>> {
 }
 
 impl<'t> PhysicalRows<'t> {
-    /// Looks up a key in the key blocks. It verifies an absence, and the caller verifies the checksum of a value.
+    /// Looks up a key in the key blocks. It verifies an absence, and the caller verifies the
+    /// checksum of a value.
     pub(in crate::storage) fn key(self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
         if key.len() > KEY_BYTES_MAX {
             return Ok(None);
@@ -267,7 +270,8 @@ impl Streak {
         }
     }
 
-    /// Takes the key block of the first change, and the following ones while that is worth it. Returns the remaining changes.
+    /// Takes the key block of the first change, and the following ones while that is worth it.
+    /// Returns the remaining changes.
     fn merge<'c, 'a>(
         &mut self,
         physical: PhysicalRows<'_>,
@@ -311,7 +315,8 @@ impl Streak {
 
 /// Writes ascending changes of short keys into key blocks of `page_bytes`.
 ///
-/// Neighbouring key blocks that change are divided anew, which leaves full pages. The rest is small enough to share a page.
+/// Neighbouring key blocks that change are divided anew, which leaves full pages. The rest is small
+/// enough to share a page.
 pub(super) fn write_keys(
     txn: &mut RawTxn<'_>,
     mut changes: &[Change<'_>],

@@ -1,6 +1,7 @@
 //! The packed format (format level 2): how a store writes little, in order, and compressed.
 //!
-//! Readers and writers still see ordered tables. Below them, three things differ from the plain format:
+//! Readers and writers still see ordered tables. Below them, three things differ from the plain
+//! format:
 //! - Rows are packed into compressed blocks (`block.rs`).
 //! - The entries of [`Table::Keys`] are packed into key blocks (`key_blocks.rs`).
 //! - Changes of the indexes reach their trees late and in order (`change_buffer.rs`).
@@ -16,15 +17,18 @@
 //! | `0x83` | the summary: the size of the packed rows, the ends of the journal, the size of the key blocks, and whether plain keys are left |
 //! | `0x84` ‖ the last user key | a key block |
 //!
-//! Each value begins with a CRC-32C of its key and the rest, like a row. So checks and copies of the tree need no special case.
+//! Each value begins with a CRC-32C of its key and the rest, like a row. So checks and copies of
+//! the tree need no special case.
 //!
-//! **Rows.** New rows stay plain until there are enough for good blocks. A commit then packs the oldest plain rows, so the same step
-//! converts a plain store. Deleting a packed row only marks it. [`WriteTxn::repack`] later rewrites the blocks that are worth it.
+//! **Rows.** New rows stay plain until there are enough for good blocks. A commit then packs the
+//! oldest plain rows, so the same step converts a plain store. Deleting a packed row only marks it.
+//! [`WriteTxn::repack`] later rewrites the blocks that are worth it.
 //!
 //! Invariants:
 //! - Blocks do not overlap, and all plain rows come after them.
 //! - Every step is one transaction, so a crash leaves a valid store at any point of a conversion.
-//! - A scan never returns a deleted row. A lookup may still find one, because it does not read the bitmap.
+//! - A scan never returns a deleted row. A lookup may still find one, because it does not read the
+//!   bitmap.
 
 mod block;
 mod change_buffer;
@@ -78,7 +82,8 @@ const PLAIN_BLOCKS: usize = 8;
 /// An index with at most the size of this many blocks is written directly.
 const DIRECT_BLOCKS: usize = 16;
 
-/// One step of a conversion or of [`WriteTxn::repack`] reads rows with the size of this many blocks.
+/// One step of a conversion or of [`WriteTxn::repack`] reads rows with the size of this many
+/// blocks.
 const STEP_BLOCKS: usize = 64;
 
 /// The same for a repack while the disk is nearly full.
@@ -90,10 +95,12 @@ const SWEPT_MIN: usize = 16;
 /// The longest round of the sweep, in bytes of changes. A start reads about this much.
 const ROUND_BYTES_MAX: usize = 64 << 20;
 
-/// A deleted row of this size that is not compressed frees its space at once. That writes three other rows anew, about as in etcd.
+/// A deleted row of this size that is not compressed frees its space at once. That writes three
+/// other rows anew, about as in etcd.
 const FREED_ROW_BYTES_MIN: u64 = 16 << 10;
 
-/// The same size in a store that uses more than two thirds of its quota. With smaller rows, etcd frees no pages either.
+/// The same size in a store that uses more than two thirds of its quota. With smaller rows, etcd
+/// frees no pages either.
 const URGENTLY_FREED_ROW_BYTES_MIN: u64 = 2000;
 
 /// A backup needs this many additional bytes for each row.
@@ -155,7 +162,8 @@ impl Packed {
 
     fn pace(&self, Sizes { block_bytes, cache_bytes, index_bytes, .. }: Sizes) -> Pace {
         let (index_bytes, memory) = (index_bytes + self.key_bytes.stored as usize, cache_bytes / 2);
-        // Each round writes the whole index. So this costs about two bytes of pages for each byte of changes.
+        // Each round writes the whole index. So this costs about two bytes of pages for each byte
+        // of changes.
         let round_bytes = match index_bytes > DIRECT_BLOCKS * block_bytes || !self.buffer.is_empty()
         {
             true => (index_bytes / 2).min(memory).clamp(16 << 10, ROUND_BYTES_MAX),
@@ -227,12 +235,14 @@ fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8
     Ok((bytes, last))
 }
 
-/// The limits of a store's size. Near them, a packed store changes how it converts and repacks its rows.
+/// The limits of a store's size. Near them, a packed store changes how it converts and repacks its
+/// rows.
 #[derive(Clone, Copy, Default)]
 pub struct Space {
     /// The quota, if there is one.
     pub quota_bytes: Option<u64>,
-    /// Whether the disk is nearly full. New blocks need runs of free pages, so the file may grow although it has many free pages.
+    /// Whether the disk is nearly full. New blocks need runs of free pages, so the file may grow
+    /// although it has many free pages.
     pub is_disk_tight: bool,
 }
 
@@ -252,8 +262,9 @@ pub(super) struct Sizes {
 
 /// A write transaction. It has no effect if it is dropped.
 ///
-/// The transaction stores its first error. After an error, all writes do nothing, all reads find nothing, and
-/// the commit stores nothing and returns the error. So the caller does not have to check each step.
+/// The transaction stores its first error. After an error, all writes do nothing, all reads find
+/// nothing, and the commit stores nothing and returns the error. So the caller does not have to
+/// check each step.
 pub struct WriteTxn<'e> {
     pub(super) raw: RawTxn<'e>,
     /// `None` in a plain store.
@@ -302,7 +313,8 @@ impl<'e> WriteTxn<'e> {
         self.raw.keep(result).unwrap_or_default()
     }
 
-    /// Looks up a key in any table but the packed rows. This includes the writes of this transaction.
+    /// Looks up a key in any table but the packed rows. This includes the writes of this
+    /// transaction.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
         let pending = self.pending.get(table, key).map(Option::as_deref);
         let buffered = || self.packed.as_ref()?.buffer.get(table, key);
@@ -477,7 +489,8 @@ impl<'e> WriteTxn<'e> {
         Ok(())
     }
 
-    /// Writes the remaining changes. Returns the transaction, and the state that belongs to its commit.
+    /// Writes the remaining changes. Returns the transaction, and the state that belongs to its
+    /// commit.
     pub(super) fn finish(mut self) -> (RawTxn<'e>, Option<Packed>) {
         if self.is_packed() {
             let pending = std::mem::take(&mut self.pending);
@@ -548,7 +561,8 @@ impl<'e> WriteTxn<'e> {
         }
     }
 
-    /// Packs about `bytes_max` of plain rows, and then rows that follow them all. Returns whether plain rows are left.
+    /// Packs about `bytes_max` of plain rows, and then rows that follow them all. Returns whether
+    /// plain rows are left.
     fn pack(&mut self, bytes_max: usize, new: Vec<(RowKey, Bytes)>) -> Result<bool, StorageError> {
         let mut plain =
             self.raw.physical().plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
@@ -657,11 +671,12 @@ impl<'e> WriteTxn<'e> {
         });
     }
 
-    /// Frees the space of deleted rows, and joins small blocks. It does one step, which begins at the row `from`, and it returns
-    /// where the next one begins.
+    /// Frees the space of deleted rows, and joins small blocks. It does one step, which begins at
+    /// the row `from`, and it returns where the next one begins.
     ///
-    /// A block is worth writing anew when a third of it is deleted, or a large row that is not compressed. With `is_thorough`, or above
-    /// nine tenths of the quota, any deleted row is enough.
+    /// A block is worth writing anew when a third of it is deleted, or a large row that is not
+    /// compressed. With `is_thorough`, or above nine tenths of the quota, any deleted row is
+    /// enough.
     pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
         self.packed.as_ref()?;
         self.attempt(|txn| {

@@ -79,7 +79,8 @@ pub(super) fn is_marked(bitmap: &[u8], at: usize) -> bool {
 }
 
 impl<'t> PhysicalRows<'t> {
-    /// Returns the key and the value of the first block that ends at or after a row. Nothing is verified.
+    /// Returns the key and the value of the first block that ends at or after a row. Nothing is
+    /// verified.
     #[inline]
     pub(in crate::storage) fn block_from(
         self,
@@ -101,7 +102,8 @@ impl<'t> PhysicalRows<'t> {
         self.tree.check_place(&physical(BLOCKS, key))
     }
 
-    /// Looks up a row. It may find a deleted one that is still in its block. The caller verifies the row's checksum.
+    /// Looks up a row. It may find a deleted one that is still in its block. The caller verifies
+    /// the row's checksum.
     #[inline]
     pub(in crate::storage) fn row(
         self,
@@ -161,7 +163,8 @@ impl<'t> PhysicalRows<'t> {
         to: Bound<&[u8]>,
         order: Order,
     ) -> Result<RowScan<'t>, StorageError> {
-        // An ascending scan ends at the first row beyond its bound, and a descending one must begin with that block.
+        // An ascending scan ends at the first row beyond its bound, and a descending one must begin
+        // with that block.
         let last = match bound_key(to)
             .filter(|_| order == Order::Descending)
             .map(|to| physical(BLOCKS, to))
@@ -344,7 +347,8 @@ impl<'t> PhysicalRows<'t> {
 }
 
 impl SentBlock {
-    /// Verifies a block from [`View::block_after`](crate::storage::View::block_after). Returns `None` for the key of a plain row.
+    /// Verifies a block from [`View::block_after`](crate::storage::View::block_after). Returns
+    /// `None` for the key of a plain row.
     ///
     /// # Errors
     /// If the block is damaged.

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// The offset in an LMDB page where the end of its list of row offsets is stored. The list begins after the
-/// header.
+/// The offset in an LMDB page where the end of its list of row offsets is stored. The list begins
+/// after the header.
 const LOWER: usize = 12;
 const HEADER: usize = 16;
 const PAGE: usize = 4096;
@@ -22,7 +22,8 @@ fn value_of(table: Table) -> Vec<u8> {
     format!("value in {}.", table.name()).into_bytes()
 }
 
-/// Makes a store with some rows in each table, under short or long keys. Returns the content of its file.
+/// Makes a store with some rows in each table, under short or long keys. Returns the content of its
+/// file.
 fn stored(keys: impl Fn(Table) -> Vec<u8>) -> Vec<u8> {
     let dir = tempfile::tempdir().expect("a directory");
     let storage = open(dir.path());

@@ -175,7 +175,8 @@ proptest! {
     fn a_copy_is_equal_whatever_is_written_meanwhile(
         rounds in prop::collection::vec(
             (
-                prop::collection::vec((0..3usize, key(), prop::option::weighted(0.7, any::<u8>())), 0..40),
+                prop::collection::vec((0..3usize, key(), prop::option::weighted(0.7, any::<u8>())),
+                    0..40),
                 prop::collection::vec((0..3usize, key()), 0..4),
                 0..6_000usize,
             ),
@@ -208,6 +209,7 @@ proptest! {
         let expected = rows(&storage);
         storage.finish_copy(|_| Ok(()), || Ok(())).expect("switched").wait();
         prop_assert_eq!(rows(&storage), expected);
-        Table::ALL.into_iter().for_each(|table| storage.verify_digest(table, u64::MAX).expect("complete"));
+        Table::ALL.into_iter().for_each(|table| storage.verify_digest(table,
+            u64::MAX).expect("complete"));
     }
 }

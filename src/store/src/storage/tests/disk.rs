@@ -1,5 +1,5 @@
-//! A disk in memory that can lose power. Each written but unsynced sector of 512 bytes survives or not.
-//! Unsynced changes of names survive up to some point in their order.
+//! A disk in memory that can lose power. Each written but unsynced sector of 512 bytes survives or
+//! not. Unsynced changes of names survive up to some point in their order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,7 +27,8 @@ struct World {
     fuse: Option<u32>,
     /// The number of operations so far.
     operations: u32,
-    /// The number of bytes by which files may still grow, and the number of free bytes that the disk reports.
+    /// The number of bytes by which files may still grow, and the number of free bytes that the
+    /// disk reports.
     room: Option<(usize, u64)>,
 }
 
@@ -36,7 +37,8 @@ type Names = BTreeMap<PathBuf, usize>;
 
 const DIR: usize = usize::MAX;
 
-/// A change of names. If a file moves to another directory, a sync of that directory makes the move durable.
+/// A change of names. If a file moves to another directory, a sync of that directory makes the move
+/// durable.
 #[derive(Clone)]
 struct Change {
     remove: Option<PathBuf>,
@@ -86,8 +88,8 @@ impl MemDisk {
         self.world().fuse = fuse;
     }
 
-    /// Limits the growth of files, and sets the free space that the disk reports. The latter may be more, as
-    /// with quotas of a file system.
+    /// Limits the growth of files, and sets the free space that the disk reports. The latter may be
+    /// more, as with quotas of a file system.
     pub(crate) fn set_room(&self, bytes: usize, told: u64) {
         self.world().room = Some((bytes, told));
     }
@@ -203,8 +205,8 @@ impl Inode {
         self.dirty.extend(offset / SECTOR..end.div_ceil(SECTOR));
     }
 
-    /// For each unsynced sector, `kept` gets its durable and its current content and returns how many bytes
-    /// survive.
+    /// For each unsynced sector, `kept` gets its durable and its current content and returns how
+    /// many bytes survive.
     fn crash(&mut self, mut kept: impl FnMut(&[u8], &[u8]) -> usize) {
         let mut found = self.durable.clone();
         for sector in std::mem::take(&mut self.dirty) {

@@ -1,11 +1,12 @@
-//! Compares the store with plain ordered maps after random writes, flushes, restarts and reads of every kind.
+//! Compares the store with plain ordered maps after random writes, flushes, restarts and reads of
+//! every kind.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// Keys for every rule of storage: short keys, keys at the length limit of LMDB, and long keys with and without
-/// a common beginning.
+/// Keys for every rule of storage: short keys, keys at the length limit of LMDB, and long keys with
+/// and without a common beginning.
 fn key() -> impl Strategy<Value = Bytes> {
     let tail = prop::collection::vec(prop::sample::select(vec![0u8, 1, b'a', 0xff]), 0..3);
     let head = prop::sample::select(vec![0usize, 1, 509, 510, 511, 512, 600]);
@@ -227,7 +228,9 @@ fn run(steps: Vec<Step>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 60, max_shrink_iters: 500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 60, max_shrink_iters: 500, ..ProptestConfig::default()
+    })]
 
     #[test]
     fn store_agrees_with_plain_ordered_maps(steps in prop::collection::vec(step(), 1..60)) {

@@ -79,12 +79,14 @@ fn step() -> impl Strategy<Value = Step> {
         10 => Just(Step::Flush),
         3 => Just(Step::Pack),
         2 => Just(Step::Reopen),
-        3 => (0..200usize, 1..6usize, prop::collection::vec(0..900u16, 0..8)).prop_map(|(at, n, keys)| Step::Delete(at, n, keys)),
+        3 => (0..200usize, 1..6usize, prop::collection::vec(0..900u16,
+            0..8)).prop_map(|(at, n, keys)| Step::Delete(at, n, keys)),
         1 => (0..200usize).prop_map(Step::Overwrite),
         2 => any::<bool>().prop_map(Step::Repack),
         2 => any::<(bool, bool)>().prop_map(|(memory, disk)| Step::Limit(memory, disk)),
         1 => Just(Step::Defragment),
-        4 => (0..300u64, 0..300u64, 0..900u16, 0..900u16).prop_map(|(a, b, c, d)| Step::Scan(a, b, c, d)),
+        4 => (0..300u64, 0..300u64, 0..900u16,
+            0..900u16).prop_map(|(a, b, c, d)| Step::Scan(a, b, c, d)),
     ]
 }
 
@@ -234,10 +236,14 @@ fn run(steps: Vec<Step>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 40, max_shrink_iters: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 40, max_shrink_iters: 200, ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn a_store_agrees_with_ordered_maps_before_during_and_after_its_conversion(steps in prop::collection::vec(step(), 1..70)) {
+    fn a_store_agrees_with_ordered_maps_before_during_and_after_its_conversion(
+        steps in prop::collection::vec(step(), 1..70)
+    ) {
         run(steps);
     }
 }
@@ -335,7 +341,8 @@ fn a_conversion_waits_while_the_disk_is_nearly_full() {
     }
 }
 
-/// The file shows the dirty pages, because a transaction can reuse only pages that earlier ones have freed.
+/// The file shows the dirty pages, because a transaction can reuse only pages that earlier ones
+/// have freed.
 #[test]
 fn a_large_batch_does_not_make_the_whole_index_dirty() {
     const KEYS: u32 = 60_000;
@@ -494,7 +501,8 @@ fn a_packed_store_of_release_0_2_0_still_opens() {
     assert!(!storage.is_converting());
 }
 
-/// Returns a key of few letters. Some are prefixes of others, and some are about as long as a key block allows.
+/// Returns a key of few letters. Some are prefixes of others, and some are about as long as a key
+/// block allows.
 fn similar_key() -> impl Strategy<Value = Bytes> {
     let letters = prop::collection::vec(prop::sample::select(&[0, b'a', b'b', 0xff][..]), 1..5);
     let stem = prop_oneof![8 => Just(0), 1 => Just(253), 1 => Just(509)];
@@ -506,7 +514,8 @@ proptest! {
 
     #[test]
     fn key_blocks_tell_similar_keys_apart(
-        batches in prop::collection::vec(prop::collection::vec((similar_key(), prop::option::weighted(0.7, 0..200usize)), 0..80), 2..8),
+        batches in prop::collection::vec(prop::collection::vec((similar_key(),
+            prop::option::weighted(0.7, 0..200usize)), 0..80), 2..8),
         probes in prop::collection::vec(similar_key(), 30),
     ) {
         let dir = tempfile::tempdir().expect("a temporary directory");
@@ -528,8 +537,10 @@ proptest! {
             for (from, to) in probes.iter().zip(&probes[1..]) {
                 let found = storage.view().get(Table::Keys, from).map(|it| it.to_bytes());
                 prop_assert_eq!(found.as_ref(), mirror.get(&(Table::Keys, from.clone())));
-                compare(&storage, &mirror, Table::Keys, (Bound::Excluded(from), Bound::Included(to)));
-                compare(&storage, &mirror, Table::Keys, (Bound::Included(from), Bound::Excluded(to)));
+                compare(&storage, &mirror, Table::Keys,
+                    (Bound::Excluded(from), Bound::Included(to)));
+                compare(&storage, &mirror, Table::Keys,
+                    (Bound::Included(from), Bound::Excluded(to)));
             }
         }
     }

@@ -1,11 +1,13 @@
-//! Golden scripts for the overlay, batches and views. Each file in `testscripts/` shows one situation.
+//! Golden scripts for the overlay, batches and views. Each file in `testscripts/` shows one
+//! situation.
 //!
 //! Commands:
-//! - `apply key=value key= …` writes keys, and an empty value removes a key. `table:key` names a table other
-//!   than `keys`. `~n` in a key repeats its last letter n times.
+//! - `apply key=value key= …` writes keys, and an empty value removes a key. `table:key` names a
+//!   table other than `keys`. `~n` in a key repeats its last letter n times.
 //! - `begin` and `commit` are the two halves of a flush. `abandon` drops the job instead.
 //! - `get k`, `scan from to` and `rev from to` read. `-` means no bound.
-//! - `physical_compaction k` deletes a key from LMDB only. `layers k` shows which layer has which value for a key.
+//! - `physical_compaction k` deletes a key from LMDB only. `layers k` shows which layer has which
+//!   value for a key.
 //! - `state` shows the positions, and `reopen` restarts the store.
 
 use std::fmt::Write as _;

@@ -149,8 +149,8 @@ fn a_failed_step_of_maintenance_stores_nothing() {
     assert_eq!(keys(&storage), [""; 0]);
 }
 
-/// The process dies right before a commit or right after it. The next process must find the whole batch or
-/// nothing of it, and the matching position.
+/// The process dies right before a commit or right after it. The next process must find the whole
+/// batch or nothing of it, and the matching position.
 #[test]
 fn data_and_position_are_stored_together() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -317,7 +317,8 @@ fn an_idle_reader_pins_nothing() {
     for round in 0..200 {
         apply(&storage, fill(round));
         flush(&storage);
-        // Every view puts its transaction back into the pool. None of them may be used after the next commit.
+        // Every view puts its transaction back into the pool. None of them may be used after the
+        // next commit.
         let views: Vec<_> = (0..4).map(|_| storage.view()).collect();
         drop(views);
     }

@@ -1,10 +1,11 @@
-//! Damage to durable data: every bit of a log, and every file of it. Either the log refuses to open and reports
-//! the place, or the damage has no effect. The log must never silently lose acknowledged data.
+//! Damage to durable data: every bit of a log, and every file of it. Either the log refuses to open
+//! and reports the place, or the damage has no effect. The log must never silently lose
+//! acknowledged data.
 
 use super::*;
 
-/// Makes a log of several segments with every kind of record. Returns its content, its content before the last
-/// batch, and the offset of the last batch in the last segment.
+/// Makes a log of several segments with every kind of record. Returns its content, its content
+/// before the last batch, and the offset of the last batch in the last segment.
 fn sample(disk: &MemDisk, sealed: bool) -> (Model, Model, usize) {
     let options = WalOptions { segment_bytes: 1152, unsynced: false };
     let mut s = Session::create(disk, options).expect("created");
@@ -39,7 +40,8 @@ fn files(disk: &MemDisk) -> Vec<PathBuf> {
     disk.list(dir()).expect("listed").iter().map(|name| dir().join(name)).collect()
 }
 
-/// Flips every bit of every file, one at a time. Returns in how many cases the log lost its last batch.
+/// Flips every bit of every file, one at a time. Returns in how many cases the log lost its last
+/// batch.
 fn sweep(sealed: bool) -> (usize, usize) {
     let disk = MemDisk::default();
     let (whole, before, start) = sample(&disk, sealed);
@@ -131,8 +133,9 @@ fn a_segment_that_was_cut_off_is_rejected_wherever_the_cut_is() {
     }
 }
 
-/// A disk may report a write as done but lose it or write it elsewhere. In seed 21000265 of the whole-server
-/// simulation, a seal was at the place of the lost write, and a seal looks like a batch.
+/// A disk may report a write as done but lose it or write it elsewhere. In seed 21000265 of the
+/// whole-server simulation, a seal was at the place of the lost write, and a seal looks like a
+/// batch.
 #[test]
 fn a_write_that_the_disk_lost_is_found_once_the_log_is_closed() {
     for sealed in [false, true] {
@@ -188,9 +191,9 @@ fn a_lost_segment_is_rejected() {
             }
         })
         .collect();
-    // If the first segment is missing, the mark may or may not cover its entries. If the last segment is
-    // missing, the log can only notice it by the commit index. The applied index of the store gives more
-    // certainty.
+    // If the first segment is missing, the mark may or may not cover its entries. If the last
+    // segment is missing, the log can only notice it by the commit index. The applied index of the
+    // store gives more certainty.
     assert_eq!(found, ["i3 to i4", "segment 2", "ends at i8@t3"]);
 }
 

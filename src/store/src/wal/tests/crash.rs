@@ -1,12 +1,12 @@
-//! Power losses at every operation, with every subset of the unsynced changes, and again during the recovery.
-//! All acknowledged data must be there. The running batch must be there completely or not at all. The log must
-//! always open.
+//! Power losses at every operation, with every subset of the unsynced changes, and again during the
+//! recovery. All acknowledged data must be there. The running batch must be there completely or not
+//! at all. The log must always open.
 
 use super::*;
 use crate::storage::tests::disk::Survives;
 
-/// Does random operations until one fails. Returns the acknowledged state and the state after the running sync,
-/// or `None` if the log was never created.
+/// Does random operations until one fails. Returns the acknowledged state and the state after the
+/// running sync, or `None` if the log was never created.
 fn play(disk: &MemDisk, seed: u64, steps: u32) -> Option<(Model, Model)> {
     let mut dice = Dice(seed);
     let mut session = Session::create(disk, OPTIONS).ok()?;
@@ -19,8 +19,8 @@ fn play(disk: &MemDisk, seed: u64, steps: u32) -> Option<(Model, Model)> {
     Some((session.synced, next))
 }
 
-/// Calls `check` with the disk after a power loss. It tries every combination of surviving changes if there are
-/// few, and otherwise some of them.
+/// Calls `check` with the disk after a power loss. It tries every combination of surviving changes
+/// if there are few, and otherwise some of them.
 fn losses(disk: &MemDisk, dice: &mut Dice, samples: u64, mut check: impl FnMut(MemDisk)) {
     let (sectors, renames) = disk.unsynced();
     if sectors <= 4 {
@@ -49,8 +49,8 @@ fn losses(disk: &MemDisk, dice: &mut Dice, samples: u64, mut check: impl FnMut(M
     }
 }
 
-/// Opens the log twice and compares it with the allowed states. The second time, everything is synced. Returns
-/// the state that it found.
+/// Opens the log twice and compares it with the allowed states. The second time, everything is
+/// synced. Returns the state that it found.
 fn recover(disk: &MemDisk, may_be: &[&Model], what: &str) -> Model {
     let first = reopen(disk).unwrap_or_else(|e| panic!("{what}: rejected: {e}"));
     let found = Model::of(&first);
@@ -110,9 +110,9 @@ fn acknowledged_records_survive_every_power_loss() {
     assert!(count > seeds * 500, "only {count} power losses");
 }
 
-/// The unsynced batch of a killed process is still in the page cache, and the next process finds it. The new
-/// process must make the batch durable before it writes anything else. Otherwise, a power loss would look like
-/// damage.
+/// The unsynced batch of a killed process is still in the page cache, and the next process finds
+/// it. The new process must make the batch durable before it writes anything else. Otherwise, a
+/// power loss would look like damage.
 #[test]
 fn a_batch_found_in_the_page_cache_is_synced_before_the_next() {
     for keep in 0..4 {

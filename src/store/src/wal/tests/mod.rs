@@ -63,7 +63,8 @@ impl Model {
     }
 }
 
-/// A small random number generator, so that the tests do not depend on the algorithm of another crate.
+/// A small random number generator, so that the tests do not depend on the algorithm of another
+/// crate.
 struct Dice(u64);
 
 impl Dice {
@@ -187,7 +188,8 @@ impl Session {
             7..=9 => {
                 let term = Term(term + dice.roll(2));
                 let vote = Some(NodeId(dice.roll(3))).filter(|n| n.0 > 0);
-                // The commit index is at most the mark, so this test never truncates a committed entry.
+                // The commit index is at most the mark, so this test never truncates a committed
+                // entry.
                 self.hard_state(HardState { term, vote, commit: Index(marked) })
             }
             10..=14 => self.sync(),
@@ -288,8 +290,8 @@ fn trimmed_segments_are_recycled_and_their_old_bytes_never_parse() {
     if let Some(job) = s.log().preallocate_job() {
         job.run().expect("made");
     }
-    // All batches have the same size. So old data from an earlier use of the file is exactly where the next
-    // batch could be.
+    // All batches have the same size. So old data from an earlier use of the file is exactly where
+    // the next batch could be.
     for index in 1..200 {
         s.append(&[entry(index, 1, 200)]).expect("pending");
         s.trim(index.saturating_sub(3)).expect("trimmed");
@@ -367,7 +369,8 @@ fn preallocation_takes_no_space_that_is_needed() {
     let job = s.log().preallocate_job().expect("there is none");
     assert!(!job.run().expect("it only looks"), "too little would be left");
     assert_eq!(names(&disk), before);
-    // The log asks for a preallocated file after each batch. After a failure, many of these requests are ignored.
+    // The log asks for a preallocated file after each batch. After a failure, many of these
+    // requests are ignored.
     assert!((0..1000).all(|_| s.log().preallocate_job().is_none()));
     // The disk reports free space but has none. The incomplete file must be deleted.
     disk.set_room(1000, u64::MAX);

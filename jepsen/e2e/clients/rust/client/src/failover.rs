@@ -1,13 +1,14 @@
-//! The client beside the cluster of `failover.sh`: authentication, TLS, and a watch and a lease that survive the death of each
-//! member. This crate does not begin a watch again by itself, so the program does.
+//! The client beside the cluster of `failover.sh`: authentication, TLS, and a watch and a lease
+//! that survive the death of each member. This crate does not begin a watch again by itself, so the
+//! program does.
 
 use std::collections::BTreeMap;
 use std::env::var;
 use std::time::{Duration, Instant};
 
 use etcd_client::{
-    Certificate, Client, ConnectOptions, Error, Event, EventType, GetOptions, Identity, PutOptions, TlsOptions,
-    WatchOptions,
+    Certificate, Client, ConnectOptions, Error, Event, EventType, GetOptions, Identity, PutOptions,
+    TlsOptions, WatchOptions,
 };
 use tokio::process::Command;
 use tokio::sync::mpsc;
@@ -50,7 +51,9 @@ async fn watch(mut client: Client, mut next: i64, events: mpsc::UnboundedSender<
     loop {
         let options = WatchOptions::new().with_prefix().with_start_revision(next);
         // The stream is idle after the last write, so it has no time limit of its own.
-        let Ok(Ok(mut stream)) = timeout(Duration::from_secs(3), client.watch(PREFIX, Some(options))).await else {
+        let Ok(Ok(mut stream)) =
+            timeout(Duration::from_secs(3), client.watch(PREFIX, Some(options))).await
+        else {
             sleep(PAUSE).await;
             continue;
         };
@@ -81,7 +84,8 @@ pub async fn run() -> Result<(), Error> {
     let leased = PutOptions::new().with_lease(lease);
     let first = client.put(format!("{PREFIX}leased"), "x", Some(leased)).await?;
     let (sender, mut events) = mpsc::unbounded_channel();
-    let watcher = tokio::spawn(watch(client.clone(), first.header().expect("a header").revision(), sender));
+    let watcher =
+        tokio::spawn(watch(client.clone(), first.header().expect("a header").revision(), sender));
     let renew = async |mut client: Client| {
         let (mut keeper, mut responses) = client.lease_keep_alive(lease).await?;
         keeper.keep_alive().await?;
@@ -91,7 +95,8 @@ pub async fn run() -> Result<(), Error> {
     let mut killing = Command::new(setting("KILL_ALL")).spawn().expect("the command starts");
     let (mut count, mut renewed) = (0, Instant::now());
     let killed = loop {
-        insist(async || client.clone().put(format!("{PREFIX}{}", count % 10), "x", None).await).await;
+        insist(async || client.clone().put(format!("{PREFIX}{}", count % 10), "x", None).await)
+            .await;
         if renewed.elapsed() > Duration::from_secs(2) {
             insist(async || renew(client.clone()).await).await;
             renewed = Instant::now();
@@ -104,7 +109,8 @@ pub async fn run() -> Result<(), Error> {
     };
     assert!(killed.success(), "killing the members: {killed}");
     assert_eq!(insist(async || renew(client.clone()).await).await, 9, "the lease has ended");
-    // The client may fail one more call for each member with the error of an earlier attempt to connect.
+    // The client may fail one more call for each member with the error of an earlier attempt to
+    // connect.
     let revoked = async || match client.clone().lease_revoke(lease).await {
         Err(Error::GRpcStatus(status)) if status.message().contains("lease not found") => Ok(()),
         other => other.map(drop),
@@ -115,10 +121,12 @@ pub async fn run() -> Result<(), Error> {
     // The end of the lease was the last write.
     let last = left.header().expect("a header").revision();
 
-    // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and repeated nothing.
+    // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and
+    // repeated nothing.
     let (mut versions, mut revision) = (BTreeMap::new(), 0);
     while revision < last {
-        let event = timeout(Duration::from_secs(30), events.recv()).await.expect("an event within 30 s");
+        let event =
+            timeout(Duration::from_secs(30), events.recv()).await.expect("an event within 30 s");
         let event = event.expect("the watch goes on");
         let kv = event.kv().expect("an event has a key");
         assert!(kv.mod_revision() > revision, "revision {} after {revision}", kv.mod_revision());

@@ -1,11 +1,12 @@
-//! The crate `etcd-client` against one server: KV, txn, watch, lease. Use: interop ENDPOINT, or `interop failover` as the program of
-//! failover.sh.
+//! The crate `etcd-client` against one server: KV, txn, watch, lease. Use: interop ENDPOINT, or
+//! `interop failover` as the program of failover.sh.
 
 mod failover;
 
 use etcd_client::{
-    Client, Compare, CompareOp, DeleteOptions, Error, EventType, GetOptions, LeaseTimeToLiveOptions, PutOptions,
-    SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, WatchOptions, WatchResponse, WatchStream,
+    Client, Compare, CompareOp, DeleteOptions, Error, EventType, GetOptions,
+    LeaseTimeToLiveOptions, PutOptions, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse,
+    WatchOptions, WatchResponse, WatchStream,
 };
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,7 +17,9 @@ async fn main() -> Outcome {
     let endpoint = std::env::args().nth(1).expect("use: interop ENDPOINT");
     if endpoint == "failover" {
         let all = failover::run();
-        return tokio::time::timeout(Duration::from_secs(150), all).await.expect("the cluster was silent");
+        return tokio::time::timeout(Duration::from_secs(150), all)
+            .await
+            .expect("the cluster was silent");
     }
     let client = Client::connect([endpoint], None).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is past 1970");
@@ -37,34 +40,45 @@ async fn main() -> Outcome {
         println!("ok maintenance");
         Ok(())
     };
-    tokio::time::timeout(Duration::from_secs(60), all).await.expect("the server was silent for a minute")
+    tokio::time::timeout(Duration::from_secs(60), all)
+        .await
+        .expect("the server was silent for a minute")
 }
 
 async fn key_value(mut c: Client, p: String) -> Outcome {
     let first = c.put(p.clone() + "a", "1", None).await?;
     let second = c.put(p.clone() + "a", "2", Some(PutOptions::new().with_prev_key())).await?;
     assert_eq!(second.prev_key().expect("a previous value").value(), b"1");
-    let (r1, r2) = (first.header().expect("header").revision(), second.header().expect("header").revision());
+    let (r1, r2) =
+        (first.header().expect("header").revision(), second.header().expect("header").revision());
     assert_eq!(r2, r1 + 1);
     c.put(p.clone() + "b", vec![0, 255, 1], None).await?;
     c.put(p.clone() + "c", "3", None).await?;
 
     let got = c.get(p.clone() + "a", None).await?;
     let kv = &got.kvs()[0];
-    assert_eq!((kv.value(), kv.version(), kv.create_revision(), kv.mod_revision(), kv.lease()), (&b"2"[..], 2, r1, r2, 0));
+    assert_eq!(
+        (kv.value(), kv.version(), kv.create_revision(), kv.mod_revision(), kv.lease()),
+        (&b"2"[..], 2, r1, r2, 0)
+    );
     let old = c.get(p.clone() + "a", Some(GetOptions::new().with_revision(r1))).await?;
     assert_eq!(old.kvs()[0].value(), b"1");
     let page = c.get(p.clone(), Some(GetOptions::new().with_prefix().with_limit(2))).await?;
     assert_eq!((page.kvs().len(), page.more(), page.count()), (2, true, 3));
-    let descending = GetOptions::new().with_prefix().with_keys_only().with_sort(SortTarget::Key, SortOrder::Descend);
+    let descending = GetOptions::new()
+        .with_prefix()
+        .with_keys_only()
+        .with_sort(SortTarget::Key, SortOrder::Descend);
     let keys = c.get(p.clone(), Some(descending)).await?;
-    let names: Vec<_> = keys.kvs().iter().map(|kv| String::from_utf8_lossy(kv.key()).into_owned()).collect();
+    let names: Vec<_> =
+        keys.kvs().iter().map(|kv| String::from_utf8_lossy(kv.key()).into_owned()).collect();
     assert_eq!(names, [p.clone() + "c", p.clone() + "b", p.clone() + "a"]);
     assert!(keys.kvs().iter().all(|kv| kv.value().is_empty()));
     let count = c.get(p.clone(), Some(GetOptions::new().with_prefix().with_count_only())).await?;
     assert_eq!((count.kvs().len(), count.count()), (0, 3));
 
-    let gone = c.delete(p.clone(), Some(DeleteOptions::new().with_prefix().with_prev_key())).await?;
+    let gone =
+        c.delete(p.clone(), Some(DeleteOptions::new().with_prefix().with_prev_key())).await?;
     assert_eq!((gone.deleted(), gone.prev_kvs().len()), (3, 3));
     Ok(())
 }
@@ -78,8 +92,14 @@ async fn failures(mut c: Client, p: String) -> Outcome {
     assert_eq!(code(error), (3, "etcdserver: key is not provided".to_owned()));
     let far = GetOptions::new().with_revision(i64::MAX);
     let error = c.get(p.clone(), Some(far)).await.expect_err("a future revision");
-    assert_eq!(code(error), (11, "etcdserver: mvcc: required revision is a future revision".to_owned()));
-    let error = c.put(p, "1", Some(PutOptions::new().with_lease(12345))).await.expect_err("an unknown lease");
+    assert_eq!(
+        code(error),
+        (11, "etcdserver: mvcc: required revision is a future revision".to_owned())
+    );
+    let error = c
+        .put(p, "1", Some(PutOptions::new().with_lease(12345)))
+        .await
+        .expect_err("an unknown lease");
     assert_eq!(code(error), (5, "etcdserver: requested lease not found".to_owned()));
     Ok(())
 }
@@ -168,7 +188,8 @@ async fn leases(mut c: Client, p: String) -> Outcome {
     let lease = c.lease_grant(30, None).await?;
     assert_eq!(lease.ttl(), 30);
     c.put(p.clone() + "a", "1", Some(PutOptions::new().with_lease(lease.id()))).await?;
-    let life = c.lease_time_to_live(lease.id(), Some(LeaseTimeToLiveOptions::new().with_keys())).await?;
+    let life =
+        c.lease_time_to_live(lease.id(), Some(LeaseTimeToLiveOptions::new().with_keys())).await?;
     assert_eq!((life.granted_ttl(), life.keys()), (30, &[(p.clone() + "a").into_bytes()][..]));
     assert!((20..=30).contains(&life.ttl()));
     let (mut keeper, mut beats) = c.lease_keep_alive(lease.id()).await?;

@@ -1,7 +1,8 @@
-//! `protoc` as build scripts call it: `[--version] [--include_imports] [--include_source_info] -o FILE -I DIR… FILE…`.
+//! `protoc` as build scripts call it: `[--version] [--include_imports] [--include_source_info] -o
+//! FILE -I DIR… FILE…`.
 //!
-//! The client library compiles its .proto files with the program in `PROTOC`. This program uses protox, so the
-//! test needs no installed protoc.
+//! The client library compiles its .proto files with the program in `PROTOC`. This program uses
+//! protox, so the test needs no installed protoc.
 
 use std::error::Error;
 
@@ -21,7 +22,9 @@ fn main() -> Result<(), Box<dyn Error>> {
             "--experimental_allow_proto3_optional" => {}
             "-o" => output = Some(value()?),
             "-I" => includes.push(value()?),
-            unknown if unknown.starts_with('-') => return Err(format!("unknown flag {unknown}").into()),
+            unknown if unknown.starts_with('-') => {
+                return Err(format!("unknown flag {unknown}").into());
+            }
             file => files.push(file.to_owned()),
         }
     }

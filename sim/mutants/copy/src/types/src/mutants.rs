@@ -1,7 +1,9 @@
-//! The switches of the mutants. Only the copy of the source that `scripts/mutation` builds has this module.
+//! The switches of the mutants. Only the copy of the source that `scripts/mutation` builds has this
+//! module.
 //!
-//! The set of active mutants belongs to the thread, so that several threads can test different mutants. A new thread
-//! begins with the mutants that the environment variable `MUTANT` names, for tests that know of no mutant.
+//! The set of active mutants belongs to the thread, so that several threads can test different
+//! mutants. A new thread begins with the mutants that the environment variable `MUTANT` names, for
+//! tests that know of no mutant.
 
 use std::cell::RefCell;
 
@@ -18,7 +20,8 @@ pub fn active(id: &str) -> bool {
     ACTIVE.with_borrow(|set| set.iter().any(|on| on == id))
 }
 
-/// Switches on exactly these mutants for this thread. Without any, the thread has those of `MUTANT` again.
+/// Switches on exactly these mutants for this thread. Without any, the thread has those of `MUTANT`
+/// again.
 pub fn activate(ids: &[String]) {
     ACTIVE.set(if ids.is_empty() { from_environment() } else { ids.to_vec() });
 }

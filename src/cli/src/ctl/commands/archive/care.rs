@@ -16,13 +16,18 @@ use crate::ctl::{Shell, archives, print};
 
 pub(super) fn definitions() -> [Command; 4] {
     [
-        command("keygen", "Writes a new secret key for --archive-key-file").arg(arguments("<file>")),
-        command("verify", "Restores the latest state into a temporary file, and compares it with the cluster")
-            .arg(url("from"))
-            .after_help(format!(
-                "If the cluster is gone, it compares the keys with the hashes in the archive. The exit code is 0 if all\n\
-                 is well, 1 if something could not be compared, and 2 if the restore fails or differs.\n\n{OPTIONS_HINT}"
-            )),
+        command("keygen", "Writes a new secret key for --archive-key-file")
+            .arg(arguments("<file>")),
+        command(
+            "verify",
+            "Restores the latest state into a temporary file, and compares it with the cluster",
+        )
+        .arg(url("from"))
+        .after_help(format!(
+            "If the cluster is gone, it compares the keys with the hashes in the archive. The \
+             exit code is 0 if all\nis well, 1 if something could not be compared, and 2 if the \
+             restore fails or differs.\n\n{OPTIONS_HINT}"
+        )),
         command("expire", "Deletes the objects that only old restore points need")
             .arg(url("from"))
             .arg(period("keep", "how long each restore point is kept, such as 30d"))
@@ -49,7 +54,8 @@ pub(super) fn keygen(matches: &ArgMatches) -> Outcome {
         std::fs::File::open(dir)?.sync_all()
     };
     write().map_err(|error| failed(format!("{name}: {error}")))?;
-    let advice = "Keep a copy outside the cluster and the bucket: without it, nobody can restore the archive.";
+    let advice = "Keep a copy outside the cluster and the bucket: without it, nobody can restore \
+                  the archive.";
     print(format!("Wrote a secret key to {name}.\n{advice}\n").as_bytes())
 }
 
@@ -83,7 +89,8 @@ pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     let time = date(time_ms);
     let text = if wants_json {
         let report = json!({
-            "revision": revision, "time": time, "checked_revision": checked_revision, "keys": keys, "leases": leases, "users": users,
+            "revision": revision, "time": time, "checked_revision": checked_revision, "keys": keys,
+            "leases": leases, "users": users,
             "cluster_responded": has_cluster, "skipped": skipped,
         });
         report.to_string()
@@ -96,7 +103,8 @@ pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
             (true, false) => format!("Warning: {}", skipped.join("\nWarning: ")),
         };
         format!(
-            "Restored revision {revision}, the state at {time}: {keys} keys, {leases} leases, {users} users.\n{}\n{comparison}",
+            "Restored revision {revision}, the state at {time}: {keys} keys, {leases} leases, \
+             {users} users.\n{}\n{comparison}",
             hash_sentence(checked_revision)
         )
     };

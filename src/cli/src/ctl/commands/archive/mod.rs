@@ -65,7 +65,8 @@ fn period(name: &'static str, help: &'static str) -> Arg {
     text(name, help).value_parser(read).value_name("duration")
 }
 
-/// Writes metrics in the text format of Prometheus. Each has the end of its name, its help text and its value.
+/// Writes metrics in the text format of Prometheus. Each has the end of its name, its help text and
+/// its value.
 fn prometheus(url: &str, metrics: &[(&str, &str, u64)]) -> String {
     let url =
         url.trim_end_matches('/').replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");

@@ -1,7 +1,8 @@
 //! `archive restore`: makes data directories or a backup file from a restore point of an archive.
 //!
-//! Operators often restore each member on its own machine, and "the latest state" may change in between. Members with different
-//! data must never form a cluster. So the hash of the data is part of the new cluster's token, and thus of its id.
+//! Operators often restore each member on its own machine, and "the latest state" may change in
+//! between. Members with different data must never form a cluster. So the hash of the data is part
+//! of the new cluster's token, and thus of its id.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -80,7 +81,8 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
     unfinished.keep();
     if guessed_ttls > 0 {
         eprintln!(
-            "Warning: the archive lacks the TTL of {guessed_ttls} leases with keys. They get one minute."
+            "Warning: the archive lacks the TTL of {guessed_ttls} leases with keys. They get one \
+             minute."
         );
     }
     let (revision, time, users, hash) =
@@ -88,15 +90,15 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let cluster = format!("{:x}", archive.cluster_id().unwrap_or(0));
     let text = if wants_json {
         serde_json::json!({
-            "cluster_id": cluster, "revision": revision, "time": time, "users_time": users, "hash": hash, "checked_revision": checked,
+            "cluster_id": cluster, "revision": revision, "time": time, "users_time": users,
+            "hash": hash, "checked_revision": checked,
         })
-            .to_string()
+        .to_string()
     } else {
         format!(
-            "Restored revision {revision} of cluster {cluster}, the state at {time}. Users and roles are those of {users}.\n\
-             {}\n\
-             The data has the hash {hash}. All members of the new cluster need the same one.\n\
-             The new cluster needs an archive at a new URL.",
+            "Restored revision {revision} of cluster {cluster}, the state at {time}. Users and \
+             roles are those of {users}.\n{}\nThe data has the hash {hash}. All members of the \
+             new cluster need the same one.\nThe new cluster needs an archive at a new URL.",
             super::hash_sentence(checked)
         )
     };
@@ -120,7 +122,8 @@ fn output(matches: &ArgMatches) -> Outcome<Option<&Path>> {
             || ["data-dir", "config-file"].iter().any(|it| matches.contains_id(it)) =>
         {
             Err(Failure::bad_args(
-                "with --format=etcd, give the flags for the new members to `etcdutl snapshot restore`",
+                "with --format=etcd, give the flags for the new members to `etcdutl snapshot \
+                 restore`",
             ))
         }
         (_, path) if Path::new(path).exists() => Err(failed(format!("{path} exists already"))),

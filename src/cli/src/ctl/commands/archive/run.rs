@@ -20,16 +20,35 @@ use crate::ctl::probe::Silence;
 use crate::ctl::{Shell, archives, buckets, print};
 
 pub(super) fn definitions() -> [Command; 2] {
-    let run = command("run", "Follows the cluster and writes its archive; if several run, one writes and the others stand by")
-        .arg(url("to"))
-        .arg(period("keep", "also do the work of `archive expire`, which needs the right to delete"))
-        .arg(period("interval", "the time between two segments; a disaster loses this much, and one upload").default_value("800ms"))
-        .arg(period("base-interval", "the longest time between two whole backups").default_value("6h"))
-        .arg(integer("base-bytes", "changes of this size cause a base, if they also exceed the last one").default_value("268435456"))
-        .arg(period("verify-interval", "the time between two test restores").default_value("1h"))
-        .arg(switch("no-init", "fail if there is no archive, so that an emptied bucket cannot go unnoticed"))
-        .arg(switch("new-base", "make a base at the start, for example after damage to the archive"))
-        .arg(text("listen-metrics", "the address for /metrics, such as 127.0.0.1:2382"));
+    let run = command(
+        "run",
+        "Follows the cluster and writes its archive; if several run, one writes and the others \
+         stand by",
+    )
+    .arg(url("to"))
+    .arg(period("keep", "also do the work of `archive expire`, which needs the right to delete"))
+    .arg(
+        period(
+            "interval",
+            "the time between two segments; a disaster loses this much, and one upload",
+        )
+        .default_value("800ms"),
+    )
+    .arg(period("base-interval", "the longest time between two whole backups").default_value("6h"))
+    .arg(
+        integer(
+            "base-bytes",
+            "changes of this size cause a base, if they also exceed the last one",
+        )
+        .default_value("268435456"),
+    )
+    .arg(period("verify-interval", "the time between two test restores").default_value("1h"))
+    .arg(switch(
+        "no-init",
+        "fail if there is no archive, so that an emptied bucket cannot go unnoticed",
+    ))
+    .arg(switch("new-base", "make a base at the start, for example after damage to the archive"))
+    .arg(text("listen-metrics", "the address for /metrics, such as 127.0.0.1:2382"));
     [
         command(
             "init",
@@ -40,7 +59,8 @@ pub(super) fn definitions() -> [Command; 2] {
     ]
 }
 
-/// Makes an archiver. Wrong settings end the command here, while later failures are tried again for ever.
+/// Makes an archiver. Wrong settings end the command here, while later failures are tried again for
+/// ever.
 async fn prepare(shell: &Shell, url: &str, options: Options) -> Outcome<Archiver> {
     let (keys, scratch) = (archives::keys(shell, url)?, archives::scratch());
     let bucket = buckets::open(&shell.runtime, url, options.may_init)?;
@@ -64,7 +84,8 @@ pub(super) async fn init(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let found = archives::present(shell, &shell.client()?, "health".into()).await?.cluster_id;
     if found != own {
         return Err(failed(format!(
-            "{url} is the archive of cluster {own:x}, and this is cluster {found:x}: choose another URL"
+            "{url} is the archive of cluster {own:x}, and this is cluster {found:x}: choose \
+             another URL"
         )));
     }
     print(format!("{url} is the archive of cluster {own:x}. `archive run` fills it.\n").as_bytes())

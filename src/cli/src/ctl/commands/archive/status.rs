@@ -1,4 +1,5 @@
-//! `archive status`: how far an archive is behind, how large it is, and which restore points it has.
+//! `archive status`: how far an archive is behind, how large it is, and which restore points it
+//! has.
 
 use std::time::Duration;
 
@@ -13,16 +14,23 @@ use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::{Shell, archives, print};
 
 pub(super) fn definition() -> Command {
-    command("status", "Rebuilds the latest state, and tells what the archive can restore and what is wrong")
-        .arg(url("from"))
-        .arg(switch("verify", "also read and check all older objects"))
-        .arg(switch("quick", "only read the listings, which do not show damage within an object"))
-        .arg(period("max-lag", "the accepted lag, on top of the archiver's --interval").default_value("1m"))
-        .arg(switch("prometheus", "print metrics, for a textfile collector"))
-        .after_help(format!(
-            "The exit code is 0 if all is well, 1 with warnings, and 2 if the archive is behind, has lost history,\n\
-             has an overdue base or cannot restore its latest state. The cluster does not have to run.\n\n{OPTIONS_HINT}"
-        ))
+    command(
+        "status",
+        "Rebuilds the latest state, and tells what the archive can restore and what is wrong",
+    )
+    .arg(url("from"))
+    .arg(switch("verify", "also read and check all older objects"))
+    .arg(switch("quick", "only read the listings, which do not show damage within an object"))
+    .arg(
+        period("max-lag", "the accepted lag, on top of the archiver's --interval")
+            .default_value("1m"),
+    )
+    .arg(switch("prometheus", "print metrics, for a textfile collector"))
+    .after_help(format!(
+        "The exit code is 0 if all is well, 1 with warnings, and 2 if the archive is behind, has \
+         lost history,\nhas an overdue base or cannot restore its latest state. The cluster does \
+         not have to run.\n\n{OPTIONS_HINT}"
+    ))
 }
 
 pub(super) async fn status(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {

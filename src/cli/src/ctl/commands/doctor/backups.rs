@@ -1,7 +1,9 @@
-//! The check of the backups. The newest one must be recent, complete, undamaged, and of this cluster.
+//! The check of the backups. The newest one must be recent, complete, undamaged, and of this
+//! cluster.
 //!
-//! A backup file does not name its cluster. It counts as one of this cluster if the two have a member in common, and if its last
-//! write does not contradict the cluster's history. The ids alone prove little, because clusters with the same URLs have the same.
+//! A backup file does not name its cluster. It counts as one of this cluster if the two have a
+//! member in common, and if its last write does not contradict the cluster's history. The ids alone
+//! prove little, because clusters with the same URLs have the same.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
@@ -64,7 +66,10 @@ fn report(facts: &Facts, check: &mut Check, severity: Severity, problem: &str, p
         (place.contains("://"), Path::new(place).is_file(), quoted(place));
     let finding = check
         .add(severity, if is_archive { runbook::ARCHIVE } else { runbook::BACKUP }, problem)
-        .why("After a wrong delete or the loss of all disks, everything since the last good backup is gone.");
+        .why(
+            "After a wrong delete or the loss of all disks, everything since the last good backup \
+             is gone.",
+        );
     let save = "Save a backup now, and check the job that should do it";
     let here = facts.command("snapshot save backup-$(date +%s).db");
     if is_archive {
@@ -92,8 +97,8 @@ fn by_metrics(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     Ok(())
 }
 
-/// Returns for how long a member has certainly sent no backup. A member only remembers the time since its start. etcd only counts
-/// its backups.
+/// Returns for how long a member has certainly sent no backup. A member only remembers the time
+/// since its start. etcd only counts its backups.
 fn seconds_without_backup(facts: &Facts, seen: &Seen) -> f64 {
     let now = seen.metric("mainstay_time_seconds").unwrap_or(facts.time.as_secs_f64());
     let uptime = seen.metric("process_start_time_seconds").map_or(0.0, |start| now - start);
@@ -278,7 +283,8 @@ fn is_packed(path: &Path) -> io::Result<bool> {
     Ok(PACKED.iter().any(|magic| start.starts_with(magic)))
 }
 
-/// Returns the newest file at a path that should be a backup, and when it was written. It looks `depth` directories deep.
+/// Returns the newest file at a path that should be a backup, and when it was written. It looks
+/// `depth` directories deep.
 fn newest_file(path: &Path, depth: u8) -> io::Result<Option<(Duration, PathBuf)>> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_dir() {

@@ -27,7 +27,8 @@ pub(super) fn consistency(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     Ok(())
 }
 
-/// Adds the steps that give a member the keys of the majority. Without a majority, only a person can say which keys are right.
+/// Adds the steps that give a member the keys of the majority. Without a majority, only a person
+/// can say which keys are right.
 fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
     let Some(seen) = wrong else {
         finding.step(
@@ -136,12 +137,21 @@ pub(super) fn quota(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             .stats(seen)
             .store
             .ok_or_else(|| Facts::unreported(seen, "the size of its store"))?;
-        let backup_bytes = seen.metric("mainstay_store_logical_bytes").filter(|bytes| store.quota_bytes.is_some_and(|quota| *bytes > quota));
-if let Some(bytes) = backup_bytes {
-    let problem = format!("A backup of {} has about {}, which is more than its quota.", seen.name(), units::bytes(bytes));
-    check.add(Note, runbook::BACKUP, problem).why("The store is compressed. To restore such a backup, etcd needs a higher --quota-backend-bytes.");
-}
-if !store.is_nearly_full() {
+        let backup_bytes = seen
+            .metric("mainstay_store_logical_bytes")
+            .filter(|bytes| store.quota_bytes.is_some_and(|quota| *bytes > quota));
+        if let Some(bytes) = backup_bytes {
+            let problem = format!(
+                "A backup of {} has about {}, which is more than its quota.",
+                seen.name(),
+                units::bytes(bytes)
+            );
+            check.add(Note, runbook::BACKUP, problem).why(
+                "The store is compressed. To restore such a backup, etcd needs a higher \
+                 --quota-backend-bytes.",
+            );
+        }
+        if !store.is_nearly_full() {
             return Ok(());
         }
         let (size, quota) = (units::bytes(store.counted_bytes), units::bytes(store.quota_bytes));

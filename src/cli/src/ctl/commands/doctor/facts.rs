@@ -1,8 +1,9 @@
 //! Collects everything that the checks need.
 //!
-//! The doctor probes the cluster twice, so that it sees the present and not the average since each start. In between, it lists
-//! the alarms several times. These requests pass through the log, so every member syncs its disk even in an idle cluster. The keys are
-//! compared afterwards, so that this work does not show in the latencies.
+//! The doctor probes the cluster twice, so that it sees the present and not the average since each
+//! start. In between, it lists the alarms several times. These requests pass through the log, so
+//! every member syncs its disk even in an idle cluster. The keys are compared afterwards, so that
+//! this work does not show in the latencies.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -47,7 +48,8 @@ pub(super) struct Facts {
     /// Why a request through the log has failed.
     pub failed_write: Option<Silence>,
     pub comparison: Option<Comparison>,
-    /// The certificates that the members have shown, or why they have not, by the name of the member and the flag for the file.
+    /// The certificates that the members have shown, or why they have not, by the name of the
+    /// member and the flag for the file.
     pub shown: BTreeMap<(String, &'static str), Result<Validity, String>>,
     /// The certificates of this client, by their flag.
     pub own: Vec<(&'static str, Validity)>,
@@ -88,7 +90,8 @@ impl Facts {
         ];
         let duration = |name| matches.get_one::<Duration>(name).copied().unwrap_or_default();
         let mut now = prober.probe().await;
-        // etcd does not report when its leader changed. If that has just happened, the doctor looks for longer.
+        // etcd does not report when its leader changed. If that has just happened, the doctor looks
+        // for longer.
         let is_unclear = |seen: &Seen| {
             seen.stats([&before])
                 .elections
@@ -161,7 +164,8 @@ impl Facts {
         Gap::skipped(format!("{} does not report {fact}.", seen.name()))
     }
 
-    /// Returns the shell's word for a flag of a member. If the member does not report it, that is the flag's variable.
+    /// Returns the shell's word for a flag of a member. If the member does not report it, that is
+    /// the flag's variable.
     pub fn flag(seen: &Seen, name: &str) -> String {
         seen.flag(name).map_or_else(|| variable(&variable_of(name)), quoted)
     }
@@ -187,7 +191,8 @@ impl Facts {
         Some(candidates.find(|seen| !self.is_wrong(seen)).unwrap_or(newest))
     }
 
-    /// Tells whether a member may be working while the cluster has no voter to spare, because others are missing.
+    /// Tells whether a member may be working while the cluster has no voter to spare, because
+    /// others are missing.
     pub fn depends_on(&self, seen: &Seen) -> bool {
         let others = || {
             self.now
@@ -255,7 +260,8 @@ impl CommandLine {
     }
 }
 
-/// Repeats the flags for TLS and the user. NB: Reports end in mails and tickets, so passwords and tokens stay out.
+/// Repeats the flags for TLS and the user. NB: Reports end in mails and tickets, so passwords and
+/// tokens stay out.
 fn access_flags(matches: &ArgMatches) -> String {
     let names = ["cacert", "cert", "key", "user", "insecure-transport", "insecure-skip-tls-verify"];
     let flag = |name| match name {

@@ -11,7 +11,8 @@ use super::{Check, Facts, Finding, Gap, Severity, runbook};
 use crate::ctl::probe::Seen;
 use crate::ctl::supervisor::{Action, Supervisor};
 
-/// The largest difference between two clocks without a warning, in seconds. etcd's log has the same limit.
+/// The largest difference between two clocks without a warning, in seconds. etcd's log has the same
+/// limit.
 const CLOCK_DIFFERENCE_MAX: f64 = 1.0;
 
 pub(super) fn certificates(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
@@ -114,18 +115,20 @@ fn certificate(
         let renew = replace(format!("openssl x509 -in {file} -signkey ca.key -days 3650"));
         finding.step_at(
             owner,
-            "Renew the CA with its old key, ca.key, so that its certificates stay valid. etcd then needs a restart",
+            "Renew the CA with its old key, ca.key, so that its certificates stay valid. etcd \
+             then needs a restart",
             format!("test $(grep -c BEGIN {file}) = 1 && {} && {renew}", same_key(&file)),
         );
     } else {
         let key = path(&flag.replace("cert", "key"));
         let sign = replace(format!(
-            "openssl x509 -x509toreq -copy_extensions copy -in {file} -signkey {key} | \
-             openssl x509 -req -copy_extensions copy -CA ca.crt -CAkey ca.key -days 365"
+            "openssl x509 -x509toreq -copy_extensions copy -in {file} -signkey {key} | openssl \
+             x509 -req -copy_extensions copy -CA ca.crt -CAkey ca.key -days 365"
         ));
         finding.step_at(
             owner,
-            "Sign it again with the CA that has issued it, in ca.crt and ca.key; no restart is needed",
+            "Sign it again with the CA that has issued it, in ca.crt and ca.key; no restart is \
+             needed",
             format!("openssl verify -no_check_time -CAfile ca.crt {file} && {sign}"),
         );
         if let Some(name) = with_kubeadm {
@@ -138,14 +141,17 @@ fn certificate(
     }
 }
 
-/// Returns a command that fails unless `ca.key` is the key of a certificate. With another key, a renewal would make a new CA.
+/// Returns a command that fails unless `ca.key` is the key of a certificate. With another key, a
+/// renewal would make a new CA.
 fn same_key(file: &str) -> String {
     format!(
-        "test \"$(openssl x509 -in {file} -noout -pubkey)\" = \"$(openssl pkey -in ca.key -pubout)\""
+        "test \"$(openssl x509 -in {file} -noout -pubkey)\" = \"$(openssl pkey -in ca.key \
+         -pubout)\""
     )
 }
 
-/// Compares each clock with the median of all clocks. So a wrong clock of this machine does not put the blame on the members.
+/// Compares each clock with the median of all clocks. So a wrong clock of this machine does not put
+/// the blame on the members.
 pub(super) fn clocks(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let mut clocks = vec![(None, (0.0, 0.0))];
     let listed = check.each_member(facts, |_, seen| {
@@ -166,8 +172,19 @@ pub(super) fn clocks(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             let (by, side) =
                 (units::time(ahead.abs()), if ahead > 0.0 { "ahead of" } else { "behind" });
             check
-                .add(Warning, runbook::CLOCKS, format!("The clock of {} is {by} {side} that of {}.", name(seen), name(reference)))
-                .why("A wrong clock rejects valid certificates and tokens, and the logs no longer line up.")
+                .add(
+                    Warning,
+                    runbook::CLOCKS,
+                    format!(
+                        "The clock of {} is {by} {side} that of {}.",
+                        name(seen),
+                        name(reference)
+                    ),
+                )
+                .why(
+                    "A wrong clock rejects valid certificates and tokens, and the logs no longer \
+                     line up.",
+                )
                 .step_at(seen, "Switch time synchronisation on", "timedatectl set-ntp true");
         }
     }
@@ -180,11 +197,26 @@ pub(super) fn disk(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         let free = Facts::metric(seen, "mainstay_disk_free_bytes", "its free disk space")?;
         let is_short = facts.stats(seen).disk_is_short;
         if is_short || seen.metric("etcd_mvcc_db_total_size_in_use_in_bytes") > Some(free) {
-            let largest = format!("du -xh \"$(findmnt -no TARGET -T {})\" | sort -h | tail", Facts::flag(seen, "data-dir"));
+            let largest = format!(
+                "du -xh \"$(findmnt -no TARGET -T {})\" | sort -h | tail",
+                Facts::flag(seen, "data-dir")
+            );
             check
-                .add(Severity::error_if(is_short), runbook::FULL_DISK, format!("The disk of {} has only {} free.", seen.name(), units::bytes(free)))
-                .why("A snapshot needs space for a second store. With a full disk, the member rejects writes or stops.")
-                .step_at(seen, "Enlarge the disk, or delete files outside the data directory. This lists the largest", largest);
+                .add(
+                    Severity::error_if(is_short),
+                    runbook::FULL_DISK,
+                    format!("The disk of {} has only {} free.", seen.name(), units::bytes(free)),
+                )
+                .why(
+                    "A snapshot needs space for a second store. With a full disk, the member \
+                     rejects writes or stops.",
+                )
+                .step_at(
+                    seen,
+                    "Enlarge the disk, or delete files outside the data directory. This lists the \
+                     largest",
+                    largest,
+                );
         }
         Ok(())
     })
@@ -215,8 +247,18 @@ fn latency(facts: &Facts, check: &mut Check, seen: &Seen) -> Result<(), Gap> {
         _ => return Ok(()),
     };
     let finding = check
-        .add(severity, runbook::SLOW_DISK, format!("The disk of {name} {state}. The election timeout is {}.", units::time(timeout)))
-        .why("Every write waits for the syncs of a quorum, and a leader with a slow disk can lose its leadership.");
+        .add(
+            severity,
+            runbook::SLOW_DISK,
+            format!(
+                "The disk of {name} {state}. The election timeout is {}.",
+                units::time(timeout)
+            ),
+        )
+        .why(
+            "Every write waits for the syncs of a quorum, and a leader with a slow disk can lose \
+             its leadership.",
+        );
     move_leader(facts, finding, seen);
     finding.step_at(seen, "Find out what else uses the disk", "pidstat -d 1 5").act(
         facts,

@@ -1,4 +1,5 @@
-//! The checks of the cluster as a whole: who responds, who reaches whom, who leads, who votes, and which versions run.
+//! The checks of the cluster as a whole: who responds, who reaches whom, who leads, who votes, and
+//! which versions run.
 
 use std::collections::BTreeMap;
 
@@ -160,7 +161,8 @@ fn no_leader(facts: &Facts, check: &mut Check) {
         ),
         false => (
             "The members that respond have no leader",
-            "Their writes and consistent reads fail. The others are down, or they work behind a broken network.",
+            "Their writes and consistent reads fail. The others are down, or they work behind a \
+             broken network.",
         ),
     };
     let problem = format!("{problem}. {up} of {all} voters respond, and a quorum is {needed}.");
@@ -184,8 +186,16 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
     if seen.runs_without_leader() {
         check
             .add(Error, runbook::LOST_QUORUM, format!("{name} runs, but has no leader."))
-            .why("Nobody can authenticate there. The other members are down, or they work behind a broken network.")
-            .act(facts, seen, "The log names the missing members. Start those that are down, with their data", Action::ReadLog);
+            .why(
+                "Nobody can authenticate there. The other members are down, or they work behind a \
+                 broken network.",
+            )
+            .act(
+                facts,
+                seen,
+                "The log names the missing members. Start those that are down, with their data",
+                Action::ReadLog,
+            );
         return;
     }
     if silence.is_denied {
@@ -203,8 +213,16 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
     if !probe.is_listed {
         check
             .add(Error, runbook::ACCESS, format!("{url} does not respond: {reason}."))
-            .why("The member is down or waits for a quorum, or this client has the wrong URL or certificates.")
-            .act(facts, seen, "Check --endpoints, --cacert, --cert and --key. Then look at the member", Action::ShowStatus)
+            .why(
+                "The member is down or waits for a quorum, or this client has the wrong URL or \
+                 certificates.",
+            )
+            .act(
+                facts,
+                seen,
+                "Check --endpoints, --cacert, --cert and --key. Then look at the member",
+                Action::ShowStatus,
+            )
             .act(facts, seen, "If it is down, start it", Action::Start);
         return;
     }
@@ -220,8 +238,16 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
     } else if reached.is_empty() || reached.contains(&true) {
         check
             .add(Error, runbook::LAGGING, problem)
-            .why("Other members may still be connected to it. It hangs, or only clients cannot reach it.")
-            .act(facts, seen, "Check its firewall, certificate and --advertise-client-urls, and read its log", Action::ReadLog)
+            .why(
+                "Other members may still be connected to it. It hangs, or only clients cannot \
+                 reach it.",
+            )
+            .act(
+                facts,
+                seen,
+                "Check its firewall, certificate and --advertise-client-urls, and read its log",
+                Action::ReadLog,
+            )
             .act(facts, seen, "If it hangs, restart it", Action::Restart);
     } else if seen.member.is_learner {
         check
@@ -312,7 +338,8 @@ fn unreachable(facts: &Facts, finding: &mut Finding, from: &Seen, to: &Seen) {
         .step("If the URL is wrong, correct it", update(&variable("PEER_URL")));
 }
 
-/// Adds the steps that give all members the same election timeout, and a heartbeat interval of a tenth of it.
+/// Adds the steps that give all members the same election timeout, and a heartbeat interval of a
+/// tenth of it.
 fn set_timeouts(facts: &Facts, finding: &mut Finding, instruction: &str, seconds: f64) {
     let heartbeat = (seconds * 100.0).ceil().clamp(100.0, ELECTION_MILLIS_MAX / 10.0);
     let flags = [("heartbeat-interval", heartbeat), ("election-timeout", heartbeat * 10.0)];
@@ -351,7 +378,10 @@ pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     if let Some((_, problem, seen)) = worst {
         let finding = check
             .add(Warning, runbook::ELECTIONS, format!("{problem}."))
-            .why("Writes wait during each election. The usual cause is a slow disk, a slow network or a lack of CPU time.")
+            .why(
+                "Writes wait during each election. The usual cause is a slow disk, a slow network \
+                 or a lack of CPU time.",
+            )
             .act(facts, seen, "The log shows what came before each election", Action::ReadLog);
         set_timeouts(
             facts,
@@ -388,15 +418,28 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         let (name, id) = (seen.name(), seen.id());
         if seen.endpoint.is_empty() {
             check
-                .add(Warning, runbook::MEMBERSHIP, format!("Member {id} at {} was added and has never started.", seen.member.peer_urls.join(",")))
-                .why("It takes the place of a member. If it is a voter, it counts like one that has failed.")
-                .step("If nobody is going to start it, remove it", facts.command(&format!("member remove {id}")));
+                .add(
+                    Warning,
+                    runbook::MEMBERSHIP,
+                    format!(
+                        "Member {id} at {} was added and has never started.",
+                        seen.member.peer_urls.join(",")
+                    ),
+                )
+                .why(
+                    "It takes the place of a member. If it is a voter, it counts like one that \
+                     has failed.",
+                )
+                .step(
+                    "If nobody is going to start it, remove it",
+                    facts.command(&format!("member remove {id}")),
+                );
         } else if seen.member.is_learner && seen.status.is_ok() && !seen.is_read_replica() {
             check
                 .add(Warning, runbook::MEMBERSHIP, format!("{name} is still a learner."))
                 .why(
                     "A learner does not vote, so it does not help the cluster to survive a \
-                      failure. With --read-replica, a learner of Mainstay serves clients.",
+                     failure. With --read-replica, a learner of Mainstay serves clients.",
                 )
                 .step("Promote it", facts.command(&format!("member promote {id}")));
         } else if !seen.member.is_learner && seen.flag("read-replica").is_some() {
@@ -478,9 +521,16 @@ pub(super) fn versions(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         level("mainstay_format_level_supported") > level("mainstay_format_level_cluster")
     };
     if members.len() == 1 && members.values().flatten().any(is_ahead) {
-        check.add(Note, runbook::UPGRADE, "An upgrade is not finalized.")
-        .why("The cluster keeps the formats of the older release, so that its members can go back.")
-        .step("When you no longer need a rollback, switch to the new formats", facts.command("upgrade finalize"));
+        check
+            .add(Note, runbook::UPGRADE, "An upgrade is not finalized.")
+            .why(
+                "The cluster keeps the formats of the older release, so that its members can go \
+                 back.",
+            )
+            .step(
+                "When you no longer need a rollback, switch to the new formats",
+                facts.command("upgrade finalize"),
+            );
     }
     for version in ["etcd 3.5.0", "etcd 3.5.1", "etcd 3.5.2"] {
         if let Some(members) = members.get(version) {

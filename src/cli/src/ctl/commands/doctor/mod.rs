@@ -1,16 +1,21 @@
-//! `doctor`: says what is wrong with a cluster, why it matters, and which command fixes it. It works with etcd too.
+//! `doctor`: says what is wrong with a cluster, why it matters, and which command fixes it. It
+//! works with etcd too.
 //!
-//! [`facts`] asks the cluster. The checks are functions of these facts: [`members`] for the cluster as a whole, [`machines`] for
-//! what each member runs on, [`data`] for the store, and [`backups`]. The command changes no key and no setting.
+//! [`facts`] asks the cluster. The checks are functions of these facts: [`members`] for the cluster
+//! as a whole, [`machines`] for what each member runs on, [`data`] for the store, and [`backups`].
+//! The command changes no key and no setting.
 //!
-//! A fact that is missing is a [`Gap`]. A check passes only if it has neither findings nor gaps ([`report`]).
+//! A fact that is missing is a [`Gap`]. A check passes only if it has neither findings nor gaps
+//! ([`report`]).
 //!
 //! # The printed commands
 //! People paste them under stress, so they follow these rules:
-//! - A command runs as printed. A value that the doctor cannot know is a shell variable, and the command fails while it is unset.
+//! - A command runs as printed. A value that the doctor cannot know is a shell variable, and the
+//!   command fails while it is unset.
 //! - A step that applies only in some cases begins with "If".
-//! - No command can lose an acknowledged write. So none forces a new cluster or restores a backup: from outside, a lost majority
-//!   looks like one that works behind a broken network. The runbook explains that decision.
+//! - No command can lose an acknowledged write. So none forces a new cluster or restores a backup:
+//!   from outside, a lost majority looks like one that works behind a broken network. The runbook
+//!   explains that decision.
 //! - No command restarts a working member while another voter is missing.
 
 mod backups;
@@ -57,16 +62,28 @@ const CHECKS: [(&str, fn(&Facts, &mut Check) -> Result<(), Gap>); 14] = [
 
 pub(super) fn definition() -> Command {
     command("doctor", "Says what is wrong with the cluster, why it matters, and how to fix it")
-        .arg(text("backups", "a backup file, a directory with backups, or the URL of an archive; the newest backup is read and checked"))
+        .arg(text(
+            "backups",
+            "a backup file, a directory with backups, or the URL of an archive; the newest backup \
+             is read and checked",
+        ))
         .arg(duration("max-backup-age", "warn if the last backup is older").default_value("25h"))
-        .arg(duration("election-timeout", "that of etcd's members, which do not report it").default_value("1s"))
+        .arg(
+            duration("election-timeout", "that of etcd's members, which do not report it")
+                .default_value("1s"),
+        )
         .arg(metrics_flag())
         .arg(Supervisor::flag())
         .arg(list("skip", "checks to leave out").value_parser(CHECKS.map(|(name, _)| name)))
-        .arg(switch("verbose", "print a summary and the skipped checks, even if all is well; the default at a terminal"))
+        .arg(switch(
+            "verbose",
+            "print a summary and the skipped checks, even if all is well; the default at a \
+             terminal",
+        ))
         .after_help(format!(
-            "The exit code is 2 if there are errors, else 1 if there are warnings, else 3 if a check could not run, and else 0.\n\
-             For a healthy cluster, a cron job gets no output.\n\n{OPTIONS_HINT}"
+            "The exit code is 2 if there are errors, else 1 if there are warnings, else 3 if a \
+             check could not run, and else 0.\nFor a healthy cluster, a cron job gets no \
+             output.\n\n{OPTIONS_HINT}"
         ))
 }
 
@@ -103,7 +120,8 @@ fn examine(facts: &Facts, skipped: &[&str]) -> Report {
     })))
 }
 
-/// Quotes a word for a shell if it needs that. Names and URLs come from the cluster, and people paste the commands.
+/// Quotes a word for a shell if it needs that. Names and URLs come from the cluster, and people
+/// paste the commands.
 pub(super) fn quoted(word: &str) -> String {
     if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:,=@".contains(c))
     {

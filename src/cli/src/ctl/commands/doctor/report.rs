@@ -44,7 +44,8 @@ impl Severity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Status {
     Passed,
-    /// The user has left out the check, or this kind of server cannot report what it needs. Another run would not help.
+    /// The user has left out the check, or this kind of server cannot report what it needs. Another
+    /// run would not help.
     Skipped,
     /// The check should have run, and could not.
     Unknown,
@@ -126,7 +127,8 @@ impl Finding {
         self
     }
 
-    /// Adds a step whose command depends on the members' supervisor. It withholds a command that could cost the quorum.
+    /// Adds a step whose command depends on the members' supervisor. It withholds a command that
+    /// could cost the quorum.
     pub fn act(
         &mut self,
         facts: &Facts,
@@ -179,7 +181,8 @@ impl Check {
         }
     }
 
-    /// Runs a part of the check for each member that has ever started. It is a gap if there may be more members.
+    /// Runs a part of the check for each member that has ever started. It is a gap if there may be
+    /// more members.
     pub fn each_member<'f>(
         &mut self,
         facts: &'f Facts,

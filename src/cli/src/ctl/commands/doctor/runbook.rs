@@ -1,4 +1,5 @@
-//! The pages of the manual that findings link to. A test checks that each page and each anchor exists.
+//! The pages of the manual that findings link to. A test checks that each page and each anchor
+//! exists.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Tests of the checks with facts that are hard to cause. `jepsen/e2e/tools/doctor.sh` causes real faults.
+//! Tests of the checks with facts that are hard to cause. `jepsen/e2e/tools/doctor.sh` causes real
+//! faults.
 
 use std::time::Duration;
 
@@ -147,8 +148,8 @@ fn no_advice_clears_a_corrupt_alarm_along_with_another_one() {
 fn a_member_that_repairs_itself_is_left_alone() {
     let mut facts = facts(|at, status, it| {
         status.errors = vec!["memberID:3 alarm:CORRUPT".into()];
-        let repair = "mainstay_repair_info{kind=\"rejoin\",obstacle=\"\"} 1\n\
-                      mainstay_repair_received_bytes 2e6\nmainstay_repair_expected_bytes 5e6";
+        let repair = "mainstay_repair_info{kind=\"rejoin\",obstacle=\"\"} \
+                      1\nmainstay_repair_received_bytes 2e6\nmainstay_repair_expected_bytes 5e6";
         it.scrape = Scrape::parse(if at == 2 { repair } else { "mainstay_leases 0" });
     });
     facts.now.members[2].member.is_learner = true;
@@ -191,7 +192,8 @@ fn a_restarted_member_may_have_sent_the_last_backup() {
         problems(|at, _, it| {
             let (start, backup) = members[at];
             it.scrape = Scrape::parse(&format!(
-                "process_start_time_seconds {start}\nmainstay_backup_last_timestamp_seconds {backup}"
+                "process_start_time_seconds {start}\nmainstay_backup_last_timestamp_seconds \
+                 {backup}"
             ));
         })
     };

@@ -1,4 +1,5 @@
-//! The output of `get`, `history` and `diff` with `--decode`, which shows the values of Kubernetes as objects.
+//! The output of `get`, `history` and `diff` with `--decode`, which shows the values of Kubernetes
+//! as objects.
 
 use clap::{ArgMatches, Command};
 use mainstay_metrics::stats::units::{UNKNOWN, printable};
@@ -44,9 +45,12 @@ impl Decoder {
         if shell.wants_json()? {
             let each = kvs.iter().map(|kv| {
                 let content = decode(&kv.value);
-                let tree = content.object().map(|it| if self.shows_secrets { it.tree.clone() } else { it.redacted() });
+                let tree = content
+                    .object()
+                    .map(|it| if self.shows_secrets { it.tree.clone() } else { it.redacted() });
                 json!({
-                    "key": base64(&kv.key), "mod_revision": kv.mod_revision, "value_bytes": kv.value.len(),
+                    "key": base64(&kv.key), "mod_revision": kv.mod_revision,
+                    "value_bytes": kv.value.len(),
                     "encoding": encoding(&content), "object": tree,
                 })
             });
@@ -96,7 +100,8 @@ impl Decoder {
         }
     }
 
-    /// Describes the step between two values of a key. `None` stands for a missing key, or for an old value that is unknown.
+    /// Describes the step between two values of a key. `None` stands for a missing key, or for an
+    /// old value that is unknown.
     pub(super) fn step(self, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> Step {
         let [old, new] = [old, new].map(|value| value.map(decode));
         let latest = new.as_ref().or(old.as_ref()).unwrap_or(&Content::Other);
@@ -137,7 +142,8 @@ pub(super) struct Step {
 }
 
 impl Step {
-    /// Returns the rest of a line that names the object and its author, and then one line for each field.
+    /// Returns the rest of a line that names the object and its author, and then one line for each
+    /// field.
     pub fn text(&self, key: &[u8], indent: usize) -> String {
         let mut line =
             self.title.as_ref().map_or_else(|| shown(key), |(kind, name)| format!("{kind} {name}"));
@@ -157,7 +163,8 @@ impl Step {
             .map(|it| json!({"field": it.field, "from": it.values[0], "to": it.values[1]}));
         let (kind, name) = self.title.clone().unzip();
         entry["object"] = json!({
-            "kind": kind, "name": name, "unreadable": self.remark, "managers": self.author.managers, "time": self.author.time,
+            "kind": kind, "name": name, "unreadable": self.remark, "managers": self.author.managers,
+            "time": self.author.time,
             "fields": Value::from_iter(fields),
         });
     }

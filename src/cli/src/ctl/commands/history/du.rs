@@ -1,6 +1,8 @@
-//! `du`: says what fills a store. It reads all keys and all history once, with the requests of any client, so it works with etcd too.
+//! `du`: says what fills a store. It reads all keys and all history once, with the requests of any
+//! client, so it works with etcd too.
 //!
-//! Sizes count the bytes of keys and values. The file is larger, because it also has an index and pages that are not full.
+//! Sizes count the bytes of keys and values. The file is larger, because it also has an index and
+//! pages that are not full.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -159,9 +161,11 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         });
         let report = json!({
             "total": total.json("name", "total".to_owned()),
-            "groups": Value::from_iter(groups.into_iter().map(|(name, usage)| usage.json("name", name))),
+            "groups": Value::from_iter(groups.into_iter().map(|(name, usage)| usage.json("name",
+                name))),
             "largest": largest, "most_history": busiest,
-            "file_bytes": status.as_ref().map(|it| it.db_size), "file_bytes_in_use": status.map(|it| it.db_size_in_use),
+            "file_bytes": status.as_ref().map(|it| it.db_size),
+            "file_bytes_in_use": status.map(|it| it.db_size_in_use),
         });
         return print(format!("{report}\n").as_bytes());
     }
@@ -201,7 +205,8 @@ fn sum(groups: &[(String, Usage)]) -> Usage {
     groups.iter().fold(Usage::default(), |sum, (_, usage)| sum.plus(*usage))
 }
 
-/// Returns the first `depth` parts of a path after its first `given` bytes. The last part of a key is never included.
+/// Returns the first `depth` parts of a path after its first `given` bytes. The last part of a key
+/// is never included.
 fn prefix_of(key: &[u8], given: usize, depth: usize) -> &[u8] {
     let slashes = (given.max(1)..key.len()).filter(|at| key[*at] == b'/');
     &key[..slashes.take(depth).last().map_or(given.min(key.len()), |at| at + 1)]
@@ -238,7 +243,8 @@ fn file_line(status: &StatusResponse) -> String {
     let quota =
         if status.db_size_quota > 0 { format!(" The quota is {quota}.") } else { String::new() };
     format!(
-        "The member's file has {file}, of which {in_use} are in use.{quota} Compaction removes history.\n"
+        "The member's file has {file}, of which {in_use} are in use.{quota} Compaction removes \
+         history.\n"
     )
 }
 

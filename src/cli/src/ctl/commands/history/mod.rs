@@ -1,4 +1,5 @@
-//! `history`, `diff`, `get --at`, `du` and `undelete`: find out what has happened to keys, and put them back.
+//! `history`, `diff`, `get --at`, `du` and `undelete`: find out what has happened to keys, and put
+//! them back.
 
 mod decoded;
 mod du;

@@ -1,6 +1,8 @@
-//! Reads the history of keys, from an archive or from the revisions that the server has not compacted. Only an archive knows times.
+//! Reads the history of keys, from an archive or from the revisions that the server has not
+//! compacted. Only an archive knows times.
 //!
-//! The archiver may have died. So a command whose result depends on the end of an archive first calls [`Source::check_end`].
+//! The archiver may have died. So a command whose result depends on the end of an archive first
+//! calls [`Source::check_end`].
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -20,7 +22,8 @@ use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::kubernetes::{DEFAULT_ROOT, ObjectKey, root_of};
 use crate::ctl::{Shell, archives};
 
-/// The first response of the server has this many keys. Later ones have up to the second number, and about [`PAGE_BYTES`].
+/// The first response of the server has this many keys. Later ones have up to the second number,
+/// and about [`PAGE_BYTES`].
 const PAGE_KEYS: (usize, usize) = (50, 5000);
 const PAGE_BYTES: usize = 4 << 20;
 
@@ -33,11 +36,13 @@ const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 /// How far back a search in an archive goes, unless the user says otherwise.
 const LOOK_BACK: Duration = Duration::from_secs(86_400);
 
-/// How often a search in the server's history asks whether it is complete, and how long it may get nothing.
+/// How often a search in the server's history asks whether it is complete, and how long it may get
+/// nothing.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Without a response from the cluster, an archive counts as current up to this age. An idle archiver writes every 10 s.
+/// Without a response from the cluster, an archive counts as current up to this age. An idle
+/// archiver writes every 10 s.
 const CURRENT_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// The characters of a progress bar.
@@ -111,8 +116,9 @@ impl Source {
         })
     }
 
-    /// Fails if an archive may lack the latest changes, so that no script takes an old result for a current one. It waits for changes
-    /// that are on their way. `client` is for a command that needs the cluster anyway. Others wait only briefly for it.
+    /// Fails if an archive may lack the latest changes, so that no script takes an old result for a
+    /// current one. It waits for changes that are on their way. `client` is for a command that
+    /// needs the cluster anyway. Others wait only briefly for it.
     pub async fn check_end(
         &self,
         shell: &Shell,
@@ -166,12 +172,14 @@ impl Source {
             }
         };
         Err(failed(format!(
-            "the archive may lack the latest changes: it {}, and {doubt}. To use it as it is, add --allow-stale",
+            "the archive may lack the latest changes: it {}, and {doubt}. To use it as it is, add \
+             --allow-stale",
             ending(archive.end().await.map_err(failed)?)
         )))
     }
 
-    /// Returns the selected keys at a restore point. The header has the revision of that restore point.
+    /// Returns the selected keys at a restore point. The header has the revision of that restore
+    /// point.
     pub async fn keys(
         &self,
         shell: &Shell,
@@ -208,8 +216,9 @@ impl Source {
         })
     }
 
-    /// Calls `each` with the changes of the selected keys from `from` on, and with their values. The changes of one key come oldest
-    /// first. The versions that existed before `from` may come too, and with `needs_state` they do.
+    /// Calls `each` with the changes of the selected keys from `from` on, and with their values.
+    /// The changes of one key come oldest first. The versions that existed before `from` may come
+    /// too, and with `needs_state` they do.
     ///
     /// Returns a sentence for each part of the history that it has not seen.
     pub async fn changes(
@@ -275,7 +284,8 @@ impl<'a> Meter<'a> {
         Self { shell, last: shell.runtime.now() }
     }
 
-    /// Draws a bar on a terminal, and erases it when all is done. Elsewhere, it prints a line from time to time.
+    /// Draws a bar on a terminal, and erases it when all is done. Elsewhere, it prints a line from
+    /// time to time.
     pub fn bar(&mut self, done: usize, total: usize) {
         if !std::io::stderr().is_terminal() {
             self.note(|| format!("{done} of {total}"));
@@ -294,7 +304,8 @@ impl<'a> Meter<'a> {
     }
 }
 
-/// Calls `each` with the selected keys at a revision, or at the latest one if that is 0. Returns a header with that revision.
+/// Calls `each` with the selected keys at a revision, or at the latest one if that is 0. Returns a
+/// header with that revision.
 pub(super) async fn server_pages(
     shell: &Shell,
     client: &Client,
@@ -329,7 +340,8 @@ pub(super) async fn server_pages(
     }
 }
 
-/// Like [`server_pages`] with values. For a namespace, it does not fetch the values of other namespaces.
+/// Like [`server_pages`] with values. For a namespace, it does not fetch the values of other
+/// namespaces.
 async fn server_values(
     shell: &Shell,
     client: &Client,
@@ -376,7 +388,12 @@ async fn server_changes(
     let status = client.status(StatusRequest {}, shell.limit()).await.unwrap_or_default();
     let end = archives::present(shell, client, range.to_wire().0).await?;
     let revision = from.max(compacted).max(2);
-    let gap = (from < compacted).then(|| format!("the server has compacted its history before revision {compacted}. --archive=URL may have more"));
+    let gap = (from < compacted).then(|| {
+        format!(
+            "the server has compacted its history before revision {compacted}. --archive=URL may \
+             have more"
+        )
+    });
     if (gap.is_some() || needs_state) && revision <= end.revision {
         // The watch below has the changes of the compact revision itself.
         let older = |kv: KeyValue| {
@@ -386,7 +403,8 @@ async fn server_changes(
         };
         server_values(shell, client, selection, compacted.max(revision - 1), older).await?;
     }
-    // etcd before 3.5.13 can report progress before older events. But in the whole key space, every revision has an event.
+    // etcd before 3.5.13 can report progress before older events. But in the whole key space, every
+    // revision has an event.
     let version: Vec<u32> =
         status.version.split('.').filter_map(|part| part.parse().ok()).collect();
     let trusts_progress =

@@ -1,9 +1,11 @@
 //! Collects what `top` shows.
 //!
-//! The busiest prefixes come from a watch. When the sample of an interval is full, the watch ends until the next interval. So
-//! `top` does not double the traffic of a cluster that is already overloaded.
+//! The busiest prefixes come from a watch. When the sample of an interval is full, the watch ends
+//! until the next interval. So `top` does not double the traffic of a cluster that is already
+//! overloaded.
 //!
-//! The keys of the members are compared in the background: at the start, when a member has restarted, and then rarely.
+//! The keys of the members are compared in the background: at the start, when a member has
+//! restarted, and then rarely.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -183,7 +185,8 @@ impl<'s> Collector<'s> {
         let probe = probe.await;
         match (sampled, client) {
             (Ok((first, last)), Some(client)) => {
-                // NB: The probe's revision may be seconds old, because the probe waits for dead members.
+                // NB: The probe's revision may be seconds old, because the probe waits for dead
+                // members.
                 let status =
                     client.status(Default::default(), Some(self.shell.globals.dial_timeout)).await;
                 let end = status.ok().and_then(|it| it.header).map_or(last, |it| it.revision);
@@ -210,7 +213,8 @@ impl<'s> Collector<'s> {
     }
 }
 
-/// Watches until the sample is full. Returns the revisions at the beginning and the end, or why the watch has failed.
+/// Watches until the sample is full. Returns the revisions at the beginning and the end, or why the
+/// watch has failed.
 async fn sample(
     client: Option<&Client>,
     watched: &WatchSpec,

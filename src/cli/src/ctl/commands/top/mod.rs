@@ -1,7 +1,7 @@
 //! `top`: a live view of a cluster in the terminal. It only reads, and it works with etcd too.
 //!
-//! [`collect`] asks the cluster, and [`screen`] draws the result. Keys and signals never wait for the cluster. If the output is
-//! not a terminal, the command prints one view as plain text.
+//! [`collect`] asks the cluster, and [`screen`] draws the result. Keys and signals never wait for
+//! the cluster. If the output is not a terminal, the command prints one view as plain text.
 
 mod collect;
 mod screen;

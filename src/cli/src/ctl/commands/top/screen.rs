@@ -142,7 +142,8 @@ fn heaviest(budget: &Budget) -> Option<String> {
     Some(format!("{} ({})", shortened(&units::printable(client), 24), units::bytes(Some(*bytes))))
 }
 
-/// Says at a glance whether the cluster is healthy. Words carry the meaning, and colours only repeat it.
+/// Says at a glance whether the cluster is healthy. Words carry the meaning, and colours only
+/// repeat it.
 fn notices(view: &View) -> Vec<Line<'static>> {
     let (probe, mut all) = (&view.probe, Vec::new());
     if probe.newest().is_some() && !probe.has_leader() {
@@ -218,8 +219,8 @@ fn role(seen: &Seen) -> &'static str {
     }
 }
 
-/// A column of the members' table. It has two lines of heading, a width, a rank, and its content. A narrow terminal drops the
-/// highest ranks first.
+/// A column of the members' table. It has two lines of heading, a width, a rank, and its content. A
+/// narrow terminal drops the highest ranks first.
 struct Column([&'static str; 2], u16, u8, fn(&Seen, &Stats) -> String);
 
 const COLUMNS: [Column; 16] = [
@@ -285,7 +286,8 @@ fn row(name: String, values: impl IntoIterator<Item = String>) -> Row<'static> {
     Row::new([Line::from(name)].into_iter().chain(values))
 }
 
-/// Cuts out the middle of a long string, because the names of members and prefixes often differ only at one end.
+/// Cuts out the middle of a long string, because the names of members and prefixes often differ
+/// only at one end.
 fn shortened(text: &str, width: u16) -> String {
     let (chars, half): (Vec<char>, _) =
         (text.chars().collect(), usize::from(width.saturating_sub(1) / 2));

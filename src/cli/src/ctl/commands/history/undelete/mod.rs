@@ -1,11 +1,13 @@
 //! `undelete`: puts deleted keys back. It shows a plan, asks, and writes.
 //!
-//! Each write does nothing if its key has changed since the command looked at it. So the command overwrites nothing unless the user
-//! asks for that, and it can be repeated after an interruption.
+//! Each write does nothing if its key has changed since the command looked at it. So the command
+//! overwrites nothing unless the user asks for that, and it can be repeated after an interruption.
 //!
-//! A key with a lease usually says that a process is alive or holds a lock. So it comes back only with a flag.
+//! A key with a lease usually says that a process is alive or holds a lock. So it comes back only
+//! with a flag.
 //!
-//! Controllers delete an object of Kubernetes again if it comes back in the wrong version or order. `objects.rs` handles those.
+//! Controllers delete an object of Kubernetes again if it comes back in the wrong version or order.
+//! `objects.rs` handles those.
 
 mod objects;
 mod plan;
@@ -41,7 +43,11 @@ pub(in crate::ctl) fn definition() -> Command {
     .arg(switch("prefix", "put back keys with this prefix"))
     .arg(namespace().help("put back this namespace of Kubernetes with its objects"))
     .arg(switch("overwrite", "also give existing keys their old values"))
-    .arg(switch("with-lease", "also put back keys that had a lease, if it still exists; a released lock is then held again"))
+    .arg(switch(
+        "with-lease",
+        "also put back keys that had a lease, if it still exists; a released lock is then held \
+         again",
+    ))
     .arg(switch("without-lease", "also put back keys that had a lease, so that they never expire"))
     .arg(switch("dry-run", "only show the plan"))
     .arg(switch("yes", "do not ask before several keys are written"))
@@ -103,7 +109,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     }
     if !job.allows_leases() && old.iter().all(|kv| kv.lease != 0) {
         return Err(failed(format!(
-            "only keys with leases were found, and they may be locks that were released. To put them back, {LEASE_FLAGS}"
+            "only keys with leases were found, and they may be locks that were released. To put \
+             them back, {LEASE_FLAGS}"
         )));
     }
     if !matches.flag("raw") && old.iter().any(is_object) {
@@ -136,7 +143,8 @@ fn find<'a>(kvs: &'a [KeyValue], key: &[u8]) -> Option<&'a KeyValue> {
 }
 
 impl Job<'_> {
-    /// Fails if the command has to search for the last deletion in an archive that is not up to date.
+    /// Fails if the command has to search for the last deletion in an archive that is not up to
+    /// date.
     async fn check_archive(&self, point: Option<RestorePoint>) -> Outcome {
         let Self { shell, matches, client, source, selection } = self;
         if point.is_none() {
@@ -194,7 +202,8 @@ impl Job<'_> {
         }
     }
 
-    /// Tells whether the command is to write `count` keys. For a bulk change, it fails unless the user agrees.
+    /// Tells whether the command is to write `count` keys. For a bulk change, it fails unless the
+    /// user agrees.
     fn confirm(&self, count: usize, noun: &str, is_bulk: bool) -> Outcome<bool> {
         let writes = count > 0 && !self.matches.flag("dry-run");
         if writes && is_bulk && !self.matches.flag("yes") {
@@ -211,7 +220,8 @@ impl Job<'_> {
             .kvs)
     }
 
-    /// Returns the revision before the last deletion of selected keys, and the keys that this deletion has removed.
+    /// Returns the revision before the last deletion of selected keys, and the keys that this
+    /// deletion has removed.
     async fn last_deleted(&self) -> Outcome<(i64, Vec<KeyValue>)> {
         if matches!(self.selection.range, KeyRange::One(_))
             && !self.matches.flag("raw")
@@ -235,7 +245,8 @@ impl Job<'_> {
         let keys: BTreeSet<_> = last.into_iter().map(|it| it.key).collect();
         if deletions.iter().any(|it| !keys.contains(&it.key)) {
             eprintln!(
-                "Note: earlier deletions have removed other keys here. `history --prefix` lists them, and --at puts them back too"
+                "Note: earlier deletions have removed other keys here. `history --prefix` lists \
+                 them, and --at puts them back too"
             );
         }
         let before = self
@@ -245,14 +256,16 @@ impl Job<'_> {
         Ok((revision - 1, before.kvs.into_iter().filter(|kv| keys.contains(&kv.key[..])).collect()))
     }
 
-    /// Prints the gaps in an archive, which may hide a later deletion. A server only lacks older history.
+    /// Prints the gaps in an archive, which may hide a later deletion. A server only lacks older
+    /// history.
     fn warn_of(&self, gaps: &[String]) {
         if let Source::Archive(_) = self.source {
             gaps.iter().for_each(|gap| eprintln!("Note: {gap}"));
         }
     }
 
-    /// Makes the error for a search that has found nothing. `gaps` are the parts of the history that it has not seen.
+    /// Makes the error for a search that has found nothing. `gaps` are the parts of the history
+    /// that it has not seen.
     fn not_found(&self, what: &str, gaps: &[String]) -> Failure {
         let notes: String = gaps.iter().map(|gap| format!("\nNote: {gap}")).collect();
         failed(format!("{what}. Name a point in time with --at{notes}"))

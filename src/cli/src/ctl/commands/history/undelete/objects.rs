@@ -1,4 +1,5 @@
-//! Puts back objects of Kubernetes: it chooses their versions, shows a plan, asks, writes, and checks that they stay.
+//! Puts back objects of Kubernetes: it chooses their versions, shows a plan, asks, writes, and
+//! checks that they stay.
 //!
 //! Values are written byte for byte. So the objects keep their UIDs, and encrypted ones stay valid.
 
@@ -32,8 +33,8 @@ const WAVE_PAUSE: Duration = Duration::from_secs(2);
 /// The objects must stay for this long. The slowest controller, that of namespaces, acts after 5 s.
 const CHECK_AFTER: Duration = Duration::from_secs(10);
 
-/// The controller has stopped emptying a namespace when nothing in it has changed for this many seconds. An admission webhook may
-/// delay each of its deletions by up to 30 s.
+/// The controller has stopped emptying a namespace when nothing in it has changed for this many
+/// seconds. An admission webhook may delay each of its deletions by up to 30 s.
 const QUIET_SECONDS: u32 = 35;
 
 /// The namespaces whose deletion must be stopped, and the warnings that follow the plan.
@@ -49,7 +50,8 @@ fn namespace_key(root: &str, name: &str) -> Bytes {
 }
 
 impl Job<'_> {
-    /// Returns the point at which a namespace was last intact: `at`, or the revision before its last deletion began.
+    /// Returns the point at which a namespace was last intact: `at`, or the revision before its
+    /// last deletion began.
     pub(super) async fn before_deletion_of(
         &self,
         name: &str,
@@ -103,8 +105,8 @@ impl Job<'_> {
             Some(began) => began,
             None => {
                 let what = format!(
-                    "no recent deletion of the namespace {name} was found. If only objects in it were deleted, see \
-                    `history --namespace {name} --decode`"
+                    "no recent deletion of the namespace {name} was found. If only objects in it \
+                     were deleted, see `history --namespace {name} --decode`"
                 );
                 return Err(self.not_found(&what, &gaps));
             }
@@ -126,12 +128,14 @@ impl Job<'_> {
         Ok(before)
     }
 
-    /// Returns the start of a search for the versions before a revision. An archive begins at the backup before this point.
+    /// Returns the start of a search for the versions before a revision. An archive begins at the
+    /// backup before this point.
     fn search_start(&self, revision: Option<i64>) -> Option<RestorePoint> {
         revision.filter(|_| matches!(self.source, Source::Archive(_))).map(RestorePoint::Revision)
     }
 
-    /// Puts back the keys that existed at `revision`. `is_last_deletion` means that the next revision has deleted all of them.
+    /// Puts back the keys that existed at `revision`. `is_last_deletion` means that the next
+    /// revision has deleted all of them.
     pub(super) async fn put_objects_back(
         &self,
         old: Vec<KeyValue>,
@@ -141,7 +145,8 @@ impl Job<'_> {
         let is_one = matches!(self.selection.range, KeyRange::One(_));
         let mut entries: Vec<Entry> = old.into_iter().map(Entry::new).collect();
         let count = entries.len();
-        // Events would expire soon, and the other keys with leases are the addresses of API servers.
+        // Events would expire soon, and the other keys with leases are the addresses of API
+        // servers.
         entries.retain(|it| {
             is_one
                 || it.key().is_none_or(|key| {
@@ -187,8 +192,9 @@ impl Job<'_> {
         verdict(&entries, failures, "object")
     }
 
-    /// Adds the dependents that the returning objects had at a revision, if the selection lacks them. Otherwise, a StatefulSet would
-    /// come back without its volume claims, and get empty ones. Returns whether there were any.
+    /// Adds the dependents that the returning objects had at a revision, if the selection lacks
+    /// them. Otherwise, a StatefulSet would come back without its volume claims, and get empty
+    /// ones. Returns whether there were any.
     async fn add_dependents(&self, entries: &mut Vec<Entry>, revision: i64) -> Outcome<bool> {
         let owners = || entries.iter().filter(|it| it.is_put());
         let homes: BTreeSet<_> =
@@ -202,7 +208,8 @@ impl Job<'_> {
             return Ok(false);
         }
         let mut uids: BTreeSet<String> = owners().filter_map(|it| it.uid.clone()).collect();
-        // The deletion of a CustomResourceDefinition takes its objects along, although it owns none.
+        // The deletion of a CustomResourceDefinition takes its objects along, although it owns
+        // none.
         let definitions = format!("{root}{DEFINITIONS}/");
         let resources: BTreeSet<Vec<u8>> = owners()
             .filter_map(|it| Some(it.kv.key.strip_prefix(definitions.as_bytes())?.to_vec()))
@@ -233,8 +240,8 @@ impl Job<'_> {
         }
     }
 
-    /// Replaces each version whose deletion has begun with the last one from before. Returns the revision at which the last of these
-    /// deletions began.
+    /// Replaces each version whose deletion has begun with the last one from before. Returns the
+    /// revision at which the last of these deletions began.
     async fn take_intact_versions(&self, entries: &mut [Entry]) -> Outcome<Option<i64>> {
         let terminating = entries.iter_mut().filter(|it| it.content.is_terminating());
         let mut wanted: BTreeMap<Bytes, (&mut Entry, Option<KeyValue>)> =
@@ -266,7 +273,13 @@ impl Job<'_> {
         for (entry, intact) in wanted.into_values() {
             match intact {
                 Some(kv) => *entry = Entry::new(kv),
-                None => entry.action = Action::LeaveOut("the history has no version from before its deletion began; see --at and --archive".to_owned()),
+                None => {
+                    entry.action = Action::LeaveOut(
+                        "the history has no version from before its deletion began; see --at and \
+                         --archive"
+                            .to_owned(),
+                    )
+                }
             }
         }
         Ok(began)
@@ -295,7 +308,8 @@ impl Job<'_> {
         Ok(present)
     }
 
-    /// Compares the old objects with the present cluster, and chooses the action for each one that is still to be put back.
+    /// Compares the old objects with the present cluster, and chooses the action for each one that
+    /// is still to be put back.
     async fn decide(&self, entries: &mut [Entry]) -> Outcome<Surroundings> {
         plan::infer_uids(entries);
         let present = self.present_with(entries).await?;
@@ -342,7 +356,8 @@ impl Job<'_> {
                 }
             }
             entry.action = now.map_or(Action::Put(0), |now| {
-                // In a namespace that was being deleted, an encrypted object has probably changed because of that.
+                // In a namespace that was being deleted, an encrypted object has probably changed
+                // because of that.
                 let is_suspect = !is_live && entry.is_encrypted();
                 action_for_existing(entry, now, is_suspect || self.matches.flag("overwrite"))
             });
@@ -379,11 +394,13 @@ impl Job<'_> {
         let caveats = [
             (
                 puts().any(Entry::is_encrypted),
-                "the command cannot read encrypted objects. Check with kubectl that none of them is terminating",
+                "the command cannot read encrypted objects. Check with kubectl that none of them \
+                 is terminating",
             ),
             (
                 puts().any(|it| allocations(it).iter().any(|it| it.starts_with("node port"))),
-                "the API server needs up to 3 minutes to reserve the node ports again. Create no Service with a node port until then",
+                "the API server needs up to 3 minutes to reserve the node ports again. Create no \
+                 Service with a node port until then",
             ),
         ];
         surroundings.warnings.extend(
@@ -401,7 +418,8 @@ impl Job<'_> {
         Ok(surroundings)
     }
 
-    /// Returns the UIDs of the owners that exist and stay. An encrypted object counts if it has the name of an owner.
+    /// Returns the UIDs of the owners that exist and stay. An encrypted object counts if it has the
+    /// name of an owner.
     async fn existing_owners(&self, entries: &[Entry]) -> Outcome<BTreeSet<String>> {
         let puts = || entries.iter().filter(|it| it.is_put());
         let returning: BTreeSet<&str> = puts()
@@ -419,7 +437,8 @@ impl Job<'_> {
         }
         let mut candidates = Vec::new();
         for root in roots {
-            // A reference has the kind of the owner, and not the resource that is in its key. So only the name can be searched.
+            // A reference has the kind of the owner, and not the resource that is in its key. So
+            // only the name can be searched.
             let note = |kv: KeyValue| {
                 let uids = ObjectKey::parse(&kv.key).and_then(|it| wanted.get(it.name));
                 candidates.extend(uids.map(|uids| (Bytes::copy_from_slice(&kv.key), uids)));
@@ -449,7 +468,8 @@ impl Job<'_> {
         Ok(existing)
     }
 
-    /// Leaves out the Services whose address or node port another Service has got meanwhile. The API server would not notice that.
+    /// Leaves out the Services whose address or node port another Service has got meanwhile. The
+    /// API server would not notice that.
     async fn leave_out_clashing_services(&self, entries: &mut [Entry]) -> Outcome {
         let is_service =
             |it: &Entry| it.is_put() && it.key().is_some_and(|key| key.resource == "services");
@@ -480,17 +500,20 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Stops the controller that empties these namespaces, by removing their keys. That also freezes the objects in them, so a
-    /// volume claim that is still there keeps its volume. The keys come back with the last wave.
+    /// Stops the controller that empties these namespaces, by removing their keys. That also
+    /// freezes the objects in them, so a volume claim that is still there keeps its volume. The
+    /// keys come back with the last wave.
     async fn stop_deletions(&self, namespaces: &BTreeSet<Bytes>) -> Outcome {
         eprintln!(
-            "Stopping the deletion, which takes at least {QUIET_SECONDS} s. If the command is interrupted from here on, repeat it"
+            "Stopping the deletion, which takes at least {QUIET_SECONDS} s. If the command is \
+             interrupted from here on, repeat it"
         );
         for key in namespaces {
             while let Some(kv) = self.read(key.clone()).await? {
                 if !decode(&kv.value).is_terminating() {
                     return Err(failed(format!(
-                        "somebody has created {} again, so the plan is outdated. Repeat the command",
+                        "somebody has created {} again, so the plan is outdated. Repeat the \
+                         command",
                         shown(key)
                     )));
                 }
@@ -528,8 +551,8 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Writes the objects. Returns how many of them were not written or did not stay. After a deletion was stopped, the objects that it
-    /// has not reached must stay too.
+    /// Writes the objects. Returns how many of them were not written or did not stay. After a
+    /// deletion was stopped, the objects that it has not reached must stay too.
     async fn write_and_check(&self, entries: &[Entry], was_stopped: bool) -> Outcome<usize> {
         let (runtime, waves) = (&self.shell.runtime, plan::waves(entries));
         let (mut writer, mut written) = (Writer::new(self.shell, &self.client), Vec::new());
@@ -566,7 +589,8 @@ impl Job<'_> {
                 {
                     fail(
                         entry,
-                        "the deletion went on; restart kube-controller-manager, and repeat the command",
+                        "the deletion went on; restart kube-controller-manager, and repeat the \
+                         command",
                     );
                 }
             }
@@ -582,7 +606,8 @@ impl Job<'_> {
             });
             if written.iter().any(|(it, _)| !it.owners().is_empty()) {
                 eprintln!(
-                    "Note: the garbage collector may still take the owners for deleted. A restart of kube-controller-manager clears that"
+                    "Note: the garbage collector may still take the owners for deleted. A restart \
+                     of kube-controller-manager clears that"
                 );
             }
             print(format!("Put back {}.\n", objects(written.len())).as_bytes())?;
@@ -643,20 +668,23 @@ fn allocations(service: &Entry) -> Vec<String> {
     addresses.chain(ports.map(|it| format!("node port {it}"))).collect()
 }
 
-/// Returns the key of another object without which this one is of no use, and the warning for its absence.
+/// Returns the key of another object without which this one is of no use, and the warning for its
+/// absence.
 fn needed_beside(entry: &Entry) -> Option<(Bytes, String)> {
     let (ObjectKey { root, resource, .. }, (_, name)) = (entry.key()?, entry.title());
     if resource == "persistentvolumeclaims" {
         let volume = entry.content.object()?.tree["spec"]["volumeName"].as_str()?;
         let warning = format!(
-            "the volume {volume} of the claim {name} is deleted. This command cannot bring back its data"
+            "the volume {volume} of the claim {name} is deleted. This command cannot bring back \
+             its data"
         );
         return Some((format!("{root}persistentvolumes/{volume}").into(), warning));
     }
     let (_, group) = resource.split_once('.')?;
     let is_custom = !["apiextensions.k8s.io", "apiregistration.k8s.io"].contains(&group);
     let warning = format!(
-        "the CustomResourceDefinition {resource} is deleted. Its objects are invisible until it is back"
+        "the CustomResourceDefinition {resource} is deleted. Its objects are invisible until it \
+         is back"
     );
     is_custom.then(|| (format!("{root}{DEFINITIONS}/{resource}").into(), warning))
 }

@@ -1,12 +1,16 @@
-//! The plan: what happens to each key, and in which order objects of Kubernetes come back. It does no I/O.
+//! The plan: what happens to each key, and in which order objects of Kubernetes come back. It does
+//! no I/O.
 //!
 //! Controllers see each write at once, so the order has these rules:
 //! - The garbage collector deletes a dependent whose owner is missing. So an owner comes first.
-//! - A controller creates the dependents that its object lacks, with new UIDs. So an object and its direct dependents share a
-//!   transaction. Objects without relatives come even earlier, because a StatefulSet does not always own its volume claims.
-//! - The garbage collector remembers deleted owners. If it learns of a pod before its ReplicaSet, it examines the ReplicaSet, takes
-//!   the Deployment for deleted, and deletes both. So each further generation is a *wave* of its own, which follows after a pause.
-//! - Nothing can be created in a missing namespace. So the Namespace object comes last, and keeps controllers out until then.
+//! - A controller creates the dependents that its object lacks, with new UIDs. So an object and its
+//!   direct dependents share a transaction. Objects without relatives come even earlier, because a
+//!   StatefulSet does not always own its volume claims.
+//! - The garbage collector remembers deleted owners. If it learns of a pod before its ReplicaSet,
+//!   it examines the ReplicaSet, takes the Deployment for deleted, and deletes both. So each
+//!   further generation is a *wave* of its own, which follows after a pause.
+//! - Nothing can be created in a missing namespace. So the Namespace object comes last, and keeps
+//!   controllers out until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,7 +84,8 @@ impl Entry {
     }
 }
 
-/// Gives an encrypted object the UID of an owner reference with its name, its namespace and its kind.
+/// Gives an encrypted object the UID of an owner reference with its name, its namespace and its
+/// kind.
 pub(super) fn infer_uids(entries: &mut [Entry]) {
     let mut references = BTreeMap::<String, Vec<_>>::new();
     for entry in entries.iter() {
@@ -116,7 +121,8 @@ fn usual_generation(resource: &str) -> usize {
     }
 }
 
-/// Leaves out the objects whose owners are all missing, and then their dependents. `existing` has the UIDs of the owners that exist.
+/// Leaves out the objects whose owners are all missing, and then their dependents. `existing` has
+/// the UIDs of the owners that exist.
 pub(super) fn leave_out_orphans(entries: &mut [Entry], existing: &BTreeSet<String>) {
     loop {
         let returning: BTreeSet<String> =
@@ -264,7 +270,8 @@ mod tests {
 
     use super::*;
 
-    /// Makes objects from words such as `pods/a<rs`, which means that `rs` owns the pod `a`. Each name is also the UID.
+    /// Makes objects from words such as `pods/a<rs`, which means that `rs` owns the pod `a`. Each
+    /// name is also the UID.
     fn entries(words: &str) -> Vec<Entry> {
         let entry = |(create_revision, word): (i64, &str)| {
             let mut parts = word.split('<');
@@ -272,7 +279,10 @@ mod tests {
             let owners = Value::from_iter(
                 parts.map(|owner| json!({"kind": "Owner", "name": owner, "uid": owner})),
             );
-            let object = json!({"apiVersion": "v1", "kind": resource, "metadata": {"name": name, "uid": name, "ownerReferences": owners}});
+            let object = json!({
+                "apiVersion": "v1", "kind": resource,
+                "metadata": {"name": name, "uid": name, "ownerReferences": owners}
+            });
             let value = if ["secrets", "owners", "jobs", "cronjobs"].contains(&resource) {
                 "k8s:enc:aescbc:v1:key:…".to_owned()
             } else {
@@ -302,7 +312,8 @@ mod tests {
 
     #[test]
     fn owners_come_with_their_dependents_and_the_namespace_comes_last() {
-        let all = "namespaces/shop secrets/key claims/adopted<db pods/web-1<rs sets/rs<web deployments/web sets/db claims/data pods/both<db<web";
+        let all = "namespaces/shop secrets/key claims/adopted<db pods/web-1<rs sets/rs<web \
+                   deployments/web sets/db claims/data pods/both<db<web";
         assert_eq!(order(&entries(all)), "data, web rs, db adopted both | web-1 | key | shop");
     }
 

@@ -1,7 +1,9 @@
-//! Writes the keys of a plan in batches. Each key is written only if it is still as the plan has found it.
+//! Writes the keys of a plan in batches. Each key is written only if it is still as the plan has
+//! found it.
 //!
-//! A server does not tell its limits for transactions. So the writer begins below the defaults, and halves a limit when the server
-//! rejects a batch. It also halves a batch that fails because of some of its keys, until it has found them.
+//! A server does not tell its limits for transactions. So the writer begins below the defaults, and
+//! halves a limit when the server rejects a batch. It also halves a batch that fails because of
+//! some of its keys, until it has found them.
 
 use bytes::Bytes;
 use mainstay_client::Client;
@@ -28,8 +30,8 @@ impl<'a> Writer<'a> {
         Self { shell, client, keys_max: 100, bytes_max: 1 << 20 }
     }
 
-    /// Writes the groups in their order, each in as few transactions as possible. Returns the written entries with their new revisions,
-    /// and reports the others on standard error.
+    /// Writes the groups in their order, each in as few transactions as possible. Returns the
+    /// written entries with their new revisions, and reports the others on standard error.
     pub async fn write<'e>(&mut self, groups: &[Vec<&'e Entry>]) -> Outcome<Vec<(&'e Entry, i64)>> {
         let (mut meter, total) = (Meter::new(self.shell), groups.iter().map(Vec::len).sum());
         let (mut written, mut rejected) = (Vec::new(), Vec::new());
@@ -68,7 +70,8 @@ impl<'a> Writer<'a> {
         entries.iter().take(self.keys_max).take_while(fits).count().max(1)
     }
 
-    /// Sends one transaction. Returns its revision, or the reason for a rejection that a part of the batch might avoid.
+    /// Sends one transaction. Returns its revision, or the reason for a rejection that a part of
+    /// the batch might avoid.
     async fn put(&mut self, batch: &[&Entry]) -> Outcome<Result<i64, &'static str>> {
         let error = match self.client.txn(put_if(batch), self.shell.limit()).await {
             Ok(response) if response.succeeded => {
