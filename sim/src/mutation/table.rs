@@ -90,7 +90,7 @@ const HEAD: &str = "\
 
 A mutant is a known defect. It is applied to a copy of the source, behind a switch. A trial runs \
                     seeds until a check fails.
-The seeds of a trial are far from those of the tests, and no kill needs a scenario written by \
+The seeds of a trial are far from those of the tests. Some mutants need a test written by \
                     hand. `scripts/mutation` writes
 this file. With `--anew`, it first removes all rows.
 

@@ -16,8 +16,8 @@
 //!
 //! # Threads
 //!
-//! **No request, entry, stream or disk delays another one for more than a few milliseconds.** So
-//! long work never runs on a thread that others wait for:
+//! Long work runs on workers, so that it delays neither heartbeats nor short requests. Entries are
+//! applied in order, however, so a long entry delays later writes and linearizable reads.
 //!
 //! | thread | does | hands over |
 //! |---|---|---|

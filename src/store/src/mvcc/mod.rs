@@ -28,10 +28,10 @@
 //! | `read_view` | the keys as they were at one revision |
 //! | `read`, `txn`, `write` | ranges; transactions; the writes of one entry or group |
 //! | `scan`, `sorting`, `long_read` | the walk over the keys of a range; other orders; reads that pause |
-//! | `history`, `hash`, `physical_compaction` | the history for watchers; HashKV; the removal of compacted rows |
+//! | `history`, `hash`, `compaction` | the history for watchers; HashKV; the removal of compacted rows |
 //! | `counts`, `recent`, `counting` | the number of keys in a range without a walk, now and at older revisions |
 //! | `count_check` | compares a walk with the counts, so that no key is missed |
-//! | `rebuild`, `foreign` | the index for rows from a peer; rows in etcd's form, for backups |
+//! | `index_builder`, `etcd_compat` | the index for rows from a peer; rows in etcd's form, for backups |
 //! | `verify` | compares the rows, the index and the counts with each other |
 //! | `inspect` | decodes stored rows for tools that read the tables of a stopped member |
 //!
