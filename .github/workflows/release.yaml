@@ -1,0 +1,45 @@
+name: Release
+on:
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  package:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    container: {image: "buildpack-deps:bookworm", options: --privileged --init}
+    env:
+      DEBFULLNAME: ${{ vars.DEBFULLNAME }}
+      DEBEMAIL: ${{ vars.DEBEMAIL }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/tools
+      - run: |
+          apt-get install -y binutils buildah
+          python3 -m venv /opt/zig
+          /opt/zig/bin/pip install cargo-zigbuild
+          PATH="/opt/zig/bin:$PATH" scripts/package
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.runner }}
+          path: target/packages
+  draft:
+    needs: package
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with: {path: packages, merge-multiple: true}
+      - run: |
+          version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+          cd packages
+          sha256sum mainstay* >SHA256SUMS
+          gh release create "v$version" --draft --target "$GITHUB_SHA" \
+            --notes "See CHANGELOG.md." mainstay* SHA256SUMS

@@ -1,0 +1,131 @@
+# The index of scripts/. Each script also runs by itself, and its first lines explain its arguments.
+
+set positional-arguments := true
+
+_list:
+    @just --list --unsorted
+
+# Check the format, lints and API docs, and run all tests and more seeds
+[group("every change")]
+check *arguments:
+    scripts/check "$@"
+
+# Lint the shell scripts, Python scripts and workflows; --write formats them
+[group("every change")]
+style *arguments:
+    scripts/style "$@"
+
+# Run the manual's commands, and check its generated pages and links
+[group("every change")]
+docs-check *arguments:
+    scripts/docs-check "$@"
+
+# Test real servers with real clients, beside etcd
+[group("every change")]
+e2e *arguments:
+    scripts/e2e "$@"
+
+# Compare the output and exit codes of mainstayctl and etcdctl
+[group("every change")]
+compat *arguments:
+    scripts/compat "$@"
+
+# Simulate new seeds, for example with --seconds 600
+[group("simulation")]
+sim *arguments:
+    scripts/sim "$@"
+
+# Check that the tests kill the mutants
+[group("simulation")]
+mutation *arguments:
+    scripts/mutation "$@"
+
+# Show which lines the simulator reaches
+[group("simulation")]
+coverage *arguments:
+    scripts/coverage "$@"
+
+# Test the simulator's timeline page in a headless browser
+[group("simulation")]
+timeline-check *arguments:
+    scripts/timeline-check "$@"
+
+# Inject faults into real clusters (needs root)
+[group("long checks")]
+jepsen *arguments:
+    scripts/jepsen "$@"
+
+# Fuzz the decoders and the ports of a member
+[group("long checks")]
+fuzz *arguments:
+    scripts/fuzz "$@"
+
+# Migrate a cluster from etcd under load, and check the history
+[group("long checks")]
+replace-etcd *arguments:
+    scripts/replace-etcd "$@"
+
+# Upgrade the previous release under a real kube-apiserver, and roll back
+[group("long checks")]
+upgrade-check *arguments:
+    scripts/upgrade-check "$@"
+
+# Test kubeadm and the Helm chart with real kubelets (needs root)
+[group("long checks")]
+kubeadm-check *arguments:
+    scripts/kubeadm-check "$@"
+
+# Run a kube-apiserver with 1,000 CRDs on a member of 256 MB (needs root)
+[group("long checks")]
+crd-check *arguments:
+    scripts/crd-check "$@"
+
+# Run an ARM64 member under QEMU
+[group("long checks")]
+arm-check *arguments:
+    scripts/arm-check "$@"
+
+# Measure the speed of Mainstay and etcd alternately
+[group("measurements")]
+bench *arguments:
+    scripts/bench "$@"
+
+# Find the largest loads that a member carries in 128 MB and 512 MB (needs root)
+[group("measurements")]
+capacity *arguments:
+    scripts/capacity "$@"
+
+# Measure the pause of a migration from etcd, and of the way back
+[group("measurements")]
+migration-pause *arguments:
+    scripts/migration-pause "$@"
+
+# Damage one of three members 200 times, and count the recoveries (needs root)
+[group("measurements")]
+repair-trials *arguments:
+    scripts/repair-trials "$@"
+
+# Build the Debian package, the image and the tarball
+[group("release")]
+package *arguments:
+    scripts/package "$@"
+
+# Test the packages under systemd (needs root)
+[group("release")]
+package-check *arguments:
+    scripts/package-check "$@"
+
+# Start a Kubernetes control plane on Mainstay
+[group("tools")]
+kubernetes *arguments:
+    scripts/kubernetes "$@"
+
+# Generate the table of the fields of Kubernetes' objects
+[group("tools")]
+kubernetes-fields *arguments:
+    scripts/kubernetes-fields "$@"
+
+# Build the etcd that the tests compare with, and print its folder
+[group("tools")]
+etcd *arguments:
+    scripts/etcd "$@"
