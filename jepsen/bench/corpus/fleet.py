@@ -146,6 +146,7 @@ def life(pod):
         return
     ip = f"10.{random.randrange(64, 90)}.{random.randrange(256)}.{random.randrange(2, 250)}"
     ids = {it["name"]: "containerd://" + digits(64) for it in spec["containers"]}
+    began = None
     for stage in range(4 if spec["restartPolicy"] == "Never" else 3):  # creating, running, ready, and for a Job completed
         began = began if stage > 1 else now()
         unready = {"reason": "ContainersNotReady", "message": f"containers with unready status: [{' '.join(ids)}]"}

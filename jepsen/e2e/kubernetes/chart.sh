@@ -29,7 +29,7 @@ helm get hooks a | kubectl create --dry-run=server --warnings-as-errors -f - >/d
 same "the hooks are valid and restricted" 0 $?
 before=$(certificates)
 echo 'flags: {quota-backend-bytes: 8000000000}' >values.yaml
-like "an upgrade" 'STATUS: deployed' "$(change --set members=5,tls.clients={shop} -f values.yaml)"
+like "an upgrade" 'STATUS: deployed' "$(change --set 'members=5,tls.clients={shop}' -f values.yaml)"
 same "it keeps the certificates" "${before:?}" "$(certificates)"
 like "a large number stays one" 'bytes=8000000000' "$(kubectl get statefulset a -o yaml)"
 same "an upgrade may not bootstrap" 0 "$(helm get hooks a | grep -c FOUNDER)"

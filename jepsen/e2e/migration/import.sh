@@ -85,7 +85,7 @@ crash; rm -r "$dir"/{data,wal}
 DIR=$dir/data WAL_DIR=$dir/wal PATH=$reference:$PATH sh -c "$restore" >restore.log 2>&1
 server=$etcd start 1 --wal-dir "$dir/wal"
 same "etcd has them after the return" 30 "$(e get k --prefix --keys-only | grep -c k)"
-[ "$(identity)" != "$before" ]; same "no old member could join that cluster" 0 $?
+same "no old member could join that cluster" new "$([ "$(identity)" = "$before" ] || echo new)"
 stop
 
 echo "== an etcd 3.5 whose database lists removed members"

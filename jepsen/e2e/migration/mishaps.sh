@@ -107,7 +107,7 @@ for program in "$etcd" "$server"; do
     same "${program##*/} serves a restored directory" "$expected" "$(state)"
     crash
 done
-test -e "$data/member/snap/db"; same "k0s and Talos see a member that has joined" 0 $?
+same "k0s and Talos see a member that has joined" yes "$([ -e "$data/member/snap/db" ] && echo yes)"
 like "check-config" 'missing.crt' "$("$server" check-config --{cert,key}-file=missing.crt \
     --{listen,advertise}-client-urls=https://127.0.0.1:1 2>&1)"
 verdict

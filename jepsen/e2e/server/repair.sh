@@ -61,7 +61,7 @@ running_member() {
     same "it keeps its id" "$old" "$(id_of 3)"
     soon "writes work again" '^OK$' c put other value
     like "the old store is kept" data.mdb "$(find m3.etcd/member/store/quarantine)"
-    same "and is not open" "" "$(ls -l "/proc/${pids[3]}/fd" | grep quarantine)"
+    same "and is not open" "" "$(find "/proc/${pids[3]}/fd" -lname '*quarantine*')"
 }
 
 crash_without_damage() {

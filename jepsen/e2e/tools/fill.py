@@ -1,6 +1,10 @@
 #!/usr/bin/env python3
 """Writes many keys quickly. Use: fill.py URL PREFIX KEYS VALUE_BYTES [KEYS_PER_TRANSACTION]"""
-import base64, json, os, sys, urllib.request
+import base64
+import json
+import os
+import sys
+import urllib.request
 
 url, prefix, keys, size, batch = *sys.argv[1:3], *map(int, (sys.argv[3:] + ["100"])[:3])
 text = lambda it: base64.b64encode(it).decode()

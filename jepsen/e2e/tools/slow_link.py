@@ -1,6 +1,10 @@
 #!/usr/bin/env python3
 """Relays connections at a limited rate. Use: slow_link.py HOST:PORT TARGET_HOST:PORT BYTES_PER_SECOND"""
-import contextlib, socket, sys, threading, time
+import contextlib
+import socket
+import sys
+import threading
+import time
 
 own, target = [(host, int(port)) for host, port in (it.split(":") for it in sys.argv[1:3])]
 

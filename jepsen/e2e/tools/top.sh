@@ -128,7 +128,7 @@ guarded_page() {
         mainstay_memory_rejected_recently \
         mainstay_leader_changes_recent mainstay_initial_members_absent mainstay_flag_info \
         mainstay_backup_last_timestamp_seconds mainstay_certificate_not_before_seconds mainstay_certificate_not_after_seconds; do
-        like "the metric $name" $'\n'"$name[ {]" "$got"
+        like "the metric $name" $'\n'"${name}[ {]" "$got"
     done
     { c user add root:x; c role add root; c user grant-role root root; c auth enable; } >/dev/null
     soon "with authentication, the page has no keys" 'prefixes are hidden' page "${trusted[@]}"

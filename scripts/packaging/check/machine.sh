@@ -30,7 +30,7 @@ boot() {
 # start_systemd ROOT PACKAGES: runs in the new namespaces with `set -e`. The kernel's settings are read-only there.
 start_systemd() {
     mount --bind "$1" "$1"
-    cd "$1"
+    cd "$1" || exit
     mount --mkdir --bind -o ro "$2" packages
     mount -t proc proc proc
     mount --bind -o ro proc/sys proc/sys
