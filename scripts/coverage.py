@@ -16,7 +16,9 @@ MODULES = {
     "frontend": "src/server/src/frontend/",
 }
 # Drivers of tests: not part of the server.
-LEFT_OUT = re.compile(r"/tests?/|tests?\.rs$|_tests\.rs$|script\.rs$|model\.rs$|/golden/|/fixtures/")
+LEFT_OUT = re.compile(
+    r"/tests?/|tests?\.rs$|_tests\.rs$|script\.rs$|model\.rs$|/golden/|/fixtures/"
+)
 
 
 def test_lines(path):

@@ -2,6 +2,7 @@
 
 Each thread has its own connection. Unlike Kubernetes' own clients, `call` never repeats a request, so a test sees every failure.
 """
+
 import base64
 import http.client
 import json
@@ -42,7 +43,9 @@ def call(method, path, body=None, kind="application/json", agent="harness"):
         _thread.connection = _connect()
     _thread.used = time.monotonic()
     try:
-        _thread.connection.request(method, path, body and json.dumps(body), {"Content-Type": kind, "User-Agent": agent})
+        _thread.connection.request(
+            method, path, body and json.dumps(body), {"Content-Type": kind, "User-Agent": agent}
+        )
         response = _thread.connection.getresponse()
         data = response.read()
         return response.status, json.loads(data) if data[:1] == b"{" else {"message": data.decode()}

@@ -17,7 +17,10 @@ archiver() {
     ${through:-} "$mainstayctl" --endpoints="${clients[$at]}" "${access[@]}" archive run --to "$archive" "${@:2}" >>"$dir/archiver$1.log" 2>&1 &
     pids[1$1]=$!
 }
-status() { c archive status --from "$archive" "$@"; echo "exit $?"; }
+status() {
+    c archive status --from "$archive" "$@"
+    echo "exit $?"
+}
 level() { soon "the archive is level" ' 0 revisions.*exit 0' status; }
 restore() { "$mainstayctl" archive restore --from "$archive" "$@"; }
 steady() { exec python3 "$here/steady.py" "${clients[1]}" "$@"; }

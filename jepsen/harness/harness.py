@@ -2,6 +2,7 @@
 
 A test runs as `TEST DIR`, where DIR has Mainstay's programs. scripts/e2e puts this folder on PYTHONPATH.
 """
+
 import atexit
 import base64
 import contextlib
@@ -18,7 +19,9 @@ import time
 import urllib.error
 import urllib.request
 
-server, ctl = (os.path.realpath(os.path.join(sys.argv[1], name)) for name in ("mainstay", "mainstayctl"))
+server, ctl = (
+    os.path.realpath(os.path.join(sys.argv[1], name)) for name in ("mainstay", "mainstayctl")
+)
 dir = tempfile.mkdtemp()
 _taken_ports = os.environ.get("TAKEN_PORTS", dir)
 broken = False
@@ -75,8 +78,23 @@ def member_command(port=None, scheme="http"):
     """Returns the command for a cluster of one member. A flag that is added overrides the same flag here."""
     port = port or free_port()
     client, peer = f"{scheme}://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
-    return [server, "--name", "a", "--data-dir", f"{dir}/{port}.etcd", "--listen-client-urls", client, "--advertise-client-urls", client,
-            "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", f"a={peer}"]
+    return [
+        server,
+        "--name",
+        "a",
+        "--data-dir",
+        f"{dir}/{port}.etcd",
+        "--listen-client-urls",
+        client,
+        "--advertise-client-urls",
+        client,
+        "--listen-peer-urls",
+        peer,
+        "--initial-advertise-peer-urls",
+        peer,
+        "--initial-cluster",
+        f"a={peer}",
+    ]
 
 
 def b64(value):
@@ -93,7 +111,11 @@ class Member:
         self.url = f"{scheme}://127.0.0.1:{self.port}"
         command = [*member_command(self.port, scheme), *flags]
         with open(f"{dir}/{self.port}.log", "w") as log:
-            self.process = subprocess.Popen([*through, *command], stdout=subprocess.DEVNULL, stderr=log if stderr is None else stderr)
+            self.process = subprocess.Popen(
+                [*through, *command],
+                stdout=subprocess.DEVNULL,
+                stderr=log if stderr is None else stderr,
+            )
         _processes.append(self.process)
         for _ in range(200):
             try:
@@ -101,7 +123,10 @@ class Member:
                 return
             except OSError as error:
                 # A member that requires passwords serves, too.
-                if isinstance(error, urllib.error.HTTPError) and b"user name is empty" in error.read():
+                if (
+                    isinstance(error, urllib.error.HTTPError)
+                    and b"user name is empty" in error.read()
+                ):
                     return
                 time.sleep(0.1)
         sys.exit("the member does not serve")
@@ -111,7 +136,11 @@ class Member:
         self.process.wait()
 
     def open(self, path, body, token="", timeout=30):
-        request = urllib.request.Request(f"{self.url}/v3/{path}", json.dumps(body).encode(), {"Authorization": token} if token else {})
+        request = urllib.request.Request(
+            f"{self.url}/v3/{path}",
+            json.dumps(body).encode(),
+            {"Authorization": token} if token else {},
+        )
         return urllib.request.urlopen(request, timeout=timeout, context=self.tls)
 
     def post(self, path, body, token="", timeout=30):

@@ -13,28 +13,51 @@ checks=0 failures=0 skipped=0
 # -- Checks
 
 # same WHAT EXPECTED GOT: the strings must be equal.
-same() { checks=$((checks + 1)); [ "$3" = "$2" ] || fail "$1" "$2" "$3"; }
+same() {
+    checks=$((checks + 1))
+    [ "$3" = "$2" ] || fail "$1" "$2" "$3"
+}
 # like WHAT REGEX GOT: an extended regular expression must match.
-like() { checks=$((checks + 1)); [[ $3 =~ $2 ]] || fail "$1" "~ $2" "$3"; }
+like() {
+    checks=$((checks + 1))
+    [[ $3 =~ $2 ]] || fail "$1" "~ $2" "$3"
+}
 # soon WHAT REGEX COMMAND…: the command's output must match within half a minute. $got is its last output.
 soon() {
-    local what=$1 regex=$2 end=$((SECONDS + 30)); shift 2
-    until got=$("$@" 2>&1); [[ $got =~ $regex ]] || [ $SECONDS -ge $end ]; do sleep 0.3; done
+    local what=$1 regex=$2 end=$((SECONDS + 30))
+    shift 2
+    until
+        got=$("$@" 2>&1)
+        [[ $got =~ $regex ]] || [ $SECONDS -ge $end ]
+    do sleep 0.3; done
     like "$what" "$regex" "$got"
 }
-fail() { failures=$((failures + 1)); printf 'FAILED: %s\n  expected: %q\n  got:      %q\n' "$1" "$2" "$3"; }
+fail() {
+    failures=$((failures + 1))
+    printf 'FAILED: %s\n  expected: %q\n  got:      %q\n' "$1" "$2" "$3"
+}
 # die WHAT: ends a test that cannot continue.
-die() { echo "FAILED: $1"; tail -n 3 "$dir"/*.log | cut -c1-400; exit 1; }
+die() {
+    echo "FAILED: $1"
+    tail -n 3 "$dir"/*.log | cut -c1-400
+    exit 1
+}
 # skip WHAT WHY
 skip() {
-    if [ -n "${NO_SKIP:-}" ]; then same "$1" "no skip" "a skip, because $2"; return 0; fi
+    if [ -n "${NO_SKIP:-}" ]; then
+        same "$1" "no skip" "a skip, because $2"
+        return 0
+    fi
     skipped=$((skipped + 1))
     printf '!!! SKIPPED: %s because %s\n' "$1" "$2"
 }
 # needs WHAT TOOL…: skips WHAT and returns an error if a tool is missing.
 needs() {
     local tool
-    for tool in "${@:2}"; do command -v "$tool" >/dev/null || { skip "$1" "$tool is not installed"; return 1; }; done
+    for tool in "${@:2}"; do command -v "$tool" >/dev/null || {
+        skip "$1" "$tool is not installed"
+        return 1
+    }; done
 }
 # verdict [NOTE]: prints the last line of a test, and returns its exit code.
 verdict() {
@@ -46,8 +69,12 @@ verdict() {
 lines() { printf '%s\n' "$@"; }
 # until_true SECONDS COMMAND…: repeats a command until it succeeds, for at most this many seconds.
 until_true() {
-    local end=$((SECONDS + $1)); shift
-    until "$@" >/dev/null 2>&1; do [ $SECONDS -lt $end ] || return 1; sleep 0.1; done
+    local end=$((SECONDS + $1))
+    shift
+    until "$@" >/dev/null 2>&1; do
+        [ $SECONDS -lt $end ] || return 1
+        sleep 0.1
+    done
 }
 
 # -- The test's environment
@@ -61,7 +88,8 @@ setup() {
     mainstayctl=$bin/mainstayctl mainstayutl=$bin/mainstayutl
     etcd=$reference/etcd etcdctl=${ETCDCTL:-$reference/etcdctl} etcdutl=$reference/etcdutl
     dir=$(mktemp -d) && cd "$dir" || exit 2
-    owner=$BASHPID; trap cleanup EXIT
+    owner=$BASHPID
+    trap cleanup EXIT
     export TAKEN_PORTS=${TAKEN_PORTS:-$dir/ports}
     mkdir -p "$TAKEN_PORTS"
 }
@@ -69,14 +97,22 @@ cleanup() {
     # NB: A subshell that is killed right after its start may still have the trap of its parent.
     [ "$BASHPID" = "$owner" ] || return
     exec 2>/dev/null
-    kill -KILL $(jobs -p); wait
+    kill -KILL $(jobs -p)
+    wait
     awk -v below="$dir/" 'index($2, below) == 1 { print $2 }' /proc/mounts | xargs -r umount --lazy
     if [ -n "${KEEP:-}" ]; then echo "kept $dir"; else rm -rf "$dir"; fi
 }
 # isolate: runs the test again with its own network and mounts. Call it right after `setup`.
 isolate() {
-    if [ -n "${ISOLATED:-}" ]; then ip link set lo up; return; fi
-    unshare --mount --net true 2>/dev/null || { skip "${script##*/}" "this user may not create namespaces"; verdict; exit; }
+    if [ -n "${ISOLATED:-}" ]; then
+        ip link set lo up
+        return
+    fi
+    unshare --mount --net true 2>/dev/null || {
+        skip "${script##*/}" "this user may not create namespaces"
+        verdict
+        exit
+    }
     ISOLATED=1 unshare --mount --net "$script" "$bin"
     exit
 }
@@ -147,10 +183,12 @@ spawn() {
 # launch ID FLAG…: starts $server and does not wait. A flag overrides the same flag of the harness. $through is a command that
 # runs the server.
 launch() {
-    local id=$1 name own; shift
+    local id=$1 name own
+    shift
     name=$(name_of "$id")
     reserve "$id"
-    if [ "$name" = "$id" ]; then own=(--initial-cluster "$name=${peers[$id]}" "$@")
+    if [ "$name" = "$id" ]; then
+        own=(--initial-cluster "$name=${peers[$id]}" "$@")
     else own=(${initial:+--initial-cluster "$initial"} "${cluster_flags[@]}" "$@"); fi
     clients[$id]=http://${clients[$id]#*://}
     [[ " ${own[*]} " != *" --cert-file "* && " ${own[*]} " != *" --auto-tls "* ]] || clients[$id]=https://${clients[$id]#*://}
@@ -168,9 +206,15 @@ ready() {
     "${announced[@]}"
 }
 # await ID…: ends the test unless these members get ready.
-await() { local id; for id; do ready "$id" || die "member $id does not serve"; done; }
+await() {
+    local id
+    for id; do ready "$id" || die "member $id does not serve"; done
+}
 # start ID FLAG…: starts a member, and waits until it serves.
-start() { launch "$@"; await "$1"; }
+start() {
+    launch "$@"
+    await "$1"
+}
 # cluster SIZE FLAG…: starts members 1 to SIZE, and waits until they serve. They keep the flags across restarts.
 cluster() {
     local id ids
@@ -185,7 +229,10 @@ alive() { kill -0 "${pids[${1:-$member}]}"; } 2>/dev/null
 # ended [ID]: waits for a member's end, and kills it after a minute. $code is its exit code (128 + N after the signal N).
 ended() {
     local id=${1:-$member}
-    until_true 60 eval '! alive "$id"' || { fail "member $id ends" "an end" "a running process"; kill -KILL "${pids[$id]}"; }
+    until_true 60 eval '! alive "$id"' || {
+        fail "member $id ends" "an end" "a running process"
+        kill -KILL "${pids[$id]}"
+    }
     wait "${pids[$id]}"
     code=$?
     # A killed process leaves the files of libfaketime behind, and they would stop a later process with the same pid.
@@ -194,7 +241,8 @@ ended() {
 } 2>/dev/null
 # stop_with SIGNAL [ID…]: signals all these members at once, and waits for their end.
 stop_with() {
-    local id signal=$1; shift
+    local id signal=$1
+    shift
     for id in "${@:-$member}"; do kill -"$signal" "${pids[$id]}"; done
     for id in "${@:-$member}"; do ended "$id"; done
 } 2>/dev/null
@@ -205,7 +253,11 @@ crash() { stop_with KILL "$@"; }
 rejects() {
     local member client peer pid
     launch rejected "${@:4}"
-    if ready || alive; then same "$1" "a rejection" "a running server"; crash; return; fi
+    if ready || alive; then
+        same "$1" "a rejection" "a running server"
+        crash
+        return
+    fi
     ended
     same "$1: exit code" "$2" "$code"
     like "$1" "$3" "$(cat "$dir/rejected.log")"
@@ -222,7 +274,8 @@ cases() {
         (
             dir=$dir/$name net=127.$block.$number spare_port=$(free_port) with_metrics=1 at=1
             mkdir "$dir" && cd "$dir" || exit 2
-            owner=$BASHPID; trap cleanup EXIT
+            owner=$BASHPID
+            trap cleanup EXIT
             "$name"
             verdict "$name"
         ) &
@@ -235,7 +288,8 @@ cases() {
 member_cert() { certs "$1" --subject /CN=member --names "IP:127.0.0.1,IP:$net.1,IP:$net.2,IP:$net.3" "${@:2}"; }
 # use_tls: lets a case use mutual TLS. $tls has the flags for its members.
 use_tls() {
-    certs; member_cert server
+    certs
+    member_cert server
     cp "$dir/server.crt" "$dir/peer.crt"
     scheme=https access=("--cacert=$dir/ca.crt" "--cert=$dir/client.crt" "--key=$dir/client.key")
     tls=(--cert-file "$dir/server.crt" --key-file "$dir/server.key" --trusted-ca-file "$dir/ca.crt" --client-cert-auth

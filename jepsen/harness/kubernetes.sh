@@ -19,7 +19,10 @@ kubernetes_programs=(kube-apiserver kube-controller-manager kube-scheduler kubea
 kubernetes_packages=(kubernetes-{server,client}=1.34.3) # of conda-forge; CI installs these
 member_flags=() apiserver_flags=() controllers_flags=() scheduler_flags=()
 
-needs_kubernetes() { needs "${script##*/}" "${kubernetes_programs[@]}" || { verdict; exit; }; }
+needs_kubernetes() { needs "${script##*/}" "${kubernetes_programs[@]}" || {
+    verdict
+    exit
+}; }
 
 # control_plane SIZE [PART…]: starts the store and these parts, and waits until they work.
 control_plane() {
@@ -89,21 +92,27 @@ start_part() {
             --requestheader-username-headers=X-Remote-User --requestheader-group-headers=X-Remote-Group \
             --requestheader-extra-headers-prefix=X-Remote-Extra- --service-account-issuer=https://kubernetes.default.svc.cluster.local \
             --service-account-key-file="$pki/sa.pub" --service-account-signing-key-file="$pki/sa.key" "${apiserver_flags[@]}"
-        works=(kubectl --request-timeout 5s get --raw /readyz) ;;
+        works=(kubectl --request-timeout 5s get --raw /readyz)
+        ;;
     controllers)
         spawn controllers ${through:-} kube-controller-manager --kubeconfig="$dir/controller-manager.conf" --secure-port=0 \
             --root-ca-file="$pki/ca.crt" --service-account-private-key-file="$pki/sa.key" --use-service-account-credentials \
             --cluster-signing-cert-file="$pki/ca.crt" --cluster-signing-key-file="$pki/ca.key" \
             --flex-volume-plugin-dir="$dir/flex" "${controllers_flags[@]}"
         # No pod can be created before the controllers have made this account.
-        works=(kubectl --request-timeout 5s get serviceaccount default) ;;
+        works=(kubectl --request-timeout 5s get serviceaccount default)
+        ;;
     scheduler)
         spawn scheduler ${through:-} kube-scheduler --kubeconfig="$dir/scheduler.conf" --secure-port=0 "${scheduler_flags[@]}"
-        works=(kubectl --request-timeout 5s -n kube-system get lease kube-scheduler) ;;
+        works=(kubectl --request-timeout 5s -n kube-system get lease kube-scheduler)
+        ;;
     *) die "a control plane has no part called $part" ;;
     esac
     # Each call of kubectl takes CPU time from the part that starts, hence the longer pause.
     until_true 180 eval '[ -n "$(dead_parts)" ] || "${works[@]}" || ! sleep 0.5' && [ -z "$(dead_parts)" ] || die "the $part did not start"
 }
 # dead_parts: prints the IDs of the members and other parts that have ended by themselves.
-dead_parts() { local id; for id in "${!pids[@]}"; do alive "$id" || echo "$id"; done; }
+dead_parts() {
+    local id
+    for id in "${!pids[@]}"; do alive "$id" || echo "$id"; done
+}

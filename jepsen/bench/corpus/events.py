@@ -1,4 +1,5 @@
 """Turns the output of `etcdctl watch -w json` into a corpus, up to the put of the key /end. See record.sh for the format."""
+
 import base64
 import json
 import struct
@@ -10,5 +11,7 @@ for line in sys.stdin:
         if key == b"/end":
             sys.exit()
         length = 0xFFFFFFFF if event.get("type") else len(value)
-        sys.stdout.buffer.write(struct.pack("<I", len(key)) + key + struct.pack("<I", length) + value)
+        sys.stdout.buffer.write(
+            struct.pack("<I", len(key)) + key + struct.pack("<I", length) + value
+        )
 sys.exit("the watch ended too early")

@@ -2,6 +2,7 @@
 
 Use: fleet.py NODES PODS
 """
+
 import queue
 import random
 import sys
@@ -33,7 +34,9 @@ def uuid():
 
 
 def now(precise=False):
-    return time.strftime("%FT%T", time.gmtime()) + (f".{time.time_ns() // 1000 % 10**6:06}Z" if precise else "Z")
+    return time.strftime("%FT%T", time.gmtime()) + (
+        f".{time.time_ns() // 1000 % 10**6:06}Z" if precise else "Z"
+    )
 
 
 def digest(image):
@@ -41,56 +44,146 @@ def digest(image):
 
 
 def container(name, image, secret, mounts, port):
-    env = dict(dice.choice([
-        (f"{word()}_{word()}_url", f"https://{word()}-{word()}.{word()}.svc.cluster.local:{dice.randrange(8000, 9000)}/v1"),
-        (f"{word()}_timeout_ms", str(dice.randrange(100, 30000))),
-        (f"{word()}_{word()}_enabled", dice.choice(["true", "false"])),
-        (f"{word()}_id", digits(24, dice)),
-    ]) for _ in range(dice.randrange(2, 25)))
+    env = dict(
+        dice.choice(
+            [
+                (
+                    f"{word()}_{word()}_url",
+                    f"https://{word()}-{word()}.{word()}.svc.cluster.local:{dice.randrange(8000, 9000)}/v1",
+                ),
+                (f"{word()}_timeout_ms", str(dice.randrange(100, 30000))),
+                (f"{word()}_{word()}_enabled", dice.choice(["true", "false"])),
+                (f"{word()}_id", digits(24, dice)),
+            ]
+        )
+        for _ in range(dice.randrange(2, 25))
+    )
     env = [{"name": key.upper(), "value": value} for key, value in env.items()]
-    env += [{"name": "POD_" + path.split(".")[1].upper(), "valueFrom": {"fieldRef": {"fieldPath": path}}}
-            for path in dice.sample(["metadata.name", "metadata.namespace", "status.podIP", "spec.nodeName"], dice.randrange(4))]
+    env += [
+        {
+            "name": "POD_" + path.split(".")[1].upper(),
+            "valueFrom": {"fieldRef": {"fieldPath": path}},
+        }
+        for path in dice.sample(
+            ["metadata.name", "metadata.namespace", "status.podIP", "spec.nodeName"],
+            dice.randrange(4),
+        )
+    ]
     if secret:
-        env.append({"name": "DB_PASSWORD", "valueFrom": {"secretKeyRef": {"name": secret, "key": "password"}}})
-    probes = {kind: {"initialDelaySeconds": dice.randrange(30), **dice.choice([
-        {"httpGet": {"path": f"/{word()}/health", "port": port}}, {"tcpSocket": {"port": port}}, {"exec": {"command": [f"/bin/{word()}", "check"]}},
-    ])} for kind in dice.sample(["livenessProbe", "readinessProbe", "startupProbe"], dice.randrange(4))}
-    hardened = {"allowPrivilegeEscalation": False, "readOnlyRootFilesystem": True, "capabilities": {"drop": ["ALL"]}}
-    return {"name": name, "image": image, "env": env, **probes, "securityContext": dice.choice([hardened, None]),
-            "args": [f"--{word()}-{word()}={dice.randrange(999)}" for _ in range(dice.randrange(6))],
-            "ports": [{"name": f"tcp-{port}", "containerPort": port}],
-            "resources": {"requests": {"cpu": f"{dice.randrange(1, 9) * 25}m", "memory": f"{64 << dice.randrange(4)}Mi"}, "limits": {"memory": "1Gi"}},
-            "volumeMounts": [{"name": mount, "mountPath": f"/var/{name}/{mount}"} for mount in mounts]}
+        env.append(
+            {
+                "name": "DB_PASSWORD",
+                "valueFrom": {"secretKeyRef": {"name": secret, "key": "password"}},
+            }
+        )
+    probes = {
+        kind: {
+            "initialDelaySeconds": dice.randrange(30),
+            **dice.choice(
+                [
+                    {"httpGet": {"path": f"/{word()}/health", "port": port}},
+                    {"tcpSocket": {"port": port}},
+                    {"exec": {"command": [f"/bin/{word()}", "check"]}},
+                ]
+            ),
+        }
+        for kind in dice.sample(
+            ["livenessProbe", "readinessProbe", "startupProbe"], dice.randrange(4)
+        )
+    }
+    hardened = {
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"]},
+    }
+    return {
+        "name": name,
+        "image": image,
+        "env": env,
+        **probes,
+        "securityContext": dice.choice([hardened, None]),
+        "args": [f"--{word()}-{word()}={dice.randrange(999)}" for _ in range(dice.randrange(6))],
+        "ports": [{"name": f"tcp-{port}", "containerPort": port}],
+        "resources": {
+            "requests": {
+                "cpu": f"{dice.randrange(1, 9) * 25}m",
+                "memory": f"{64 << dice.randrange(4)}Mi",
+            },
+            "limits": {"memory": "1Gi"},
+        },
+        "volumeMounts": [{"name": mount, "mountPath": f"/var/{name}/{mount}"} for mount in mounts],
+    }
 
 
 def workload(number, replicas):
     """Returns the objects of one application, each with its API group. The last one makes the pods."""
     kind = {3: "StatefulSet", 6: "Job"}.get(number % 7, "Deployment")
-    name, namespace, port = f"{word()}-{word()}-{number}", dice.choice(NAMESPACES), dice.randrange(3000, 9000)
+    name, namespace, port = (
+        f"{word()}-{word()}-{number}",
+        dice.choice(NAMESPACES),
+        dice.randrange(3000, 9000),
+    )
     selector = {"app.kubernetes.io/name": name}
-    labels = selector | {f"example.com/{word()}": word() for _ in range(dice.randrange(6))} | {"app.kubernetes.io/managed-by": "Helm"}
+    labels = (
+        selector
+        | {f"example.com/{word()}": word() for _ in range(dice.randrange(6))}
+        | {"app.kubernetes.io/managed-by": "Helm"}
+    )
     meta = {"name": name, "namespace": namespace, "labels": labels}
-    volumes = dice.sample([{"name": "config", "configMap": {"name": name}}, {"name": "tls", "secret": {"secretName": name}},
-                           {"name": "tmp", "emptyDir": {}}, {"name": "cache", "emptyDir": {"medium": "Memory"}}], dice.randrange(1, 5))
+    volumes = dice.sample(
+        [
+            {"name": "config", "configMap": {"name": name}},
+            {"name": "tls", "secret": {"secretName": name}},
+            {"name": "tmp", "emptyDir": {}},
+            {"name": "cache", "emptyDir": {"medium": "Memory"}},
+        ],
+        dice.randrange(1, 5),
+    )
     image = f"registry.example.com/{namespace}/{name}:1.{dice.randrange(40)}.{dice.randrange(9)}"
     containers = [container(name, image, name, [it["name"] for it in volumes], port)]
     containers += [it for it in SIDECARS if kind != "Job" and dice.random() < 0.3]
-    annotations = {"checksum/config": digits(64, dice)} | dice.choice([{}, {"prometheus.io/scrape": "true", "prometheus.io/port": str(port)}])
-    template = {"metadata": {"labels": labels, "annotations": annotations}, "spec": {
-        "containers": containers, "volumes": volumes, "restartPolicy": "Never" if kind == "Job" else "Always",
-        "securityContext": dice.choice([{}, {"runAsNonRoot": True, "fsGroup": 2000}]), "nodeSelector": {"kubernetes.io/os": "linux"}}}
+    annotations = {"checksum/config": digits(64, dice)} | dice.choice(
+        [{}, {"prometheus.io/scrape": "true", "prometheus.io/port": str(port)}]
+    )
+    template = {
+        "metadata": {"labels": labels, "annotations": annotations},
+        "spec": {
+            "containers": containers,
+            "volumes": volumes,
+            "restartPolicy": "Never" if kind == "Job" else "Always",
+            "securityContext": dice.choice([{}, {"runAsNonRoot": True, "fsGroup": 2000}]),
+            "nodeSelector": {"kubernetes.io/os": "linux"},
+        },
+    }
     spec = {"replicas": replicas, "selector": {"matchLabels": selector}, "template": template}
     if kind == "StatefulSet":
         spec |= {"serviceName": name, "podManagementPolicy": "Parallel"}
     if kind == "Job":
         spec = {"parallelism": replicas, "completions": replicas, "template": template}
-    settings = "".join(f"{word()}.{word()}: {dice.choice([word(), dice.randrange(9999)])}\n" for _ in range(dice.randrange(10, 150)))
+    settings = "".join(
+        f"{word()}.{word()}: {dice.choice([word(), dice.randrange(9999)])}\n"
+        for _ in range(dice.randrange(10, 150))
+    )
     service = {"selector": selector, "ports": [{"port": 80, "targetPort": port}]}
     return [
         ("/api/v1", {"kind": "ConfigMap", "metadata": meta, "data": {"app.yaml": settings}}),
-        ("/api/v1", {"kind": "Secret", "metadata": meta, "stringData": {"password": digits(32), "tls.key": digits(2400)}}),
-        *([] if kind == "Job" else [("/api/v1", {"kind": "Service", "metadata": meta, "spec": service})]),
-        ("/apis/batch/v1" if kind == "Job" else "/apis/apps/v1", {"kind": kind, "metadata": meta, "spec": spec}),
+        (
+            "/api/v1",
+            {
+                "kind": "Secret",
+                "metadata": meta,
+                "stringData": {"password": digits(32), "tls.key": digits(2400)},
+            },
+        ),
+        *(
+            []
+            if kind == "Job"
+            else [("/api/v1", {"kind": "Service", "metadata": meta, "spec": service})]
+        ),
+        (
+            "/apis/batch/v1" if kind == "Job" else "/apis/apps/v1",
+            {"kind": kind, "metadata": meta, "spec": spec},
+        ),
     ]
 
 
@@ -103,27 +196,77 @@ def apply(group, it):
 def register(number, images):
     ip, zone = f"10.1.{random.randrange(256)}.{number % 250 + 2}", f"west-1{'abc'[number % 3]}"
     name = f"ip-{ip.replace('.', '-')}.west-1.compute.internal"
-    room = {"cpu": "32", "memory": f"{129_600_000 + random.randrange(9999)}Ki", "pods": "110", "ephemeral-storage": "104845292Ki"}
-    labels = {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64", "topology.kubernetes.io/zone": zone,
-              "topology.kubernetes.io/region": "west-1", "node.kubernetes.io/instance-type": "m6.8xlarge"}
-    conditions = [{"type": kind, "status": str(kind == "Ready"), "reason": reason, "message": f"kubelet {message}",
-                   "lastHeartbeatTime": now(), "lastTransitionTime": now()} for kind, reason, message in (
-        ("MemoryPressure", "KubeletHasSufficientMemory", "has sufficient memory available"),
-        ("DiskPressure", "KubeletHasNoDiskPressure", "has no disk pressure"),
-        ("PIDPressure", "KubeletHasSufficientPID", "has sufficient PID available"),
-        ("Ready", "KubeletReady", "is posting ready status"))]
-    node = must("POST", "/api/v1/nodes?fieldManager=kubelet", {
-        "metadata": {"name": name, "labels": labels}, "spec": {"providerID": f"cloud:///{zone}/i-{digits(17)}"},
-        "status": {"capacity": room, "allocatable": room, "conditions": conditions, "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
-                   "addresses": [{"type": "InternalIP", "address": ip}, {"type": "Hostname", "address": name}],
-                   "nodeInfo": {"machineID": digits(32), "systemUUID": uuid(), "bootID": uuid(), "kernelVersion": "6.12.40",
-                                "osImage": "Debian GNU/Linux 13", "containerRuntimeVersion": "containerd://2.1.4",
-                                "kubeletVersion": "v1.34.3", "operatingSystem": "linux", "architecture": "amd64"},
-                   "images": [{"names": [digest(it), it], "sizeBytes": random.Random(it).randrange(10**7, 10**9)}
-                              for it in random.sample(images, min(25, len(images)))]}})
+    room = {
+        "cpu": "32",
+        "memory": f"{129_600_000 + random.randrange(9999)}Ki",
+        "pods": "110",
+        "ephemeral-storage": "104845292Ki",
+    }
+    labels = {
+        "kubernetes.io/hostname": name,
+        "kubernetes.io/os": "linux",
+        "kubernetes.io/arch": "amd64",
+        "topology.kubernetes.io/zone": zone,
+        "topology.kubernetes.io/region": "west-1",
+        "node.kubernetes.io/instance-type": "m6.8xlarge",
+    }
+    conditions = [
+        {
+            "type": kind,
+            "status": str(kind == "Ready"),
+            "reason": reason,
+            "message": f"kubelet {message}",
+            "lastHeartbeatTime": now(),
+            "lastTransitionTime": now(),
+        }
+        for kind, reason, message in (
+            ("MemoryPressure", "KubeletHasSufficientMemory", "has sufficient memory available"),
+            ("DiskPressure", "KubeletHasNoDiskPressure", "has no disk pressure"),
+            ("PIDPressure", "KubeletHasSufficientPID", "has sufficient PID available"),
+            ("Ready", "KubeletReady", "is posting ready status"),
+        )
+    ]
+    node = must(
+        "POST",
+        "/api/v1/nodes?fieldManager=kubelet",
+        {
+            "metadata": {"name": name, "labels": labels},
+            "spec": {"providerID": f"cloud:///{zone}/i-{digits(17)}"},
+            "status": {
+                "capacity": room,
+                "allocatable": room,
+                "conditions": conditions,
+                "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
+                "addresses": [
+                    {"type": "InternalIP", "address": ip},
+                    {"type": "Hostname", "address": name},
+                ],
+                "nodeInfo": {
+                    "machineID": digits(32),
+                    "systemUUID": uuid(),
+                    "bootID": uuid(),
+                    "kernelVersion": "6.12.40",
+                    "osImage": "Debian GNU/Linux 13",
+                    "containerRuntimeVersion": "containerd://2.1.4",
+                    "kubeletVersion": "v1.34.3",
+                    "operatingSystem": "linux",
+                    "architecture": "amd64",
+                },
+                "images": [
+                    {
+                        "names": [digest(it), it],
+                        "sizeBytes": random.Random(it).randrange(10**7, 10**9),
+                    }
+                    for it in random.sample(images, min(25, len(images)))
+                ],
+            },
+        },
+    )
     owner = {"apiVersion": "v1", "kind": "Node", "name": name, "uid": node["metadata"]["uid"]}
-    lease = {"metadata": {"name": name, "ownerReferences": [owner]},
-             "spec": {"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": now(True)}}
+    lease = {
+        "metadata": {"name": name, "ownerReferences": [owner]},
+        "spec": {"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": now(True)},
+    }
     leases[name], addresses[name] = must("POST", f"{LEASES}?fieldManager=kubelet", lease), ip
 
 
@@ -147,38 +290,112 @@ def life(pod):
     ip = f"10.{random.randrange(64, 90)}.{random.randrange(256)}.{random.randrange(2, 250)}"
     ids = {it["name"]: "containerd://" + digits(64) for it in spec["containers"]}
     began = None
-    for stage in range(4 if spec["restartPolicy"] == "Never" else 3):  # creating, running, ready, and for a Job completed
+    for stage in range(
+        4 if spec["restartPolicy"] == "Never" else 3
+    ):  # creating, running, ready, and for a Job completed
         began = began if stage > 1 else now()
-        unready = {"reason": "ContainersNotReady", "message": f"containers with unready status: [{' '.join(ids)}]"}
-        why = {0: unready, 3: {"reason": "PodCompleted"}}.get(stage, {"reason": None, "message": None})
-        changed = [{"PodReadyToStartContainers": False, "Initialized": True, "Ready": False, "ContainersReady": False},
-                   {"PodReadyToStartContainers": True}, {"Ready": True, "ContainersReady": True}, {"Ready": False, "ContainersReady": False}]
-        conditions = [{"type": kind, "status": str(holds), "lastTransitionTime": now(), **(why if kind.endswith("Ready") else {})}
-                      for kind, holds in changed[stage].items()]
+        unready = {
+            "reason": "ContainersNotReady",
+            "message": f"containers with unready status: [{' '.join(ids)}]",
+        }
+        why = {0: unready, 3: {"reason": "PodCompleted"}}.get(
+            stage, {"reason": None, "message": None}
+        )
+        changed = [
+            {
+                "PodReadyToStartContainers": False,
+                "Initialized": True,
+                "Ready": False,
+                "ContainersReady": False,
+            },
+            {"PodReadyToStartContainers": True},
+            {"Ready": True, "ContainersReady": True},
+            {"Ready": False, "ContainersReady": False},
+        ]
+        conditions = [
+            {
+                "type": kind,
+                "status": str(holds),
+                "lastTransitionTime": now(),
+                **(why if kind.endswith("Ready") else {}),
+            }
+            for kind, holds in changed[stage].items()
+        ]
         states = []
         for it in spec["containers"]:
-            ended = {"exitCode": 0, "reason": "Completed", "startedAt": began, "finishedAt": now(), "containerID": ids[it["name"]]}
-            state = {0: {"waiting": {"reason": "ContainerCreating"}}, 3: {"terminated": ended}}.get(stage, {"running": {"startedAt": began}})
-            states.append({"name": it["name"], "image": it["image"], "imageID": "", "ready": stage == 2, "started": stage in (1, 2),
-                           "restartCount": 0, "state": state, "volumeMounts": it["volumeMounts"]})
+            ended = {
+                "exitCode": 0,
+                "reason": "Completed",
+                "startedAt": began,
+                "finishedAt": now(),
+                "containerID": ids[it["name"]],
+            }
+            state = {0: {"waiting": {"reason": "ContainerCreating"}}, 3: {"terminated": ended}}.get(
+                stage, {"running": {"startedAt": began}}
+            )
+            states.append(
+                {
+                    "name": it["name"],
+                    "image": it["image"],
+                    "imageID": "",
+                    "ready": stage == 2,
+                    "started": stage in (1, 2),
+                    "restartCount": 0,
+                    "state": state,
+                    "volumeMounts": it["volumeMounts"],
+                }
+            )
             if stage:
-                states[-1] |= {"imageID": digest(it["image"]), "containerID": ids[it["name"]], "resources": it["resources"],
-                               "allocatedResources": it["resources"]["requests"]}
+                states[-1] |= {
+                    "imageID": digest(it["image"]),
+                    "containerID": ids[it["name"]],
+                    "resources": it["resources"],
+                    "allocatedResources": it["resources"]["requests"],
+                }
         status = {"conditions": conditions, "containerStatuses": states}
-        status |= [{"hostIP": host, "hostIPs": [{"ip": host}], "startTime": now()},
-                   {"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}]}, {}, {"phase": "Succeeded"}][stage]
-        code, answer = call("PATCH", f"{path}/pods/{meta['name']}/status?fieldManager=kubelet", {"status": status}, STRATEGIC)
+        status |= [
+            {"hostIP": host, "hostIPs": [{"ip": host}], "startTime": now()},
+            {"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}]},
+            {},
+            {"phase": "Succeeded"},
+        ][stage]
+        code, answer = call(
+            "PATCH",
+            f"{path}/pods/{meta['name']}/status?fieldManager=kubelet",
+            {"status": status},
+            STRATEGIC,
+        )
         assert code in (200, 404), answer
         if stage < 3:
             name, image = spec["containers"][0]["name"], spec["containers"][0]["image"]
-            reason, message = [("Pulled", f'Container image "{image}" already present on machine'),
-                               ("Created", f"Created container: {name}"), ("Started", f"Started container {name}")][stage]
-            about = {"kind": "Pod", "apiVersion": "v1", "fieldPath": f"spec.containers{{{name}}}",
-                     **{it: meta[it] for it in ("name", "namespace", "uid", "resourceVersion")}}
-            must("POST", f"{path}/events?fieldManager=kubelet", {
-                "metadata": {"name": f"{meta['name']}.{time.time_ns():x}"}, "involvedObject": about, "reason": reason, "message": message,
-                "count": 1, "type": "Normal", "source": {"component": "kubelet", "host": spec["nodeName"]}, "firstTimestamp": now(),
-                "lastTimestamp": now(), "reportingComponent": "kubelet", "reportingInstance": spec["nodeName"]})
+            reason, message = [
+                ("Pulled", f'Container image "{image}" already present on machine'),
+                ("Created", f"Created container: {name}"),
+                ("Started", f"Started container {name}"),
+            ][stage]
+            about = {
+                "kind": "Pod",
+                "apiVersion": "v1",
+                "fieldPath": f"spec.containers{{{name}}}",
+                **{it: meta[it] for it in ("name", "namespace", "uid", "resourceVersion")},
+            }
+            must(
+                "POST",
+                f"{path}/events?fieldManager=kubelet",
+                {
+                    "metadata": {"name": f"{meta['name']}.{time.time_ns():x}"},
+                    "involvedObject": about,
+                    "reason": reason,
+                    "message": message,
+                    "count": 1,
+                    "type": "Normal",
+                    "source": {"component": "kubelet", "host": spec["nodeName"]},
+                    "firstTimestamp": now(),
+                    "lastTimestamp": now(),
+                    "reportingComponent": "kubelet",
+                    "reportingInstance": spec["nodeName"],
+                },
+            )
         yield True
     started.append(meta["uid"])
 
@@ -197,7 +414,11 @@ def notice():
         for event in watch("/api/v1/pods", version):
             meta = event["object"]["metadata"]
             version, state = meta["resourceVersion"], (meta["uid"], "deletionTimestamp" in meta)
-            if state not in known and "nodeName" in event["object"]["spec"] and event["type"] != "DELETED":
+            if (
+                state not in known
+                and "nodeName" in event["object"]["spec"]
+                and event["type"] != "DELETED"
+            ):
                 known.add(state)
                 pod = life(event["object"])
                 work.put((time.time(), id(pod), pod))
@@ -206,12 +427,17 @@ def notice():
 def until_started(count):
     end = time.time() + 300
     while len(started) < count:
-        assert time.time() < end and all(it.is_alive() for it in threads), f"only {len(started)} of {count} pods have started"
+        assert time.time() < end and all(it.is_alive() for it in threads), (
+            f"only {len(started)} of {count} pods have started"
+        )
         time.sleep(0.1)
 
 
 nodes, pods = map(int, sys.argv[1:3])
-SIDECARS = [container(name, f"registry.example.com/infra/{name}:1.27.3", None, [], port) for name, port in (("proxy", 15090), ("logs", 2020))]
+SIDECARS = [
+    container(name, f"registry.example.com/infra/{name}:1.27.3", None, [], port)
+    for name, port in (("proxy", 15090), ("logs", 2020))
+]
 leases, addresses, started, work, workloads = {}, {}, [], queue.PriorityQueue(), []
 while pods:
     replicas = min(pods, dice.choice([2, 3, 5, 10, 20, 30, 50, 80, 120, 200]))
@@ -222,7 +448,9 @@ for namespace in NAMESPACES:
     must("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
 for number in range(nodes):
     register(number, [it["image"] for it in mains])
-threads = [threading.Thread(target=it, daemon=True) for it in (renew, notice, kubelet, kubelet, kubelet)]
+threads = [
+    threading.Thread(target=it, daemon=True) for it in (renew, notice, kubelet, kubelet, kubelet)
+]
 for thread in threads:
     thread.start()
 asked = 0
@@ -232,7 +460,11 @@ for number, (replicas, objects) in enumerate(workloads):
     for it in objects:
         apply(*it)
     asked += replicas
-    print(time.strftime("%T"), f"{number + 1} of {len(workloads)} workloads, {len(started)} pods", flush=True)
+    print(
+        time.strftime("%T"),
+        f"{number + 1} of {len(workloads)} workloads, {len(started)} pods",
+        flush=True,
+    )
 until_started(asked)
 for (replicas, objects), main in list(zip(workloads, mains))[::5]:
     if objects[-1][1]["kind"] == "Deployment":

@@ -1,4 +1,5 @@
 """Measures one round of lists. Each line has the arguments, the kind of list and its milliseconds, separated by tabs."""
+
 import os
 import random
 import sys
@@ -16,7 +17,12 @@ def write():
     """Keeps the store's revision ahead of the apiserver's cache of pods, as the heartbeats of nodes do."""
     try:
         while True:
-            must("PATCH", LEASES + "/busy", {"spec": {"holderIdentity": str(time.time())}}, MERGE_PATCH)
+            must(
+                "PATCH",
+                LEASES + "/busy",
+                {"spec": {"holderIdentity": str(time.time())}},
+                MERGE_PATCH,
+            )
             time.sleep(0.02)
     except OSError:
         # Without writes, the lists would be fast on any store.

@@ -116,7 +116,10 @@ while read -r path body; do
     number=$((number + 1))
     [ "$path" != "!" ] || continue
     reason=$(sed -n "$((number + 1))s/^! //p" <<<"$requests")
-    if [ -n "$reason" ]; then echo "not compared: $path $body ($reason)"; continue; fi
+    if [ -n "$reason" ]; then
+        echo "not compared: $path $body ($reason)"
+        continue
+    fi
     same "$path $body" "$(normal "$dir/theirs/$number" "$path")" "$(normal "$dir/ours/$number" "$path")"
 done <<<"$requests"
 verdict

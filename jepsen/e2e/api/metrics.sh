@@ -46,15 +46,20 @@ shape() {
 use_it() {
     local i watch
     for i in 1 2 3 4 5; do e put "key$i" "value$i" >/dev/null; done
-    e get --prefix key >/dev/null; e get key1 >/dev/null
-    e del key1 >/dev/null; e del nothing >/dev/null; e del --prefix key4 >/dev/null
+    e get --prefix key >/dev/null
+    e get key1 >/dev/null
+    e del key1 >/dev/null
+    e del nothing >/dev/null
+    e del --prefix key4 >/dev/null
     printf 'mod("key2") > "0"\n\nput key2 x\ndel key3\n\nget key3\n\n' | e txn >/dev/null
     e lease grant 60 >/dev/null
     e lease revoke 1 >/dev/null 2>&1
-    "$etcdctl" --endpoints "$client" watch --prefix --rev 1 key >/dev/null 2>&1 & watch=$!
+    "$etcdctl" --endpoints "$client" watch --prefix --rev 1 key >/dev/null 2>&1 &
+    watch=$!
     until_true 10 eval 'page | grep -q "^etcd_debugging_mvcc_watcher_total 1"'
     until_true 10 eval 'page | grep -q "^etcd_debugging_mvcc_events_total 9"'
-    kill -TERM $watch; wait $watch 2>/dev/null
+    kill -TERM $watch
+    wait $watch 2>/dev/null
     until_true 10 eval 'page | grep -q "^etcd_debugging_mvcc_watcher_total 0"'
     curl -s "$client/health" >/dev/null
     for path in livez readyz; do curl -s "$client/$path" >/dev/null; done
@@ -62,7 +67,8 @@ use_it() {
     e put key5 again >/dev/null
     e compaction 10 >/dev/null
     until_true 15 eval 'page | grep -q "^etcd_debugging_mvcc_db_compaction_last [1-9]"'
-    e snapshot save "$dir/backup" >/dev/null 2>&1; rm -f "$dir/backup"
+    e snapshot save "$dir/backup" >/dev/null 2>&1
+    rm -f "$dir/backup"
     post maintenance/hash '{}' >/dev/null
     post maintenance/alarm '{"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}' >/dev/null
 }
@@ -80,7 +86,10 @@ page >"$dir/ours"
 for api in watch lease-keepalive; do
     same "failures of the API $api" 1 "$(value "$dir/ours" "etcd_network_server_stream_failures_total{API=\"$api\",Type=\"receive\"}")"
 done
-for name in $wanted; do grep -q "^# TYPE $name " "$dir/ours" || fail "$name" "on the page" "not there"; checks=$((checks + 1)); done
+for name in $wanted; do
+    grep -q "^# TYPE $name " "$dir/ours" || fail "$name" "on the page" "not there"
+    checks=$((checks + 1))
+done
 same "puts" 7 "$(value "$dir/ours" etcd_mvcc_put_total)"
 same "deletes" 4 "$(value "$dir/ours" etcd_mvcc_delete_total)"
 same "transactions" 1 "$(value "$dir/ours" etcd_mvcc_txn_total)"

@@ -62,7 +62,11 @@ until_true 20 eval 'grep "updated cluster version" "$dir/pages.log" | grep "\"to
 
 echo "-- log lines"
 # logged NAME LINE…: all these messages must be in a server's log.
-logged() { local name=$1 line; shift; for line; do like "log: $line" "\"msg\":\"$line" "$(cat "$dir/$name.log")"; done; }
+logged() {
+    local name=$1 line
+    shift
+    for line; do like "log: $line" "\"msg\":\"$line" "$(cat "$dir/$name.log")"; done
+}
 stop
 like "log: elected leader" 'elected leader' "$(cat "$dir/pages.log")"
 logged pages 'starting an etcd server' 'Running: ' 'Initialize and start etcd server' 'configuring peer listeners' 'configuring client listeners' \
@@ -93,7 +97,8 @@ echo "-- pages for debugging"
 start debugging --enable-pprof --log-level debug
 like "/debug/vars" '"raft.status"' "$(page /debug/vars)"
 for path in /debug/requests /debug/pprof/ /debug/pprof/cmdline; do like "$path" ' 200$' "$(page "$path")"; done
-e put a b >/dev/null; e compaction 2 >/dev/null
+e put a b >/dev/null
+e compaction 2 >/dev/null
 until_true 10 grep 'storing new hash' "$dir/debugging.log"
 like "log: storing new hash" 'storing new hash' "$(cat "$dir/debugging.log")"
 stop

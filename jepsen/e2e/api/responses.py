@@ -15,8 +15,26 @@ import sys
 from urllib.parse import urlsplit
 
 # These differ between any two servers, or between two responses of one server.
-BLANK = {"member_id", "cluster_id", "raft_term", "ID", "leader", "token", "raftIndex", "raftAppliedIndex", "raftTerm",
-         "dbSize", "dbSizeInUse", "dbSizeQuota", "hash", "id", "Now", "name", "cmdline", "memstats"}
+BLANK = {
+    "member_id",
+    "cluster_id",
+    "raft_term",
+    "ID",
+    "leader",
+    "token",
+    "raftIndex",
+    "raftAppliedIndex",
+    "raftTerm",
+    "dbSize",
+    "dbSizeInUse",
+    "dbSizeQuota",
+    "hash",
+    "id",
+    "Now",
+    "name",
+    "cmdline",
+    "memstats",
+}
 IGNORED_HEADERS = {"date", "content-length", "transfer-encoding", "connection"}
 
 
@@ -29,7 +47,9 @@ def flat(value, place, out):
     elif isinstance(value, list):
         out[place or "."] = f"[{len(value)}]"
         # Members are in the order of their ids.
-        for number, inner in enumerate(sorted(value, key=lambda it: isinstance(it, dict) and it.get("isLearner", False))):
+        for number, inner in enumerate(
+            sorted(value, key=lambda it: isinstance(it, dict) and it.get("isLearner", False))
+        ):
             flat(inner, f"{place}[{number}]", out)
     else:
         out[place or "."] = plain(value) if isinstance(value, str) else value
@@ -38,7 +58,9 @@ def flat(value, place, out):
 def plain(text):
     """A string without ports and ids. The JSON library of etcd varies the kind and the number of blanks."""
     text = re.sub(r"(127\.0\.0\.1|localhost):\d+", r"\1:PORT", text)
-    return re.sub(r"[ \u00a0]+", " ", re.sub(r"\b[0-9a-f]{12,16}\b|\b\d{12,}\b", "ID", text)).rstrip(" ")
+    return re.sub(
+        r"[ \u00a0]+", " ", re.sub(r"\b[0-9a-f]{12,16}\b|\b\d{12,}\b", "ID", text)
+    ).rstrip(" ")
 
 
 class Server:
@@ -79,13 +101,17 @@ class Server:
         for name, value in reply.getheaders():
             if name.lower() not in IGNORED_HEADERS:
                 key = f"header {name.lower()}"
-                response[key] = f"{response[key]}, {plain(value)}" if key in response else plain(value)
+                response[key] = (
+                    f"{response[key]}, {plain(value)}" if key in response else plain(value)
+                )
         text = raw.decode(errors="replace")
         if reply.status == 301:
             # Programs of older releases of Go redirect with this status.
             response["status"], text = 307, text.replace("Moved Permanently", "Temporary Redirect")
         try:
-            values = [json.loads(part) for part in text.splitlines()] if lines else [json.loads(text)]
+            values = (
+                [json.loads(part) for part in text.splitlines()] if lines else [json.loads(text)]
+            )
         except ValueError:
             # The checks of a probe come in any order.
             text = "".join(sorted(text.splitlines(keepends=True))) if "[+]" in text else text
@@ -106,7 +132,9 @@ class Server:
         if "member" in value:
             self.names["{added}"] = value["member"]["ID"]
         elif "members" in value:
-            self.names.setdefault("{self}", next(member["ID"] for member in value["members"] if "name" in member))
+            self.names.setdefault(
+                "{self}", next(member["ID"] for member in value["members"] if "name" in member)
+            )
 
 
 def ask(requests, client, peer):
@@ -125,7 +153,13 @@ def compare(known, version, ours, theirs):
             versions, request, difference, reason = line.rstrip("\n").split("\t")
             if any(fnmatch.fnmatch(version, each) for each in versions.split()):
                 rows.append([re.compile(request), re.compile(difference), reason, 0])
-    pairs = list(zip(map(json.loads, open(ours, encoding="utf-8")), map(json.loads, open(theirs, encoding="utf-8")), strict=True))
+    pairs = list(
+        zip(
+            map(json.loads, open(ours, encoding="utf-8")),
+            map(json.loads, open(theirs, encoding="utf-8")),
+            strict=True,
+        )
+    )
     bad = 0
     for (line, mine), (other, yours) in pairs:
         assert line == other, f"the files belong to different requests: {line}, {other}"
@@ -138,12 +172,18 @@ def compare(known, version, ours, theirs):
                 row[3] += 1
             if not rows_here:
                 bad += 1
-                print(f"FAILED: {line[:150]}\n  {place}\n    expected: {yours.get(place)!r}\n    got:      {mine.get(place)!r}")
+                print(
+                    f"FAILED: {line[:150]}\n  {place}\n    expected: {yours.get(place)!r}\n    got:      {mine.get(place)!r}"
+                )
     for request, difference, reason, used in rows:
         if not used:
             bad += 1
-            print(f"FAILED: no response differs as responses.known says: {request.pattern} {difference.pattern} ({reason})")
-    print(f"{len(pairs)} requests, {bad} unexpected differences from etcd {version}, {sum(row[3] for row in rows)} known ones")
+            print(
+                f"FAILED: no response differs as responses.known says: {request.pattern} {difference.pattern} ({reason})"
+            )
+    print(
+        f"{len(pairs)} requests, {bad} unexpected differences from etcd {version}, {sum(row[3] for row in rows)} known ones"
+    )
     return bad == 0 and bool(pairs)
 
 

@@ -7,7 +7,8 @@ setup "$@"
 start single --serving-threads 8
 
 rejected() { # WHAT REGEX command…: exits non-zero and says so
-    local what=$1 regex=$2 out; shift 2
+    local what=$1 regex=$2 out
+    shift 2
     if out=$(e "$@" 2>&1); then fail "$what" "a rejection" "$out"; else like "$what" "$regex" "$out"; fi
 }
 b64() { printf %s "$1" | base64 -w0; }
@@ -17,7 +18,9 @@ p=smoke/$$-$RANDOM
 same "put" OK "$(e put $p/a 1)"
 first=$(revision)
 same "put --prev-kv" "$(lines OK $p/a 1)" "$(e put $p/a 2 --prev-kv)"
-e put $p/b 22 >/dev/null; e put $p/c 111 >/dev/null; printf 'from stdin' | e put $p/d >/dev/null
+e put $p/b 22 >/dev/null
+e put $p/c 111 >/dev/null
+printf 'from stdin' | e put $p/d >/dev/null
 same "get" "$(lines $p/a 2)" "$(e get $p/a)"
 same "get --print-value-only" 22 "$(e get $p/b --print-value-only)"
 same "get of nothing" "" "$(e get $p/none)"
@@ -67,24 +70,36 @@ put $p/t 3
 
 # Watches: first from a past revision with the previous value, then a prefix with its deletes as they happen.
 from=$(($(revision) + 1))
-e put $p/w/a 1 >/dev/null; e put $p/w/a 2 >/dev/null; e del $p/w/a >/dev/null
+e put $p/w/a 1 >/dev/null
+e put $p/w/a 2 >/dev/null
+e del $p/w/a >/dev/null
 # watched N ARGUMENT…: prints the first N lines of a watch, or what it has printed after 15 s.
 watched() {
-    local n=$1 out pid; shift
-    out=$(mktemp -p "$dir"); "$etcdctl" --endpoints "$client" watch "$@" >"$out" 2>/dev/null & pid=$!
+    local n=$1 out pid
+    shift
+    out=$(mktemp -p "$dir")
+    "$etcdctl" --endpoints "$client" watch "$@" >"$out" 2>/dev/null &
+    pid=$!
     has_lines() { [ "$(wc -l <"$out")" -ge "$n" ]; }
     until_true 15 has_lines
-    kill $pid; wait $pid 2>/dev/null
-    head -n "$n" "$out"; rm "$out"
+    kill $pid
+    wait $pid 2>/dev/null
+    head -n "$n" "$out"
+    rm "$out"
 }
 same "watch --rev --prev-kv" "$(lines PUT $p/w/a 1 PUT $p/w/a 1 $p/w/a 2 DELETE $p/w/a 2 $p/w/a "")" \
     "$(watched 13 $p/w/ --prefix --rev "$from" --prev-kv)"
 # etcdctl does not report when a watch has begun. So this repeats the writes until the watch has seen a put and a
 # delete.
-(while sleep 0.3; do e put $p/live/b 1; e put $p/other 1; e del $p/live/b; done >/dev/null 2>&1) &
+(while sleep 0.3; do
+    e put $p/live/b 1
+    e put $p/other 1
+    e del $p/live/b
+done >/dev/null 2>&1) &
 writer=$!
 same "watch --prefix" "$(lines PUT $p/live/b 1 DELETE $p/live/b)" "$(watched 7 $p/live/ --prefix | sed -n '/^PUT$/,$p' | head -5)"
-kill $writer; wait $writer 2>/dev/null
+kill $writer
+wait $writer 2>/dev/null
 
 granted=$(e lease grant 300)
 like "lease grant" '^lease [0-9a-f]+ granted with TTL\(300s\)$' "$granted"

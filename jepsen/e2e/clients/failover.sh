@@ -47,7 +47,10 @@ lines '#!/bin/sh' "touch '$dir/request'" "while [ -e '$dir/request' ]; do sleep 
 chmod +x "$KILL_ALL"
 spawn program timeout 180 "$@"
 while alive program; do
-    if until_true 1 test -e request; then kill_all; rm request; fi
+    if until_true 1 test -e request; then
+        kill_all
+        rm request
+    fi
 done
 ended program
 cat program.log

@@ -5,7 +5,10 @@ set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
 needs_kubernetes
-needs "the chart" helm promtool || { verdict; exit; }
+needs "the chart" helm promtool || {
+    verdict
+    exit
+}
 chart=$repository/scripts/chart
 all=(--set archive.url=s3://a/new,archive.secret=s,archive.expireSecret=e,auth.enabled=true
     --set restore.url=s3://a/old,restore.secret=s,networkPolicy.enabled=true)
@@ -47,7 +50,10 @@ archive.url=s3://a/old/ must differ
 END
 
 status() { kubectl patch "$1" --subresource status --type merge -p "status: $2" >/dev/null; }
-{ kubectl create serviceaccount default; kubectl run a-4 --image none; } >/dev/null 2>&1
+{
+    kubectl create serviceaccount default
+    kubectl run a-4 --image none
+} >/dev/null 2>&1
 status statefulset/a '{replicas: 5, readyReplicas: 3}'
 like "a broken last pod can be corrected" 'STATUS: deployed' "$(change --set image=b)"
 status pod/a-4 '{conditions: [{type: Ready, status: "True"}]}'

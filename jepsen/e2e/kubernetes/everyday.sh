@@ -14,7 +14,10 @@ keys() { c get --prefix --keys-only "$1" | grep "${2:-.}" | wc -l; }
 # eventually WHAT EXPECTED COMMAND…: like `soon`, with the time that controllers need on a busy machine.
 eventually() {
     local end=$((SECONDS + 120))
-    until got=$("${@:3}" 2>&1); [ "$got" = "$2" ] || [ $SECONDS -ge $end ]; do sleep 1; done
+    until
+        got=$("${@:3}" 2>&1)
+        [ "$got" = "$2" ] || [ $SECONDS -ge $end ]
+    do sleep 1; done
     same "$1" "$2" "$got"
 }
 

@@ -55,7 +55,13 @@ same "a rolling restart breaks no watch of the apiserver" "" "$(grep 'watch chan
 
 killed_leader() {
     local id
-    for _ in 1 2; do id=$(leader); crash "$id"; progress; start "$id"; progress; done
+    for _ in 1 2; do
+        id=$(leader)
+        crash "$id"
+        progress
+        start "$id"
+        progress
+    done
 }
 witnessed killed_leader
 survived "a killed leader"

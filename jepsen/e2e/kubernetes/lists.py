@@ -1,4 +1,5 @@
 """Lists, watches and conflicts of a custom resource, as the apiserver promises them. everyday.sh runs this."""
+
 import itertools
 import time
 
@@ -9,7 +10,12 @@ PATH = "/apis/example.com/v1/namespaces/shop/things"
 
 
 def thing(name, spec):
-    return {"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": name}, "spec": spec}
+    return {
+        "apiVersion": "example.com/v1",
+        "kind": "Thing",
+        "metadata": {"name": name},
+        "spec": spec,
+    }
 
 
 def names(objects):
@@ -63,10 +69,17 @@ version, then, listed = before_compaction(exact)
 check("a list at an exact version", names(listed) == names(then))
 
 must("PUT", PATH + "/t000", {**made[0], "spec": 1})
-check("an update of an old version is a conflict", call("PUT", PATH + "/t000", {**made[0], "spec": 2})[0] == 409)
+check(
+    "an update of an old version is a conflict",
+    call("PUT", PATH + "/t000", {**made[0], "spec": 2})[0] == 409,
+)
 check("a version of the future times out", call("GET", at(99999999, "NotOlderThan"))[0] == 504)
 status, response = call("POST", PATH, thing("huge", "x" * 1_700_000))
-check("an object over the store's limit is rejected", "request is too large" in response.get("message", ""), f"({status})")
+check(
+    "an object over the store's limit is rejected",
+    "request is too large" in response.get("message", ""),
+    f"({status})",
+)
 
 deadline = time.monotonic() + 120
 while (status := call("GET", at(version))[0]) == 200 and time.monotonic() < deadline:

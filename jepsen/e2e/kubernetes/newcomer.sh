@@ -13,7 +13,10 @@ begin() {
     spawn trial env --default-signal=INT setsid "$repository/scripts/kubernetes" "${@:2}"
     until_true 300 eval 'grep -q "$text" trial.log || ! alive trial' && alive trial || die "the script prints «$text»"
 }
-ctrl_c() { kill -INT -- -"$pid"; ended trial; }
+ctrl_c() {
+    kill -INT -- -"$pid"
+    ended trial
+}
 # running [REGEX]: prints the processes of the trial.
 running() { grep -lszE -- "${1:-}$TMPDIR/mainstay-kubernetes[.]" /proc/[0-9]*/cmdline | cut -d/ -f3; }
 
@@ -27,17 +30,26 @@ begin "Ctrl-C stops"
 sed -n '/^  [.] /,/--keys-only/p' trial.log >advice
 like "the printed commands work" "deployment.apps/web created" "$(bash -e advice 2>&1)"
 soon "mainstayctl sees the pods" "(/registry/pods/default/web-.*){3}" bash -c "$(grep -v kubectl advice)"
-same "the printed KUBECONFIG works" ok "$(eval "$(grep 'export KUBECONFIG' trial.log)"; KUBECACHEDIR=cache kubectl get --raw /readyz)"
+same "the printed KUBECONFIG works" ok "$(
+    eval "$(grep 'export KUBECONFIG' trial.log)"
+    KUBECACHEDIR=cache kubectl get --raw /readyz
+)"
 same "four processes run" 4 "$(running | wc -l)"
 ctrl_c
 same "Ctrl-C: exit code" 0 "$code"
-same "Ctrl-C leaves no process and no file" "" "$(running; ls tmp)"
+same "Ctrl-C leaves no process and no file" "" "$(
+    running
+    ls tmp
+)"
 
 begin "Starting kube-apiserver" 3
 ctrl_c
 same "Ctrl-C during the start: exit code" 0 "$code"
 like "Ctrl-C during the start: message" "have stopped" "$(cat trial.log)"
-same "Ctrl-C during the start leaves no process and no file" "" "$(running; ls tmp)"
+same "Ctrl-C during the start leaves no process and no file" "" "$(
+    running
+    ls tmp
+)"
 
 begin "Starting kube-apiserver"
 until_true 30 eval '[ -n "$(running --etcd-cafile=)" ]'

@@ -31,7 +31,8 @@ kubectl apply -f "$here/objects/cluster.yaml" >/dev/null && kubectl wait --for c
 printf '{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s%s"}}' {1..110} | k create -f - >/dev/null
 kubectl create deployment other --image other:1 --replicas 2 >/dev/null
 kubectl create deployment front --image front:1 >/dev/null
-kubectl create deployment kept --image kept:1 >/dev/null; kubectl create secret generic taken >/dev/null
+kubectl create deployment kept --image kept:1 >/dev/null
+kubectl create secret generic taken >/dev/null
 soon "the controllers make pods" '^4$' eval 'k get pods -o name | wc -l'
 soon "the claims are bound" '^Bound Bound$' k get pvc -o 'jsonpath={.items[*].status.phase}'
 
@@ -71,7 +72,9 @@ inside=$(uids -n shop $kinds) others=$(uids deployments,replicasets,pods) intact
 kubectl delete clusterrolebinding revoked >/dev/null
 kubectl delete namespace shop --wait=false >/dev/null
 kubectl delete deployment other >/dev/null
-kubectl delete pods -l app=kept >/dev/null; kubectl delete secret taken >/dev/null; kubectl create secret generic taken >/dev/null
+kubectl delete pods -l app=kept >/dev/null
+kubectl delete secret taken >/dev/null
+kubectl create secret generic taken >/dev/null
 kubectl delete deployment front --cascade=foreground --timeout 60s >/dev/null
 soon "the namespace loses its secrets" '^0$' eval 'k get secrets -o name | wc -l'
 soon "the deletion has reached the custom resource" 'Z$' k get thing first -o 'jsonpath={.metadata.deletionTimestamp}'
@@ -88,23 +91,33 @@ like "without a terminal, it needs --yes" 'put back +StatefulSet +shop/db.*nothi
 like "at a terminal, it asks" 'Put back [0-9]+ objects\? .y/N.*nothing was changed' \
     "$(echo n | script -qec "'$mainstayctl' undelete --namespace shop" /dev/null)"
 # A namespace is created again while the question is open. It has another prefix, so that no controller interferes.
-answer_late() { until_true 30 grep -q 'y/N' late.out; c put /elsewhere/namespaces/late "$(late 2 '')" >/dev/null; echo y; }
+answer_late() {
+    until_true 30 grep -q 'y/N' late.out
+    c put /elsewhere/namespaces/late "$(late 2 '')" >/dev/null
+    echo y
+}
 late() { echo '{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"late","uid":"'"$1\"$2"'}}'; }
 for mark in '' ',"deletionTimestamp":"2030-01-01T00:00:00Z"'; do c put /elsewhere/namespaces/late "$(late 1 "$mark")" >/dev/null; done
 answer_late | script -qec "'$mainstayctl' undelete --namespace late /elsewhere" /dev/null >late.out
-like "an outdated plan is not carried out" 'plan is outdated.*"uid":"2"' "$(cat late.out; c get /elsewhere/namespaces/late)"
+like "an outdated plan is not carried out" 'plan is outdated.*"uid":"2"' "$(
+    cat late.out
+    c get /elsewhere/namespaces/late
+)"
 same "nothing was written yet" 0 "$(k get secrets -o name | wc -l)"
 
 # -- Putting back
 
-c undelete --namespace shop --yes >shop.out 2>&1 & shop=$!
-c undelete /registry/deployments/default/front --yes >front.out 2>&1; code=$?
+c undelete --namespace shop --yes >shop.out 2>&1 &
+shop=$!
+c undelete /registry/deployments/default/front --yes >front.out 2>&1
+code=$?
 same "after a deletion in the foreground, an object stays with its dependents" "0 Put back 3 objects." "$code $(tail -n 1 front.out)"
 c undelete --namespace default --at "$intact" --overwrite --yes >default.out 2>&1
 like "objects come back in a namespace that exists" 'put back +Deployment +default/other' "$(cat default.out)"
 like "a replaced pod stays deleted" 'skip +Pod +default/kept[^ ]* +its controller exists' "$(cat default.out)"
 like "a new object is never overwritten" 'leave out +Secret +default/taken +a new object has its name' "$(cat default.out)"
-wait $shop; code=$?
+wait $shop
+code=$?
 same "the namespace comes back: $(tail -n 5 shop.out)" 0 $code
 like "a deletion that is going on is stopped" 'The deletion has stopped.*overwrite +Thing +shop/first' "$(cat shop.out)"
 like "events are left out" 'Events and other expiring objects, which are not put back: [1-9]' "$(cat shop.out)"
@@ -118,13 +131,16 @@ like "a repetition changes nothing" 'No object of revision [0-9]+ is missing' "$
 
 # The next two commands run at the same time, because each waits for its check.
 k delete thing first --wait=false >/dev/null
-c undelete /registry/example.com/things/shop/first >thing.out 2>&1 & thing=$!
+c undelete /registry/example.com/things/shop/first >thing.out 2>&1 &
+thing=$!
 # The Job is finished and has no time to live, so its controller deletes it each time.
 kubectl apply -f "$here/objects/job.yaml" >/dev/null
 soon "the job is gone" NotFound kubectl get job brief
-c undelete /registry/jobs/default/brief >job.out 2>&1; code=$?
+c undelete /registry/jobs/default/brief >job.out 2>&1
+code=$?
 like "the command fails if an object does not stay" '^1 .*Job default/brief: Kubernetes has deleted it again' "$code $(cat job.out)"
-wait $thing; code=$?
+wait $thing
+code=$?
 same "the deletion of one object is stopped" "0 " "$code $(k get thing first -o 'jsonpath={.metadata.deletionTimestamp}')"
 
 # This time the deletion ends, and the history is compacted, so only the archive has the objects.
@@ -136,7 +152,8 @@ kubectl delete namespace shop --timeout 90s >/dev/null
 c put marker after >/dev/null
 c compaction "$(revision)" >/dev/null
 like "compacted history is named" 'no recent deletion.*--archive' "$(c undelete --namespace shop --yes 2>&1)"
-c undelete --namespace shop --archive "file://$dir/archive" --yes >shop.out 2>&1; code=$?
+c undelete --namespace shop --archive "file://$dir/archive" --yes >shop.out 2>&1
+code=$?
 same "the namespace comes back from an archive: $(tail -n 5 shop.out)" 0 $code
 sleep "${STAY:-0}"
 same "every object from the archive has its old UID" "$inside" "$(uids -n shop $kinds)"

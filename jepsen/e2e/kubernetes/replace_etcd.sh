@@ -28,7 +28,8 @@ to_mainstay() {
     for n in $ids; do
         soon "the advice for m$n" "Replace m$n next" advice "m$n"
         [ "$n" != 3 ] || soon "the last etcd has exited, and nothing else" '^3$' dead_parts
-        crash "$n"; launch "$n"
+        crash "$n"
+        launch "$n"
         writes_go_on "after m$n is replaced"
     done
     soon "the end" "The replacement is complete" advice
@@ -46,7 +47,8 @@ to_etcd() {
     done
     crash $ids
     for n in $ids; do
-        rm -r "m$n.etcd"; mv "m$n.new" "m$n.etcd"
+        rm -r "m$n.etcd"
+        mv "m$n.new" "m$n.etcd"
         server=$old/etcd launch "$n"
     done
     await $ids
@@ -72,7 +74,8 @@ for release in ${FROM:-3.5 3.7}; do
         slowest=$(grep -oP 'slowest took \K[0-9.]+' timer.log)
         echo "the slowest request on the way in took $slowest s"
         same "controllers would keep their leases" true "$(jq -n "$slowest < 10")"
-        to_etcd; to_mainstay
+        to_etcd
+        to_mainstay
         stop witness
         grep -v '^ack' witness.log | tail -n 4 | cut -c1-200
         same "nothing is lost" 0 "$code"

@@ -10,6 +10,7 @@ Each writer creates a config map, updates it, and deletes every second one. Thes
 A failed write may or may not have happened, so the writer leaves that object alone. Each line of the output starts with `ack`,
 `failed` (a request, or the watch), `WRONG` (a broken promise) or `summary`. The exit code is 1 if a promise is broken.
 """
+
 import http.client
 import itertools
 import signal
@@ -81,8 +82,13 @@ def write(kind, name, method, path, body=None):
     acknowledged.append((version, kind, name))
     say("ack", kind, name, version)
     if listed := request("GET", f"{PATH}?fieldSelector=metadata.name={name}"):
-        is_current = versions(listed).get(name) == version and version_of(listed) >= (version or last + 1)
-        require(is_current, f"a list at {version_of(listed)} has {versions(listed)} after {kind} {name} at {version}")
+        is_current = versions(listed).get(name) == version and version_of(listed) >= (
+            version or last + 1
+        )
+        require(
+            is_current,
+            f"a list at {version_of(listed)} has {versions(listed)} after {kind} {name} at {version}",
+        )
     return response
 
 
@@ -112,8 +118,14 @@ def follow(version):
                         watched.update(versions(listed))
                     raise OSError(it["message"])
                 name = it["metadata"]["name"]
-                require(version_of(it) > version, f"the watch has {kind} {name} at {version_of(it)} after {version}")
-                require((kind == "ADDED") != (name in watched), f"the watch has {kind} {name} out of turn")
+                require(
+                    version_of(it) > version,
+                    f"the watch has {kind} {name} at {version_of(it)} after {version}",
+                )
+                require(
+                    (kind == "ADDED") != (name in watched),
+                    f"the watch has {kind} {name} out of turn",
+                )
                 version = watched[name] = version_of(it)
                 if kind == "DELETED":
                     del watched[name]
@@ -130,17 +142,29 @@ def check_the_end():
     deadline = time.monotonic() + 60
     while dict(watched) != final and time.monotonic() < deadline:
         time.sleep(0.1)
-    require(watched == final, "the watch and the final list differ in", set(watched.items()) ^ set(final.items()))
+    require(
+        watched == final,
+        "the watch and the final list differ in",
+        set(watched.items()) ^ set(final.items()),
+    )
     seen = set(events)
     for version, kind, name in acknowledged:
         # The comparison with the final list covers a deletion that may lie in a gap.
         is_excused = any(version is None or version in gap for gap in gaps)
-        require((version, kind, name) in seen or is_excused, f"the watch missed {kind} {name} at {version}")
+        require(
+            (version, kind, name) in seen or is_excused,
+            f"the watch missed {kind} {name} at {version}",
+        )
     for name, version in expected.items():
         # A list comes from the apiserver's cache, but this request goes to the store.
         status, it = call("GET", f"{PATH}/{name}")
-        stored = {200: lambda: version_of(it), 404: lambda: None}.get(status, lambda: f"the status {status}")()
-        require(stored == version == final.get(name), f"{name} is lost or changed: acknowledged {version}, stored {stored}")
+        stored = {200: lambda: version_of(it), 404: lambda: None}.get(
+            status, lambda: f"the status {status}"
+        )()
+        require(
+            stored == version == final.get(name),
+            f"{name} is lost or changed: acknowledged {version}, stored {stored}",
+        )
 
 
 signal.signal(signal.SIGTERM, lambda *_: ending.set())
@@ -151,6 +175,8 @@ threading.Thread(target=follow, args=[version_of(first)], daemon=True).start()
 with ThreadPoolExecutor(WRITERS) as pool:
     list(pool.map(writer, range(WRITERS)))
 check_the_end()
-say(f"summary: {len(acknowledged)} writes acknowledged, {len(events)} events, {len(times)} requests, {len(failures)} failed,",
-    f"the slowest took {max(times):.1f} s, {len(errors)} wrong")
+say(
+    f"summary: {len(acknowledged)} writes acknowledged, {len(events)} events, {len(times)} requests, {len(failures)} failed,",
+    f"the slowest took {max(times):.1f} s, {len(errors)} wrong",
+)
 sys.exit(bool(errors))

@@ -24,7 +24,12 @@ def key(number):
 
 
 def put(number, word):
-    return {"request_put": {"key": key(number), "value": b64(f"{word} value of key {number}: {'x' * 40}")}}
+    return {
+        "request_put": {
+            "key": key(number),
+            "value": b64(f"{word} value of key {number}: {'x' * 40}"),
+        }
+    }
 
 
 def delete(number):
@@ -36,7 +41,9 @@ class Store:
         self.connection = http.client.HTTPConnection(urlparse(url).netloc, timeout=60)
 
     def ask(self, path, request):
-        self.connection.request("POST", path, json.dumps(request), {"Content-Type": "application/json"})
+        self.connection.request(
+            "POST", path, json.dumps(request), {"Content-Type": "application/json"}
+        )
         response = self.connection.getresponse()
         body = response.read()
         if response.status != 200:

@@ -16,20 +16,28 @@ facts() {
     e "$@" member list
     e "$@" alarm list
     e "$@" endpoint hashkv | sed 's/^[^,]*, //'
-    e "$@" user list; e "$@" role get reader
+    e "$@" user list
+    e "$@" role get reader
 }
 
 echo "== a member with everything"
 server=$etcd start 1
 for i in {1..40}; do e put "key/$((i % 15))" "value $i"; done >/dev/null
-e del key/3 >/dev/null; e del key/4 >/dev/null; e compaction 20 >/dev/null
+e del key/3 >/dev/null
+e del key/4 >/dev/null
+e compaction 20 >/dev/null
 e put key/3 again >/dev/null
 e lease grant 600 >/dev/null
-lease=$(e lease list | tail -1); e put --lease="$lease" leased x >/dev/null
+lease=$(e lease list | tail -1)
+e put --lease="$lease" leased x >/dev/null
 old=30
-e user add root:secret >/dev/null; e role add root >/dev/null; e user grant-role root root >/dev/null
-e role add reader >/dev/null; e role grant-permission reader read key/ --prefix >/dev/null
-e user add anna:pw >/dev/null; e user grant-role anna reader >/dev/null
+e user add root:secret >/dev/null
+e role add root >/dev/null
+e user grant-role root root >/dev/null
+e role add reader >/dev/null
+e role grant-permission reader read key/ --prefix >/dev/null
+e user add anna:pw >/dev/null
+e user grant-role anna reader >/dev/null
 e auth enable >/dev/null
 root=(--user root:secret)
 before=$(facts "${root[@]}")
@@ -38,11 +46,13 @@ stop
 (cd "$dir/data" && find . -type f -exec sha256sum {} +) >"$dir/sums"
 like "the import" 'the data is converted' "$(import)"
 same "it changes no file of etcd" "" "$(env -C "$dir/data" sha256sum --quiet -c "$dir/sums" 2>&1)"
-start 1; stop
+start 1
+stop
 like "the log names the way back" 'return-to-etcd' "$(cat "$dir/m1.log")"
 like "a second import has nothing to do" 'belongs to Mainstay already' "$(import)"
 for flag in --force-new-cluster=false --force-new-cluster; do
-    server=$etcd launch 1 "$flag"; ended
+    server=$etcd launch 1 "$flag"
+    ended
     like "etcd $flag does not start" '^(1|2)$' "$code"
 done
 start 1
@@ -53,20 +63,26 @@ revision=$(e "${root[@]}" get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')
 e "${root[@]}" put new x >/dev/null
 same "the revision continues" $((revision + 1)) "$(e "${root[@]}" get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')"
 like "a watch from an old revision" 'PUT.*value 39' "$(timeout 3 "$etcdctl" --endpoints "$client" "${root[@]}" watch key/ --prefix --rev=$old 2>&1 | tr '\n' ' ')"
-crash; start 1
+crash
+start 1
 like "a write outlives kill -9" 'new' "$(e "${root[@]}" get new)"
 
 echo "== the barrier"
 stop
 rm -rf "$dir/data/member/wal" "$dir/data/member/snap"
-start 1; stop
+start 1
+stop
 like "it is put back when etcd's files are gone" '\.wal' "$(ls "$dir/data/member/wal")"
-server=$etcd launch 1; ended
+server=$etcd launch 1
+ended
 like "etcd rejects it alone" '^(1|2)$' "$code"
 rm -rf "$dir/data/member/wal"/* "$dir/data/member/snap"
-server=$etcd launch 1; until_true 30 eval 'ls "$dir/data/member/wal"/*.wal || ! alive'; crash
+server=$etcd launch 1
+until_true 30 eval 'ls "$dir/data/member/wal"/*.wal || ! alive'
+crash
 if ls "$dir/data/member/wal"/*.wal >/dev/null 2>&1; then
-    launch 1; ended
+    launch 1
+    ended
     like "Mainstay does not start after etcd has run" 'files of etcd have changed' "$(tail -3 "$dir/m1.log")"
 else skip "the start after etcd has run" "etcd did not start without its log"; fi
 
@@ -81,7 +97,8 @@ same "every acknowledged write is there" 30 "$(e get k --prefix --keys-only | gr
 identity() { e get k -w json | jq .header.cluster_id; }
 before=$(identity)
 restore=$(c return-to-etcd final.db --etcd-version=3.7 2>&1 | grep etcdutl)
-crash; rm -r "$dir"/{data,wal}
+crash
+rm -r "$dir"/{data,wal}
 DIR=$dir/data WAL_DIR=$dir/wal PATH=$reference:$PATH sh -c "$restore" >restore.log 2>&1
 server=$etcd start 1 --wal-dir "$dir/wal"
 same "etcd has them after the return" 30 "$(e get k --prefix --keys-only | grep -c k)"
@@ -92,8 +109,10 @@ echo "== an etcd 3.5 whose database lists removed members"
 old=$("$repository/scripts/etcd" 3.5)/etcd
 server=$old cluster 3
 e put k v >/dev/null
-sleep 0.5; crash 1 2 3
-server=$old start 1 --force-new-cluster; stop
+sleep 0.5
+crash 1 2 3
+server=$old start 1 --force-new-cluster
+stop
 start 1
 same "it serves alone" "v 1" "$(e get k --print-value-only) $(e member list | wc -l)"
 stop

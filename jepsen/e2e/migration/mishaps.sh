@@ -20,11 +20,16 @@ serves() {
     same "$1: a write" OK "$(e put last "$1")"
     expected=$(state)
 }
-etcd_serves() { server=$etcd start 1; serves "etcd after $1"; crash; }
+etcd_serves() {
+    server=$etcd start 1
+    serves "etcd after $1"
+    crash
+}
 fill_disk() { fallocate -l $(($(df -B1 --output=avail disk | tail -1) - 4096)) disk/filler; }
 # start_fails WHAT REGEX FLAG…
 start_fails() {
-    launch 1 "${@:3}"; ended
+    launch 1 "${@:3}"
+    ended
     like "$1" "$2" "$(cat m1.log)"
     same "$1: Bitnami's script would keep the data" "" \
         "$(grep -E '"level":"fatal"|permanently removed|ID mismatch' m1.log)"
@@ -38,7 +43,9 @@ python3 "$here/fill.py" "$client" 5000 >/dev/null
 expected=$(state)
 unchanged='not ready: .*etcd is unchanged'
 like "a wrong flag" "no-such-flag.*$unchanged" "$(rehearse -- --no-such-flag)"
-fill_disk; like "a full disk" "no space.*etcd is unchanged" "$(rehearse)"; rm disk/filler
+fill_disk
+like "a full disk" "no space.*etcd is unchanged" "$(rehearse)"
+rm disk/filler
 chmod a-w "$data/member"
 like "a missing permission" "$unchanged" "$(through=$unprivileged rehearse)"
 chmod u+w "$data/member"
@@ -53,7 +60,9 @@ start_fails "a wrong flag" 'no-such-flag' --no-such-flag
 start_fails "a missing certificate" "missing.crt.*$again" --cert-file missing.crt --key-file missing
 start_fails "a wrong --wal-dir" "wal-dir.*$again" --wal-dir "$dir/elsewhere"
 etcd_serves "wrong flags"
-fill_disk; start_fails "a full disk" "space.*$again"; rm disk/filler
+fill_disk
+start_fails "a full disk" "space.*$again"
+rm disk/filler
 etcd_serves "a full disk"
 for folder in member member/wal; do
     chmod a-w "$data/$folder"
@@ -69,7 +78,11 @@ e compaction --physical "$(e put last x -w json | jq .header.revision)" >/dev/nu
 expected=$(state)
 crash
 : >m1.old.log
-for delay in 0.02 0.05 0.1 0.15 0.2 0.3; do launch 1; sleep $delay; crash; done
+for delay in 0.02 0.05 0.1 0.15 0.2 0.3; do
+    launch 1
+    sleep $delay
+    crash
+done
 start 1
 serves "Mainstay after kills"
 like "the rehearsal's rows are reused" 'reused-bytes":[1-9]' "$(cat m1.old.log m1.log)"
@@ -87,7 +100,8 @@ for delay in 0.05 0.1 0.2; do
     _=$(through="timeout --foreground -s KILL $delay" go_back "killed$delay.db" $version)
 done
 like "a return after kills" 'has the final state' "$(go_back first.db $version)"
-crash; start 1
+crash
+start 1
 like "the fence outlives a kill" 'fenced' "$(c put k v --command-timeout=1s 2>&1)"
 like "it stops reads" 'fenced' "$(c get k --consistency=s --command-timeout=30s 2>&1)"
 same "and readiness" 503 "$(curl -so /dev/null -w '%{http_code}' "$client/readyz")"

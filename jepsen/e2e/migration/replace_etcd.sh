@@ -7,9 +7,16 @@ set -uo pipefail
 setup "$@"
 
 # is_rejected WHAT REGEX FLAG…: member 3 must end by itself with an empty directory, and its last lines must match.
-is_rejected() { launch 3 --data-dir "$dir/empty" "${@:3}"; ended; like "$1" "$2" "$(tail -3 "$dir/m3.log")"; }
+is_rejected() {
+    launch 3 --data-dir "$dir/empty" "${@:3}"
+    ended
+    like "$1" "$2" "$(tail -3 "$dir/m3.log")"
+}
 next() { client=$all c replace-etcd "$@" 2>&1; }
-running() { local n; for n in 1 2 3; do alive $n && echo; done | wc -l; }
+running() {
+    local n
+    for n in 1 2 3; do alive $n && echo; done | wc -l
+}
 # says TEXT: waits until the guide says it.
 says() { [[ $(next) == *"$1"* ]]; }
 
@@ -58,8 +65,12 @@ for step in 1 2 3; do
         stop "$n"
     fi
     launch "$n"
-    if [ $step = 1 ]; then soon "a replaced member waits" '1 of 3 members run Mainstay' next
-    else until_true 6 e get x; same "m$n serves within 6 seconds" 0 $?; fi
+    if [ $step = 1 ]; then
+        soon "a replaced member waits" '1 of 3 members run Mainstay' next
+    else
+        until_true 6 e get x
+        same "m$n serves within 6 seconds" 0 $?
+    fi
     if [ $step = 2 ]; then
         soon "the last etcd exits" '^2$' running
         soon "the guide says why" 'Mainstay has stopped its etcd: keep the data directory' next

@@ -15,21 +15,34 @@ has_version() { curl -s "$client/version" | grep -q "\"storage\":\"$1"; }
 access=(--command-timeout 120s)
 
 # succeeds WHAT COMMAND…: runs a tool, and keeps its output in $dir/output.
-succeeds() { "${@:2}" >"$dir/output" 2>&1 || fail "$1" "success" "$(tail -5 "$dir/output")"; checks=$((checks + 1)); }
+succeeds() {
+    "${@:2}" >"$dir/output" 2>&1 || fail "$1" "success" "$(tail -5 "$dir/output")"
+    checks=$((checks + 1))
+}
 # both WHAT OURS… -- THEIRS…: runs both tools. $said is the output of ours.
 both() {
-    local what=$1 first=(); shift
-    while [ "$1" != -- ]; do first+=("$1"); shift; done; shift
-    succeeds "$what, Mainstay's tool" "${first[@]}"; said=$(cat "$dir/output")
+    local what=$1 first=()
+    shift
+    while [ "$1" != -- ]; do
+        first+=("$1")
+        shift
+    done
+    shift
+    succeeds "$what, Mainstay's tool" "${first[@]}"
+    said=$(cat "$dir/output")
     succeeds "$what, etcd's tool" "$@"
 }
 # facts: everything that must stay the same.
 facts() {
     e endpoint hashkv --rev "$last" | cut -d, -f2
     e get k/ --prefix --count-only -w fields | grep Count
-    e get k/00000020 --rev "$old"; e get k/00000020 --rev "$compacted" 2>&1 | grep -o 'required revision.*'
-    e lease list | sort; e lease timetolive 1234 --keys | sed 's/remaining([0-9]*s)//'
-    e user list; e role get reader; e auth status | head -1
+    e get k/00000020 --rev "$old"
+    e get k/00000020 --rev "$compacted" 2>&1 | grep -o 'required revision.*'
+    e lease list | sort
+    e lease timetolive 1234 --keys | sed 's/remaining([0-9]*s)//'
+    e user list
+    e role get reader
+    e auth status | head -1
     e --user anna:pw put k/1 x 2>&1 | grep -o 'permission denied'
 }
 is_same() { same "the data of $1" "$before" "$(facts)"; }
@@ -38,13 +51,18 @@ echo "== etcd with $keys keys"
 serve "$etcd" "$dir/etcd" --max-txn-ops 1000
 compacted=$(python3 "$here/fill.py" "$client" "$keys") || exit 1
 for i in {1..20}; do
-    lease=$(e lease grant 36000 | cut -d' ' -f2); e put --lease="$lease" "leased/$i" x >/dev/null
+    lease=$(e lease grant 36000 | cut -d' ' -f2)
+    e put --lease="$lease" "leased/$i" x >/dev/null
 done
 curl -sf "$client/v3/lease/grant" -d '{"ID": 4660, "TTL": 36000}' >/dev/null
 e put --lease=1234 leased/known x >/dev/null
-e user add root:secret >/dev/null; e role add root >/dev/null; e user grant-role root root >/dev/null
-e role add reader >/dev/null; e role grant-permission reader read k/ --prefix >/dev/null
-e user add anna:pw >/dev/null; e user grant-role anna reader >/dev/null
+e user add root:secret >/dev/null
+e role add root >/dev/null
+e user grant-role root root >/dev/null
+e role add reader >/dev/null
+e role grant-permission reader read k/ --prefix >/dev/null
+e user add anna:pw >/dev/null
+e user grant-role anna reader >/dev/null
 e auth enable >/dev/null
 access+=(--user root:secret)
 last=$(e get x -w fields | awk -F' : ' '/Revision/ { print $2 }') old=$((compacted + 1))
@@ -77,12 +95,18 @@ stop
 rm -rf "$dir"/{ours,theirs,by-us,by-them,back-by-them}
 both "snapshot restore of Mainstay's backup" "$mainstayutl" snapshot restore "$dir/back" "${identity[@]}" --data-dir "$dir/ours" \
     -- "$etcdutl" snapshot restore "$dir/back" "${identity[@]}" --data-dir "$dir/theirs"
-serve "$etcd" "$dir/theirs"; is_same "a member of etcd from Mainstay's backup"; stop
-serve "$server" "$dir/ours"; is_same "a member of Mainstay from its own backup"; stop
+serve "$etcd" "$dir/theirs"
+is_same "a member of etcd from Mainstay's backup"
+stop
+serve "$server" "$dir/ours"
+is_same "a member of Mainstay from its own backup"
+stop
 both "defrag" "$mainstayutl" defrag --data-dir "$dir/ours" -- "$etcdutl" defrag --data-dir "$dir/theirs"
 rm -rf "$dir"/{ours,theirs,back}
 
 echo "== the import"
-serve "$server" "$dir/etcd"; is_same "an imported member"; stop
+serve "$server" "$dir/etcd"
+is_same "an imported member"
+stop
 
 verdict "etcd $release"

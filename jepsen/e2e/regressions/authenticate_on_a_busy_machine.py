@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Other programs of the machine keep all CPUs busy while clients authenticate with a password. The median authentication may take
 twice its time on the idle machine and a second more."""
+
 import multiprocessing
 import os
 import signal
@@ -22,7 +23,10 @@ member.require_passwords()
 
 
 def median(count):
-    return statistics.median(member.timed("auth/authenticate", {"name": "root", "password": "root"})[0] for _ in range(count))
+    return statistics.median(
+        member.timed("auth/authenticate", {"name": "root", "password": "root"})[0]
+        for _ in range(count)
+    )
 
 
 idle = median(5)
@@ -33,5 +37,9 @@ time.sleep(1)
 busy = median(7)
 for burner in burners:
     burner.terminate()
-check("authentications do not starve", busy <= 1 + 2 * idle, f"{busy:.2f} s, and {idle:.2f} s on the idle machine")
+check(
+    "authentications do not starve",
+    busy <= 1 + 2 * idle,
+    f"{busy:.2f} s, and {idle:.2f} s on the idle machine",
+)
 end()

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """A balancer stands before a member that is down for two seconds. It accepts each connection and closes it at once. A put
 that begins meanwhile must succeed when the member is back."""
+
 import socket
 import subprocess
 import threading
@@ -43,7 +44,12 @@ threading.Thread(target=balance, args=(listener,), daemon=True).start()
 for i in range(2):
     closed, began = 0, time.time()
     back = began + 2
-    put = subprocess.run([ctl, "--endpoints", f"127.0.0.1:{listener.getsockname()[1]}", "put", "a", str(i)], capture_output=True, text=True, timeout=60)
+    put = subprocess.run(
+        [ctl, "--endpoints", f"127.0.0.1:{listener.getsockname()[1]}", "put", "a", str(i)],
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
     details = f"after {time.time() - began:.1f} s and {closed} closed connections {put.stderr.strip()[-200:]}"
     check("a put waits for the member", put.returncode == 0 and closed > 0, details)
 end()

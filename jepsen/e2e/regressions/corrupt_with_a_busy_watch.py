@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """The alarm CORRUPT names a member while a watch there waits for its slow client. The watch requires a leader, as those of
 Kubernetes do. It must end with the error, and not go on with the member's data."""
+
 import http.client
 import json
 
@@ -10,7 +11,12 @@ PUTS = 300
 member = Member()
 own = member.put("other")["header"]["member_id"]
 connection = http.client.HTTPConnection("127.0.0.1", member.port, timeout=10)
-connection.request("POST", "/v3/watch", json.dumps({"create_request": {"key": b64("k")}}), {"Grpc-Metadata-hasleader": "true"})
+connection.request(
+    "POST",
+    "/v3/watch",
+    json.dumps({"create_request": {"key": b64("k")}}),
+    {"Grpc-Metadata-hasleader": "true"},
+)
 watch = connection.getresponse()
 watch.readline()
 for _ in range(PUTS):
@@ -23,6 +29,8 @@ try:
         events += len(last.get("result", {}).get("events", []))
 except OSError as failure:
     print(failure)
-check("the watch ends with the error", "corrupt" in json.dumps(last.get("error")), last.get("error"))
+check(
+    "the watch ends with the error", "corrupt" in json.dumps(last.get("error")), last.get("error")
+)
 check("the watch gets only the events that were on their way", events < PUTS, f"{events} of {PUTS}")
 end()

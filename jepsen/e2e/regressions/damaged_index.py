@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """A member without peers repairs a damaged index from its rows."""
+
 import glob
 import hashlib
 import pathlib
@@ -11,7 +12,9 @@ flags, everything = ("--data-dir", f"{dir}/m"), {"key": b64("\0"), "range_end": 
 member = Member(*flags)
 keys = [hashlib.sha1(str(number).encode()).hexdigest() for number in range(1000)]
 for at in range(0, len(keys), 100):
-    puts = [{"request_put": {"key": b64(key), "value": b64(key * 20)}} for key in keys[at:at + 100]]
+    puts = [
+        {"request_put": {"key": b64(key), "value": b64(key * 20)}} for key in keys[at : at + 100]
+    ]
     member.post("kv/txn", {"success": puts})
 expected = member.post("kv/range", everything)["kvs"]
 member.stop()

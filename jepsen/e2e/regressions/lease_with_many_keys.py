@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """An ordinary user keeps 150,000 keys on one lease. It asks for the list of leases 40 times at once, and sends one
 transaction of 128 puts on the lease. Other clients must wait for at most a second."""
+
 import threading
 import time
 
@@ -10,7 +11,12 @@ KEYS, STEP, LEASE = 150_000, 5_000, 7
 
 
 def puts(first, count):
-    return {"success": [{"request_put": {"key": b64(f"k{i:07}"), "lease": LEASE}} for i in range(first, first + count)]}
+    return {
+        "success": [
+            {"request_put": {"key": b64(f"k{i:07}"), "lease": LEASE}}
+            for i in range(first, first + count)
+        ]
+    }
 
 
 def beside(load, *request):
@@ -36,7 +42,9 @@ def beside(load, *request):
     stop.set()
     for each in clients:
         each.join()
-    return max(waits) <= 1 and not errors, f"{max(waits):.2f} s beside {took:.1f} s of load {errors[:1] or ''}"
+    return max(
+        waits
+    ) <= 1 and not errors, f"{max(waits):.2f} s beside {took:.1f} s of load {errors[:1] or ''}"
 
 
 member = Member("--bcrypt-cost", "4", "--max-txn-ops", str(STEP), "--max-request-bytes", "20000000")
@@ -50,7 +58,12 @@ root, service = member.authenticate("root", "root"), member.authenticate("servic
 def lists():
     errors, until = [], time.time() + 3
     while time.time() < until:
-        ask = [threading.Thread(target=lambda: errors.append(member.timed("lease/leases", {}, service)[1])) for _ in range(40)]
+        ask = [
+            threading.Thread(
+                target=lambda: errors.append(member.timed("lease/leases", {}, service)[1])
+            )
+            for _ in range(40)
+        ]
         for each in ask:
             each.start()
         for each in ask:
@@ -61,5 +74,8 @@ def lists():
 read = "kv/range", {"key": b64("other"), "serializable": True}, root
 check("small reads beside 40 lists of leases at once", *beside(lists, *read))
 write = "kv/put", {"key": b64("other"), "value": b64("1")}, root
-check("puts beside a transaction of 128 puts on the lease", *beside(lambda: [member.timed("kv/txn", puts(0, 128), service)[1]], *write))
+check(
+    "puts beside a transaction of 128 puts on the lease",
+    *beside(lambda: [member.timed("kv/txn", puts(0, 128), service)[1]], *write),
+)
 end()

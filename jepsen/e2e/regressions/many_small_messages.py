@@ -2,6 +2,7 @@
 """One client keeps 20,000 leases alive, or starts as many watches. Like the Go client, it sends each request in a frame of its own,
 faster than the member responds. Another client has sent many frames for calls that had already ended, as after deadlines. The
 connection must last, and every request must get its response."""
+
 import socket
 import struct
 
@@ -19,19 +20,34 @@ def frame(kind, flags, stream, payload):
 
 def responses(method, request, ended_calls):
     """Sends a request many times on one stream. Returns the number of responses, and the reason for an early end."""
-    fields = {":method": "POST", ":scheme": "http", ":path": f"/etcdserverpb.{method}", "content-type": "application/grpc"}
-    headers = b"".join(bytes([0, len(name)]) + name.encode() + bytes([len(value)]) + value.encode() for name, value in fields.items())
+    fields = {
+        ":method": "POST",
+        ":scheme": "http",
+        ":path": f"/etcdserverpb.{method}",
+        "content-type": "application/grpc",
+    }
+    headers = b"".join(
+        bytes([0, len(name)]) + name.encode() + bytes([len(value)]) + value.encode()
+        for name, value in fields.items()
+    )
     with socket.create_connection(("127.0.0.1", member.port), timeout=30) as connection:
-        connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, struct.pack(">HI", 4, WINDOW))
-                           + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW)))
+        connection.sendall(
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+            + frame(SETTINGS, 0, 0, struct.pack(">HI", 4, WINDOW))
+            + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW))
+        )
         incoming, body, count = connection.makefile("rb"), b"", 0
         try:
             # The member's first frame has its settings. They count from the acknowledgement on.
             incoming.read(int.from_bytes(incoming.read(9)[:3], "big"))
             stream = 2 * ended_calls + 1
             connection.sendall(frame(SETTINGS, 1, 0, b"") + frame(HEADERS, 4, stream, headers))
-            connection.sendall(b"".join(frame(DATA, 1, ended, b"late") for ended in range(1, stream, 2)))
-            connection.sendall(frame(DATA, 0, stream, struct.pack(">BI", 0, len(request)) + request) * COUNT)
+            connection.sendall(
+                b"".join(frame(DATA, 1, ended, b"late") for ended in range(1, stream, 2))
+            )
+            connection.sendall(
+                frame(DATA, 0, stream, struct.pack(">BI", 0, len(request)) + request) * COUNT
+            )
             while count < COUNT and (head := incoming.read(9)):
                 payload = incoming.read(int.from_bytes(head[:3], "big"))
                 if head[3] == GOAWAY:
@@ -47,7 +63,11 @@ def responses(method, request, ended_calls):
 member = Member()
 member.post("lease/grant", {"ID": 1, "TTL": 600})
 renewal, watch = ("Lease/LeaseKeepAlive", b"\x08\x01"), ("Watch/Watch", b"\x0a\x03\x0a\x01k")
-for what, case in ("renewal", (*renewal, 0)), ("watch", (*watch, 0)), ("renewal after late frames", (*renewal, 2000)):
+for what, case in (
+    ("renewal", (*renewal, 0)),
+    ("watch", (*watch, 0)),
+    ("renewal after late frames", (*renewal, 2000)),
+):
     count, reason = responses(*case)
     check(f"each {what} gets a response", count == COUNT, f"{count} of {COUNT} {reason}")
 end()

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """A member moves to a machine with many CPUs, and keeps its limit of 1,024 open files. Its threads need some of them. Idle
 clients must still leave enough to the log."""
+
 import http.client
 import json
 import os
@@ -33,6 +34,15 @@ check("descriptors are left for other members", most <= 1024 - 100, f"{most} are
 member = Member("--serving-threads=64", through=["prlimit", "--nofile=128:1024"])
 check("a low soft limit does not matter", "header" in member.put("a"))
 
-rejected = subprocess.run(["prlimit", "--nofile=1024", server, "--serving-threads=256"], cwd=dir, capture_output=True, text=True, timeout=30)
-check("too many threads are rejected with a remedy", rejected.returncode == 1 and "lower --serving-threads" in rejected.stderr)
+rejected = subprocess.run(
+    ["prlimit", "--nofile=1024", server, "--serving-threads=256"],
+    cwd=dir,
+    capture_output=True,
+    text=True,
+    timeout=30,
+)
+check(
+    "too many threads are rejected with a remedy",
+    rejected.returncode == 1 and "lower --serving-threads" in rejected.stderr,
+)
 end()

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """A password has leaked, so the administrator deletes the user and makes it again. The old user's signed token must not
 read keys any more, whichever request it is for."""
+
 import os
 import subprocess
 import urllib.error
@@ -9,8 +10,15 @@ from harness import Member, b64, check, dir, end
 
 key, public = os.path.join(dir, "key"), os.path.join(dir, "public")
 subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, stderr=subprocess.DEVNULL)
-subprocess.run(["openssl", "rsa", "-in", key, "-pubout", "-out", public], check=True, stderr=subprocess.DEVNULL)
-member = Member("--bcrypt-cost", "4", "--auth-token", f"jwt,pub-key={public},priv-key={key},sign-method=RS256,ttl=10m")
+subprocess.run(
+    ["openssl", "rsa", "-in", key, "-pubout", "-out", public], check=True, stderr=subprocess.DEVNULL
+)
+member = Member(
+    "--bcrypt-cost",
+    "4",
+    "--auth-token",
+    f"jwt,pub-key={public},priv-key={key},sign-method=RS256,ttl=10m",
+)
 
 
 def first_line(path, body, token):
@@ -26,15 +34,32 @@ def first_line(path, body, token):
 member.put("secret/1", "before")
 member.require_passwords(bob=("leaked", "secret/"))
 old, root = member.authenticate("bob", "leaked"), member.authenticate("root", "root")
-check("the token reads while its user exists", b64("before") in first_line("kv/range", {"key": b64("secret/1")}, old))
-for path, body in ("user/delete", {"name": "bob"}), ("user/add", {"name": "bob", "password": "new"}), ("user/grant", {"user": "bob", "role": "bob"}):
+check(
+    "the token reads while its user exists",
+    b64("before") in first_line("kv/range", {"key": b64("secret/1")}, old),
+)
+for path, body in (
+    ("user/delete", {"name": "bob"}),
+    ("user/add", {"name": "bob", "password": "new"}),
+    ("user/grant", {"user": "bob", "role": "bob"}),
+):
     member.post(f"auth/{path}", body, member.authenticate("root", "root"))
 member.put("secret/1", "after", member.authenticate("root", "root"))
-reads = [("kv/range", {"key": b64("secret/1")}), ("election/leader", {"name": b64("secret")}), ("election/observe", {"name": b64("secret")}),
-         ("watch", {"create_request": {"key": b64("secret/1"), "start_revision": 1}})]
+reads = [
+    ("kv/range", {"key": b64("secret/1")}),
+    ("election/leader", {"name": b64("secret")}),
+    ("election/observe", {"name": b64("secret")}),
+    ("watch", {"create_request": {"key": b64("secret/1"), "start_revision": 1}}),
+]
 for path, body in reads:
     response = first_line(path, body, old)
-    check(f"the old token reads nothing by {path}", b64("after") not in response and b64("before") not in response, response.strip()[:150])
-response = first_line("election/observe", {"name": b64("secret")}, member.authenticate("bob", "new"))
+    check(
+        f"the old token reads nothing by {path}",
+        b64("after") not in response and b64("before") not in response,
+        response.strip()[:150],
+    )
+response = first_line(
+    "election/observe", {"name": b64("secret")}, member.authenticate("bob", "new")
+)
 check("a new token reads by election/observe", b64("after") in response)
 end()

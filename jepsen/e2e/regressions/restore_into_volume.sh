@@ -9,11 +9,15 @@ start old
 c put a 1 >/dev/null
 c snapshot save backup >/dev/null 2>&1
 stop
-for volume in data data2 wal; do mkdir $volume; mount -t tmpfs -o size=300m none $volume; done
+for volume in data data2 wal; do
+    mkdir $volume
+    mount -t tmpfs -o size=300m none $volume
+done
 mkdir data/lost+found
 # restored WHAT FLAG…: restores the backup, starts a member from it, and reads the key.
 restored() {
-    local what=$1; shift
+    local what=$1
+    shift
     "$mainstayutl" snapshot restore backup --name old --initial-cluster "old=$peer" --initial-advertise-peer-urls "$peer" "$@" >restore.log 2>&1
     same "$what: exit code" 0 $?
     start old "$@"

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """The only member of a cluster has lost files, or they were copied at different times. Each failed start names a command.
 That command must give back the keys, the leases and the users, and must not change the directory."""
+
 import glob
 import json
 import os
@@ -21,7 +22,11 @@ def run(command):
 
 
 def checksums(top):
-    return {path: zlib.crc32(path.read_bytes()) for path in pathlib.Path(top).rglob("*") if path.is_file()}
+    return {
+        path: zlib.crc32(path.read_bytes())
+        for path in pathlib.Path(top).rglob("*")
+        if path.is_file()
+    }
 
 
 member = Member("--data-dir", original)
@@ -35,10 +40,18 @@ token = member.authenticate("ann", "secret")
 for key in "k/late", "k/later", "k/latest":
     member.put(key, token=token)
 result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/rejected")
-check("a running member is rejected", result.returncode and "in use" in result.stderr, result.stderr)
+check(
+    "a running member is rejected", result.returncode and "in use" in result.stderr, result.stderr
+)
 member.stop()
-result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/rejected --initial-cluster default=http://localhost:2380,b=http://b:1")
-check("a second initial member is rejected", result.returncode and "one member" in result.stderr, result.stderr)
+result = run(
+    f"mainstayutl snapshot restore {original} --data-dir {dir}/rejected --initial-cluster default=http://localhost:2380,b=http://b:1"
+)
+check(
+    "a second initial member is rejected",
+    result.returncode and "one member" in result.stderr,
+    result.stderr,
+)
 
 
 def salvage(what, keys, harm):
@@ -47,20 +60,36 @@ def salvage(what, keys, harm):
     shutil.copytree(original, data)
     flags = harm(f"{data}/member") or []
     start = [*member_command(), "--data-dir", data, *flags]
-    rejection = subprocess.run(start, capture_output=True, text=True, timeout=30).stderr.splitlines()[-1]
+    rejection = subprocess.run(
+        start, capture_output=True, text=True, timeout=30
+    ).stderr.splitlines()[-1]
     command = re.search("`(mainstayutl snapshot restore .*?)`", json.loads(rejection)["error"])[1]
     before = checksums(data)
     result = run(command)
-    check(f"{what}: the command works", result.returncode == 0, result.stderr if result.returncode else "")
+    check(
+        f"{what}: the command works",
+        result.returncode == 0,
+        result.stderr if result.returncode else "",
+    )
     check(f"{what}: the source is unchanged", checksums(data) == before)
     member = Member("--data-dir", f"{data}.new")
     token = member.authenticate("ann", "secret")
     found = member.post("kv/range", {"key": b64("k/"), "range_end": b64("k0")}, token)["kvs"]
-    check(f"{what}: the keys", [kv["key"] for kv in found] == [b64(f"k/{key}") for key in keys.split()])
+    check(
+        f"{what}: the keys",
+        [kv["key"] for kv in found] == [b64(f"k/{key}") for key in keys.split()],
+    )
     header = member.post("kv/range", {"key": b64("k/early")}, token)["header"]
     check(f"{what}: no lost revision is used again", int(header["revision"]) > 10**9)
-    check(f"{what}: the lease", member.post("lease/timetolive", {"ID": lease, "keys": True}, token)["keys"] == [b64("k/early")])
-    check(f"{what}: the permissions", "permission denied" in member.timed("kv/put", {"key": b64("other")}, token)[1])
+    check(
+        f"{what}: the lease",
+        member.post("lease/timetolive", {"ID": lease, "keys": True}, token)["keys"]
+        == [b64("k/early")],
+    )
+    check(
+        f"{what}: the permissions",
+        "permission denied" in member.timed("kv/put", {"key": b64("other")}, token)[1],
+    )
     member.stop()
 
 
@@ -86,7 +115,11 @@ everything = "early late later latest"
 salvage("no log", everything, lambda top: shutil.rmtree(f"{top}/raft"))
 salvage("a log older than the store", everything, lambda top: older(top, "raft"))
 salvage("no store id", everything, lambda top: os.remove(f"{top}/store-id"))
-salvage("only a store", everything, lambda top: shutil.rmtree(f"{top}/raft") or os.remove(f"{top}/store-id"))
+salvage(
+    "only a store",
+    everything,
+    lambda top: shutil.rmtree(f"{top}/raft") or os.remove(f"{top}/store-id"),
+)
 salvage("a damaged log", "early late", damaged_log)
 salvage("no current store", everything, log_elsewhere)
 end()

@@ -6,7 +6,10 @@ set -uo pipefail
 setup "$@"
 warned() { grep -E '"level":"(warn|error)"' "$1" | grep -qE "$2"; }
 # A log that never names the reason prints its warnings.
-names() { until_true 15 warned "$2" "$3"; same "$1" yes "$(warned "$2" "$3" && echo yes || grep -E '"level":"(warn|error)"' "$2" | cut -c1-250)"; }
+names() {
+    until_true 15 warned "$2" "$3"
+    same "$1" yes "$(warned "$2" "$3" && echo yes || grep -E '"level":"(warn|error)"' "$2" | cut -c1-250)"
+}
 initial_cluster 1 2
 launch 1
 names "nobody listens" m1.log "${peers[2]#*://}.*refused"

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """A client that reads a backup has stalled half way. A physical compaction, as maintenance jobs run it, must still get
 a response."""
+
 import os
 import socket
 import time
@@ -17,5 +18,9 @@ backup.sendall(b"POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: a\r\nContent-Le
 backup.recv(1000)
 time.sleep(1)
 took, error = member.timed("kv/compaction", {"revision": revision, "physical": True}, "", 10)
-check("a physical compaction beside a stalled backup gets a response", not error, f"after {took:.1f} s {error}")
+check(
+    "a physical compaction beside a stalled backup gets a response",
+    not error,
+    f"after {took:.1f} s {error}",
+)
 end()

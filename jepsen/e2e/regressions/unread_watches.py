@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """400 programs watch through the JSON gateway, half of them by WebSocket, and hang. Another client writes 60 values of 1 MB.
 The member's memory may grow by 500 MB at most."""
+
 import os
 import socket
 import time
@@ -8,8 +9,10 @@ import time
 from harness import Member, check, end
 
 CREATE = b'{"create_request":{"key":"dw==","range_end":"eA=="}}'
-UPGRADE = (b"GET /v3/watch HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-           b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n")
+UPGRADE = (
+    b"GET /v3/watch HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+)
 
 
 def watch(by_websocket):
@@ -19,8 +22,14 @@ def watch(by_websocket):
     connection.settimeout(20)
     connection.connect(("127.0.0.1", member.port))
     # A WebSocket message is one frame with an empty mask.
-    begin, create = (UPGRADE, bytes([0x81, 0x80 | len(CREATE), 0, 0, 0, 0]) + CREATE) if by_websocket else (
-        b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(CREATE), CREATE)
+    begin, create = (
+        (UPGRADE, bytes([0x81, 0x80 | len(CREATE), 0, 0, 0, 0]) + CREATE)
+        if by_websocket
+        else (
+            b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(CREATE),
+            CREATE,
+        )
+    )
     connection.sendall(begin + create)
     while b'"created":true' not in response:
         more = connection.recv(500)

@@ -44,7 +44,10 @@ else
     start filling --data-dir "$small/etcd"
     same "after kill -9 everything is there" $((filled - 1)) "$(holds a/)"
     same "the deletion, too" "" "$(e get a/0000)"
-    like "and puts are still rejected" "$full" "$(until_true 5 [ "$(e alarm list | grep -c NOSPACE)" = 1 ]; e put a/0000 x 2>&1)"
+    like "and puts are still rejected" "$full" "$(
+        until_true 5 [ "$(e alarm list | grep -c NOSPACE)" = 1 ]
+        e put a/0000 x 2>&1
+    )"
     mount -o remount,size=640m "$small"
     until_true 10 e put a/0000 again || fail "with room again, puts go on without a restart" OK "$(e put a/0000 again 2>&1)"
     same "and the alarm is off" "" "$(e alarm list)"
@@ -151,7 +154,8 @@ start 3
 use 1
 # A member can be removed only after the others have been connected for some seconds.
 soon "member remove" 'removed from cluster' e member remove "$(e member list | grep ', m3,' | cut -d, -f1)"
-ended 3; same "a removed member ends well" 0 "$code"
+ended 3
+same "a removed member ends well" 0 "$code"
 like "and says what to do" 'data-dir used by this member must be removed' "$(cat "$dir/m3.log")"
 launch 3
 ended
@@ -165,7 +169,9 @@ else
     echo "-- a snapshot for a member whose disk has no space for it"
     rm -rf "$dir"/m?.etcd
     cluster_flags=(--snapshot-count 50 --snapshot-catchup-entries 10)
-    launch 1; launch 2; start 3 --data-dir "$small/etcd"
+    launch 1
+    launch 2
+    start 3 --data-dir "$small/etcd"
     use 1
     fill s/ 100
     same "three members take everything" 100 "$filled"
@@ -225,7 +231,8 @@ same "put" OK "$(e put kept yes)"
 stop
 # damaged NAME: copies that directory; $segment is its log, and $batches the place where the log's batches begin.
 damaged() {
-    rm -rf "$dir/$1.etcd"; cp -a "$dir/hurt.etcd" "$dir/$1.etcd"
+    rm -rf "$dir/$1.etcd"
+    cp -a "$dir/hurt.etcd" "$dir/$1.etcd"
     segment=$(find "$dir/$1.etcd/member/raft" -name '*.raft' | sort | tail -1)
     mapfile -t batches < <(LC_ALL=C grep -abo MLB1 "$segment" | cut -d: -f1)
 }

@@ -43,7 +43,11 @@ echo "-- requests over the limits"
 big() { head -c "$1" /dev/zero | tr '\0' x; }
 like "a value over --max-request-bytes" 'etcdserver: request is too large' "$(big 1600000 | e put big 2>&1)"
 same "nothing of it is there" "" "$(e get big)"
-ops() { printf '\n'; for ((i = 0; i < $1; i++)); do echo "put many/$i 1"; done; printf '\n\n'; }
+ops() {
+    printf '\n'
+    for ((i = 0; i < $1; i++)); do echo "put many/$i 1"; done
+    printf '\n\n'
+}
 like "129 operations in a transaction" 'etcdserver: too many operations in txn request' "$(ops 129 | e txn 2>&1)"
 like "128 operations in a transaction" '^SUCCESS' "$(ops 128 | e txn 2>&1)"
 like "/health after all that" '"health":"true"' "$(curl -sf "$client/health")"
@@ -68,7 +72,11 @@ start tls "${right[@]}"
 as() { "$etcdctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$dir/ca.crt" --cert "$dir/$1.crt" --key "$dir/$1.key" "${@:2}"; }
 same "the right certificate" OK "$(as client put secret 1)"
 # denied WHAT command…: the command must fail without a response.
-denied() { local what=$1 out; shift; if out=$("$@" 2>&1); then fail "$what" "a rejection" "$out"; else checks=$((checks + 1)); fi; }
+denied() {
+    local what=$1 out
+    shift
+    if out=$("$@" 2>&1); then fail "$what" "a rejection" "$out"; else checks=$((checks + 1)); fi
+}
 denied "a foreign CA's certificate" as foreign get secret
 denied "no certificate" "$etcdctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$dir/ca.crt" get secret
 denied "a server's certificate of another CA" "$etcdctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$dir/foreign-ca.crt" --cert "$dir/client.crt" --key "$dir/client.key" get secret

@@ -10,8 +10,12 @@ for ca in old new; do
 done
 cat old.crt new.crt >both.crt
 trust() { cp "$1" ca.tmp && mv ca.tmp ca.crt; }
-present() { local file; for file in {member,client}.{crt,key}; do cp "$1-$file" "$file"; done; }
-trust old.crt; present old
+present() {
+    local file
+    for file in {member,client}.{crt,key}; do cp "$1-$file" "$file"; done
+}
+trust old.crt
+present old
 scheme=https with_metrics=1 access=(--cacert=ca.crt --cert=client.crt --key=client.key)
 cluster 3 --cert-file member.crt --key-file member.key --{,peer-}trusted-ca-file=ca.crt --peer-cert-file member.crt --peer-key-file member.key
 spawn archiver "$mainstayctl" --endpoints "${clients[3]}" "${access[@]}" archive run --to "file://$dir/archive"
@@ -37,7 +41,8 @@ same "at first, only the old CA is trusted" "9 0" "$(admitted old) $(admitted ne
 trust both.crt
 same "both CAs are trusted" "9 9" "$(admitted old) $(admitted new)"
 
-head -c -100 both.crt >half.crt; trust half.crt
+head -c -100 both.crt >half.crt
+trust half.crt
 soon "each member warns about a broken file, even without a handshake" '^3$' warnings
 same "a broken file keeps both CAs" "9 9" "$(admitted old) $(admitted new)"
 same "each member warns only once" 3 "$(warnings)"
@@ -56,7 +61,8 @@ c put a third >/dev/null
 soon "an open connection of the old CA continues" third cat watcher.log
 
 # Open connections prove nothing. This makes the other two members and the archiver connect again.
-stop 3; launch 3
+stop 3
+launch 3
 ready 3 || die "the other members connect with the new CA"
 same "a write through the member that has returned" OK "$(at=3 c put a fourth 2>&1)"
 soon "the archiver connects with the new CA" fourth archived

@@ -4,7 +4,11 @@
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
-is_mainstay || { skip "compression" "etcd does not compress"; verdict; exit; }
+is_mainstay || {
+    skip "compression" "etcd does not compress"
+    verdict
+    exit
+}
 
 quota=--quota-backend-bytes=12000000
 metric() { curl -s "$client/metrics" | awk -v name="$1" '$1 == name { printf "%d", $2 }'; }
@@ -19,7 +23,8 @@ like "so does the doctor" 'NOTE .quota. A backup of m1' "$(c doctor --verbose)"
 same "there is no alarm" "" "$(c alarm list)"
 
 expected=$(hash)
-crash 1; start 1 $quota
+crash 1
+start 1 $quota
 same "the hash after a crash" "$expected" "$(hash)"
 same "an old revision" "7 $object" "$(c get /objects/7 --rev 20 --print-value-only)"
 like "its row is cached" '^[0-9]{5,}$' "$(metric mainstay_store_cache_bytes)"
@@ -28,7 +33,8 @@ c snapshot save "$dir/backup.db" >/dev/null 2>&1
 # etcdutl writes to the file.
 cp "$dir/backup.db" "$dir/copy.db"
 same "etcd's tool reads the backup" "$expected" "$("$etcdutl" hashkv "$dir/copy.db" -w json 2>/dev/null | jq .hash)"
-crash 1; rm -r "$dir/m1.etcd"
+crash 1
+rm -r "$dir/m1.etcd"
 "$mainstayutl" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
     --initial-advertise-peer-urls "${peers[1]}" >"$dir/restore.log" 2>&1 || die "restore: $(cat "$dir/restore.log")"
 start 1 $quota

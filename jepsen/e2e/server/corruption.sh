@@ -10,11 +10,13 @@ id() { at=3 e endpoint status -w json | grep -oE '"member_id":[0-9]+' | head -1 
 
 # trial NAME FLAG…: the same scenario with each of the two checks.
 trial() {
-    local name=$1; shift
+    local name=$1
+    shift
     rm -rf "$dir"/m?.etcd
     cluster 3 --auto-repair=false "$@"
     for n in $(seq 20); do at=1 e put "key$n" "value$n" >/dev/null; done
-    local victim; victim=$(id)
+    local victim
+    victim=$(id)
     sleep 2
     same "$name: healthy members raise no alarm" "" "$(alarms)"
     stop 3
@@ -26,7 +28,8 @@ trial() {
     like "$name: the member has another value than the others" "$wrong" \
         "$(at=3 e get --consistency=s --print-value-only key20 2>&1)"
     # The second check needs a compaction that includes the changed value.
-    at=1 e compact 10 >/dev/null; at=1 e compact 21 >/dev/null
+    at=1 e compact 10 >/dev/null
+    at=1 e compact 21 >/dev/null
     until_true 30 eval '[ -n "$(alarms)" ]'
     like "$name: the alarm names the member, and no other" "^memberID:$victim +alarm:CORRUPT *$" "$(alarms)"
     like "$name: the member rejects reads" "the data of this member is corrupt" "$(at=3 e get --consistency=s key1 2>&1)"

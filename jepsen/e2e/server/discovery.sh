@@ -13,7 +13,10 @@ registry=/_etcd/registry
 
 # discover NUMBER TOKEN FLAG…: launches a member that finds its cluster in the registry.
 discover() { launch "$1" --discovery-token "$2" --discovery-endpoints "$service" --discovery-cacert "$dir/ca.crt" "${@:3}"; }
-says() { until_true 30 grep -q "$2" "$dir/$1.log"; grep -o "$2" "$dir/$1.log" | head -1; }
+says() {
+    until_true 30 grep -q "$2" "$dir/$1.log"
+    grep -o "$2" "$dir/$1.log" | head -1
+}
 
 echo "-- three members"
 s put $registry/three/_config/size 3 >/dev/null
@@ -30,18 +33,25 @@ same "their keys contain their ids" "$(e member list | cut -d, -f1 | ids)" \
 
 echo "-- rejections"
 discover 4 three
-ended; same "a fourth member: exit code" 1 "$code"
+ended
+same "a fourth member: exit code" 1 "$code"
 like "a fourth member" 'failed to join discovery cluster \(discovery: cluster is full\)' "$(cat "$dir/m4.log")"
 like "and what to do" 'do not reuse discovery token' "$(cat "$dir/m4.log")"
 discover 5 nothing
-ended; like "a token without a size" 'discovery: size key not found' "$(cat "$dir/m5.log")"
+ended
+like "a token without a size" 'discovery: size key not found' "$(cat "$dir/m5.log")"
 s put $registry/bad/_config/size many >/dev/null
 discover 6 bad
-ended; like "a size that is no number" 'discovery: size key is bad' "$(cat "$dir/m6.log")"
+ended
+like "a size that is no number" 'discovery: size key is bad' "$(cat "$dir/m6.log")"
 
 echo "-- a registry with authentication, which etcd and the server share"
 s put $registry/both/_config/size 2 >/dev/null
-{ s user add root:secret; s user grant-role root root; s auth enable; } >/dev/null
+{
+    s user add root:secret
+    s user grant-role root root
+    s auth enable
+} >/dev/null
 credentials=(--discovery-user root --discovery-password secret)
 discover 7 both "${credentials[@]}"
 until_true 30 eval "s --user root:secret get --prefix $registry/both/members | grep -q m7="

@@ -4,6 +4,7 @@ Use: dns_server.py ADDRESS FILE
 Each line of the file is a record: `A NAME ADDRESS`, `PTR ADDRESS NAME` or `SRV NAME PORT HOST`. The file is read for each
 question, so a test can change the records.
 """
+
 import ipaddress
 import socket
 import struct
@@ -35,7 +36,9 @@ def answer(question, path):
         labels.append(question[at + 1 : at + 1 + question[at]].decode())
         at += 1 + question[at]
     (kind,) = struct.unpack("!H", question[at + 1 : at + 3])
-    known = [(type, value) for type, name, value in records(path) if name == ".".join(labels).lower()]
+    known = [
+        (type, value) for type, name, value in records(path) if name == ".".join(labels).lower()
+    ]
     found = [value for type, value in known if type == TYPES.get(kind)]
     print(TYPES.get(kind, kind), ".".join(labels), len(found), flush=True)
     code = 0 if known else 3  # 3: the name does not exist

@@ -8,7 +8,11 @@ post() { curl -s "$client/v3/$1" -H "Authorization: ${3:-}" -d "$2"; }
 
 echo "-- limits"
 start limits --max-txn-ops 2 --max-request-bytes 1000 --max-learners 2 --max-concurrent-streams 7 --enable-grpc-gateway=false
-puts() { printf '\n'; for ((i = 0; i < $1; i++)); do echo "put many/$i 1"; done; printf '\n\n'; }
+puts() {
+    printf '\n'
+    for ((i = 0; i < $1; i++)); do echo "put many/$i 1"; done
+    printf '\n\n'
+}
 like "--max-txn-ops: 2 of 2" '^SUCCESS' "$(puts 2 | e txn 2>&1)"
 like "--max-txn-ops: 3 of 2" 'too many operations in txn request' "$(puts 3 | e txn 2>&1)"
 like "--max-request-bytes" 'request is too large' "$(head -c 1100 /dev/zero | tr '\0' x | e put big 2>&1)"
@@ -39,7 +43,11 @@ like "--warning-apply-duration" 'apply request took too long' "$(cat "$dir/times
 like "--warning-unary-request-duration" 'request stats' "$(cat "$dir/times.log")"
 watched=$(curl -sN --max-time 2 "$client/v3/watch" -d '{"create_request":{"key":"YQ==","progress_notify":true}}' | wc -l)
 like "--watch-progress-notify-interval" '^([3-9]|1[0-9])$' "$watched"
-{ e user add root:pw; e user grant-role root root; e auth enable; } >/dev/null 2>&1
+{
+    e user add root:pw
+    e user grant-role root root
+    e auth enable
+} >/dev/null 2>&1
 token=$(post auth/authenticate '{"name":"root","password":"pw"}' | sed 's/.*"token": *"\([^"]*\)".*/\1/')
 like "a fresh token" '"value":' "$(post kv/range '{"key":"YQ=="}' "$token")"
 sleep 4
@@ -98,7 +106,10 @@ same "a learner serves local reads" "$(lines kept yes)" "$(e get kept --consiste
 like "a learner rejects other requests" 'rpc not supported for learner' "$(e put kept no 2>&1)"
 like "a learner is not ready" '\[-\]non_learner failed: not supported for learner' "$(curl -s "$client/readyz")"
 # has URL METRIC: the metric must be on the page soon.
-has() { checks=$((checks + 1)); until_true 15 eval "curl -s $1/metrics | grep '^$2[{_]'" || fail "$2" "on the page" "not there"; }
+has() {
+    checks=$((checks + 1))
+    until_true 15 eval "curl -s $1/metrics | grep '^$2[{_]'" || fail "$2" "on the page" "not there"
+}
 for metric in success inflights_total total_duration_seconds; do has "$client" "etcd_network_snapshot_receive_$metric"; done
 use 1
 learner=$(e member list | sed -n 's/,.*m3.*//p') first_id=$(e member list | sed -n 's/,.*m1.*//p')

@@ -3,8 +3,16 @@
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
-is_mainstay || { skip "a log that hangs" "etcd waits for its own log"; verdict; exit; }
-strace -o /dev/null true 2>/dev/null || { skip "a log that hangs" "strace does not work here"; verdict; exit; }
+is_mainstay || {
+    skip "a log that hangs" "etcd waits for its own log"
+    verdict
+    exit
+}
+strace -o /dev/null true 2>/dev/null || {
+    skip "a log that hangs" "strace does not work here"
+    verdict
+    exit
+}
 
 cluster 3 --backend-batch-interval=100ms
 soon "a put before" OK c put key old

@@ -38,7 +38,10 @@ for installer in $(cut -f1 <<<"$probes" | uniq); do
         flags=("--config-file=$dir/$installer.yaml")
     fi
     spawn "$installer" env "${variables[@]}" "$server" "${flags[@]}"
-    ready || { fail "$installer" "a member" "$(tail -n 3 "$installer.log")"; continue; }
+    ready || {
+        fail "$installer" "a member" "$(tail -n 3 "$installer.log")"
+        continue
+    }
     while IFS=$'\t' read -r _ _ probe expected; do
         case $probe in
         http*) response=$(curl -s --max-time 30 "$(fill <<<"$probe")") ;;

@@ -12,7 +12,8 @@ elif [ -w /sys/fs/cgroup/cgroup.procs ] && grep -qw memory /sys/fs/cgroup/cgroup
     group=/sys/fs/cgroup/mainstay-large-store-$$ limit=memory.max
 else
     skip "a store larger than memory" "this user may not create cgroups with a memory limit"
-    verdict; exit
+    verdict
+    exit
 fi
 mkdir "$group" && echo $((256 << 20)) >"$group/$limit" || die "no cgroup"
 trap 'cleanup; rmdir "$group"' EXIT

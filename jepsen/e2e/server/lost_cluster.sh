@@ -18,7 +18,8 @@ same "all keys and revisions are there" "$before" "$(e get "" --prefix -w fields
 same "the leases are there" "$leases" "$(e lease list)"
 same "it is the only member" 1 "$(e member list | wc -l)"
 like "it accepts writes" OK "$(e put new x)"
-crash 3; start 3
+crash 3
+start 3
 like "it starts without the flag" new "$(e get new)"
 initial_cluster 3 4
 e member add m4 --peer-urls="${peers[4]}" >/dev/null

@@ -40,7 +40,13 @@ curl -sf --cacert "$dir/certs/ca.crt" https://127.0.0.1:${ports[0]}/health >/dev
 
 # With authentication, the common name in the certificate (alice) is the user, except for the JSON gateway.
 client=https://127.0.0.1:${ports[0]} access=("${right[@]}")
-{ e user add root:x; e user add alice:x; e user grant-role root root; e user grant-role alice root; e auth enable; } >/dev/null 2>&1 || die "auth enable"
+{
+    e user add root:x
+    e user add alice:x
+    e user grant-role root root
+    e user grant-role alice root
+    e auth enable
+} >/dev/null 2>&1 || die "auth enable"
 e put mtls/user yes | grep -qx OK || die "the certificate does not authenticate"
 post() { curl -s --cacert "$dir/certs/ca.crt" --cert "$dir/certs/client.crt" --key "$dir/certs/client.key" -w '%{http_code}' -d '{"key":"YQ=="}' https://127.0.0.1:${ports[0]}/v3/kv/range; }
 [[ $(post) =~ "CommonName of client".*400$ ]] || die "the gateway takes a certificate with a name: $(post)"

@@ -22,7 +22,10 @@ says() { tail -n +2 listener.log; }
 for socket in "$dir/notify" "@mainstay-$$"; do
     listen "$socket"
     NOTIFY_SOCKET=$socket start told
-    same "$socket: ready once it serves" READY=1 "$(until_true 5 grep -q READY listener.log; says)"
+    same "$socket: ready once it serves" READY=1 "$(
+        until_true 5 grep -q READY listener.log
+        says
+    )"
     same "$socket: and it does serve" '{"health":"true","reason":""}' "$(curl -s "$client/health")"
     like "the log says so" 'notifying init daemon.*successfully notified init daemon' "$(tr '\n' ' ' <"$dir/told.log")"
     stop

@@ -16,7 +16,11 @@ fill() {
     c put key value >/dev/null
     whole
 }
-three() { use_tls; cluster 3 "${tls[@]}" "$@"; fill; }
+three() {
+    use_tls
+    cluster 3 "${tls[@]}" "$@"
+    fill
+}
 # whole: three voters must have the data.
 whole() {
     local id
@@ -37,11 +41,14 @@ grow() {
 
 wiped_first_member() {
     local old
-    use_tls; cluster 1 "${tls[@]}"
+    use_tls
+    cluster 1 "${tls[@]}"
     grow
     old=$(id_of 1)
-    crash 1; rm -r m1.etcd
-    initial_cluster 1; start 1
+    crash 1
+    rm -r m1.etcd
+    initial_cluster 1
+    start 1
     same "it never serves an empty store" value "$(c get key --consistency=s --print-value-only)"
     whole
     same "its old id is gone" "" "$(c member list | grep "^$old,")"
@@ -57,7 +64,8 @@ running_member() {
     start 3
     soon "the member is rebuilt" '^1$' repairs 3 rebuild
     whole
-    alive 3; same "it keeps its process id" 0 $?
+    alive 3
+    same "it keeps its process id" 0 $?
     same "it keeps its id" "$old" "$(id_of 3)"
     soon "writes work again" '^OK$' c put other value
     like "the old store is kept" data.mdb "$(find m3.etcd/member/store/quarantine)"
@@ -72,7 +80,8 @@ crash_without_damage() {
     start 3
     same "the start verifies the store" 1 "$(grep -c 'verifying the store' m3.log)"
     same "and repairs nothing" 0 "$(metric 3 mainstay_repair_last_timestamp_seconds)"
-    crash 3; start 3
+    crash 3
+    start 3
     same "the next start does not" 0 "$(grep -c 'verifying the store' m3.log)"
     whole
 }
@@ -91,11 +100,14 @@ restored_directory() {
     old=$(id_of 3)
     c snapshot save backup.db >/dev/null 2>&1
     c put key unwanted >/dev/null
-    stop 3; restore 3
+    stop 3
+    restore 3
     sleep 10
     same "the member does not rejoin" "$old" "$(id_of 3)"
     same "its directory stays" "" "$(find m3.etcd -name quarantine)"
-    stop 1 2; restore 1; restore 2
+    stop 1 2
+    restore 1
+    restore 2
     await 1 2 3
     whole
 }
@@ -103,7 +115,8 @@ restored_directory() {
 watched_repair() {
     local url
     three --enable-status-page
-    crash 2 3; rm -r m3.etcd
+    crash 2 3
+    rm -r m3.etcd
     soon "the quorum is gone" '^0$' metric 1 etcd_server_has_leader
     launch 3
     for url in "${clients[3]}" "${metrics[3]}"; do
@@ -122,7 +135,8 @@ watched_repair() {
     got=$(c doctor)
     like "the doctor shows it" 'm3 repairs itself with a rejoin|m3 was repaired' "$got"
     same "and leaves it alone" "" "$(grep -E 'member (replace|promote)|rebuild|restart' <<<"$got")"
-    await 3; whole
+    await 3
+    whole
     same "the repair has ended" 0 "$(metric 3 mainstay_repair_in_progress)"
     soon "top notes it" 'HEALTHY.*NOTE +m3 was repaired' c top --interval=200ms
     soon "the doctor notes it" 'NOTE \[health\] m3 was repaired' c doctor --verbose
@@ -133,7 +147,10 @@ all_damaged() {
     local id
     three
     stop 1 2 3
-    for id in 1 2 3; do truncate -s 8192 m$id.etcd/member/store/*/data.mdb; launch $id; done
+    for id in 1 2 3; do
+        truncate -s 8192 m$id.etcd/member/store/*/data.mdb
+        launch $id
+    done
     soon "the doctor names the restore" 'undamaged store.*#all-stores-are-damaged' \
         c doctor --endpoints="${clients[2]},${clients[3]}"
     same "no directory is replaced" "" "$(find . -name quarantine)"
@@ -141,8 +158,10 @@ all_damaged() {
 
 turned_off() {
     three --auto-repair=false
-    crash 3; rm -r m3.etcd
-    launch 3; ended 3
+    crash 3
+    rm -r m3.etcd
+    launch 3
+    ended 3
     same "the member exits" 1 "$code"
     like "it names the remedy" 'auto-repair is off.*member replace' "$(tail -n 1 m3.log)"
 }
@@ -151,51 +170,76 @@ turned_off() {
 corrected_directories() {
     three
     stop 1 2 3
-    launch 1 --data-dir wrong1; launch 2 --data-dir wrong2; await 1 2
-    launch 3; ended 3
+    launch 1 --data-dir wrong1
+    launch 2 --data-dir wrong2
+    await 1 2
+    launch 3
+    ended 3
     like "the third member stops" 'two histories' "$(tail -n 3 m3.log)"
     stop 1 2
-    launch 1; launch 2; await 1 2; start 3
+    launch 1
+    launch 2
+    await 1 2
+    start 3
     whole
 }
 
 # The first member returns to the time when it was alone, so it commits without the others.
 rolled_back_sole_voter() {
-    use_tls; cluster 1 "${tls[@]}"
+    use_tls
+    cluster 1 "${tls[@]}"
     c put key value >/dev/null
-    stop 1; cp -a m1.etcd alone; start 1
+    stop 1
+    cp -a m1.etcd alone
+    start 1
     grow
     for _ in {1..10}; do c put key value >/dev/null; done
-    crash 1; rm -r m1.etcd; mv alone m1.etcd
-    launch 1; ended 1
+    crash 1
+    rm -r m1.etcd
+    mv alone m1.etcd
+    launch 1
+    ended 1
     like "it keeps its directory" 'two histories' "$(tail -n 3 m1.log)"
 }
 
 foreign_log() {
     three
-    stop 3; cp -a m3.etcd/member/raft foreign; start 3
-    stop 2; rm -r m2.etcd
-    launch 2 --wal-dir foreign; ended 2
+    stop 3
+    cp -a m3.etcd/member/raft foreign
+    start 3
+    stop 2
+    rm -r m2.etcd
+    launch 2 --wal-dir foreign
+    ended 2
     like "the member exits" 'the log belongs to another member' "$(tail -n 1 m2.log)"
     same "the log stays" "" "$(find foreign -name quarantine)"
 }
 
 # The third member keeps a new cluster from raising its format level, until it is wiped.
 new_cluster() {
-    use_tls; initial_cluster 1 2 3; cluster_flags=("${tls[@]}")
-    launch 1; launch 2; launch 3 --format-level-max=1; await 1 2 3
+    use_tls
+    initial_cluster 1 2 3
+    cluster_flags=("${tls[@]}")
+    launch 1
+    launch 2
+    launch 3 --format-level-max=1
+    await 1 2 3
     c put key value >/dev/null
     like "the level is the first one" '"cluster_level":1' "$(c upgrade status -w json)"
-    crash 3; rm -r m3.etcd; start 3
+    crash 3
+    rm -r m3.etcd
+    start 3
     whole
 }
 
 # The member has another peer URL than the one in --initial-cluster.
 moved_member() {
     three
-    stop 3; peers[3]=https://$net.3:$spare_port
+    stop 3
+    peers[3]=https://$net.3:$spare_port
     until_true 30 e member update "$(id_of 3)" --peer-urls "${peers[3]}" || die "member update"
-    rm -r m3.etcd/member/raft; start 3
+    rm -r m3.etcd/member/raft
+    start 3
     whole
 }
 
@@ -204,15 +248,26 @@ forced_cluster() {
     local id
     three
     id=$(id_of 1)
-    stop 1; start 1 --force-new-cluster
-    ended 2; ended 3
+    stop 1
+    start 1 --force-new-cluster
+    ended 2
+    ended 3
     same "they do not stop the new cluster" OK "$(c put key later)"
-    stop 1; launch 2; launch 3; await 2 3
-    truncate -s 8192 m1.etcd/member/store/*/data.mdb; launch 1
+    stop 1
+    launch 2
+    launch 3
+    await 2 3
+    truncate -s 8192 m1.etcd/member/store/*/data.mdb
+    launch 1
     soon "they are no source for a rebuild" 'no other member responds' cat m1.log
-    crash 1; rm -r m1.etcd/member/raft; launch 1
+    crash 1
+    rm -r m1.etcd/member/raft
+    launch 1
     soon "nor for a rejoin" 'the repair of this member is waiting' cat m1.log
-    same "the directory stays" "$id" "$(at=2 id_of 1; find m1.etcd -name quarantine)"
+    same "the directory stays" "$id" "$(
+        at=2 id_of 1
+        find m1.etcd -name quarantine
+    )"
 }
 
 # The ids of the cluster come from another token than the one in the flags.
@@ -223,16 +278,21 @@ restored_with_another_token() {
     stop 1 2 3
     for id in 1 2 3; do restore $id --initial-cluster-token restored; done
     await 1 2 3
-    crash 3; rm -r m3.etcd; start 3
+    crash 3
+    rm -r m3.etcd
+    start 3
     whole
 }
 
 # A sole member is its own quorum, so a new token must not let it serve beside its cluster.
 first_member_with_a_new_token() {
-    use_tls; cluster 1 "${tls[@]}"
+    use_tls
+    cluster 1 "${tls[@]}"
     grow
-    crash 1; rm -r m1.etcd
-    initial_cluster 1; start 1 --initial-cluster-token new
+    crash 1
+    rm -r m1.etcd
+    initial_cluster 1
+    start 1 --initial-cluster-token new
     same "it rejoins" 1 "$(repairs 1 rejoin)"
     whole
 }
@@ -240,9 +300,13 @@ first_member_with_a_new_token() {
 # The volume of the store is missing for one start, and that of the WAL is not.
 one_volume_returns() {
     three
-    stop 3; mv m3.etcd/member/raft wal; mv m3.etcd volume
+    stop 3
+    mv m3.etcd/member/raft wal
+    mv m3.etcd volume
     start 3 --wal-dir wal
-    stop 3; rm -r m3.etcd; mv volume m3.etcd
+    stop 3
+    rm -r m3.etcd
+    mv volume m3.etcd
     start 3 --wal-dir wal
     whole
 }
@@ -256,7 +320,8 @@ unwritable_store() {
     through="strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync"
     through+=" -e inject=fdatasync:error=EIO -P $(realpath m3.etcd/member/store/*/data.mdb)"
     for earlier in 0 1; do
-        launch 3; ended 3
+        launch 3
+        ended 3
         same "no repair follows $earlier failures" "" "$(find m3.etcd -name quarantine)"
     done
     start 3

@@ -28,7 +28,10 @@ soon "the others go on" '^OK$' e put secret new
 sleep 1
 same "the revoked member gets no writes" "" "$(at=3 e get secret --consistency s)"
 
-for name in root thief owner; do e user add $name:old; e user grant-role $name root; done >/dev/null
+for name in root thief owner; do
+    e user add $name:old
+    e user grant-role $name root
+done >/dev/null
 e auth enable >/dev/null 2>&1
 at=1 access=(--user root:old)
 e put a before >/dev/null

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """The disk damages the store and the log beneath a warm page cache. The scrub finds it, and a single member repairs itself."""
+
 import glob
 import mmap
 import os
@@ -11,8 +12,16 @@ import time
 import urllib.request
 
 # The mount ends with this namespace.
-if os.geteuid() == 0 and "SCRUB_HAS_NAMESPACE" not in os.environ and subprocess.run(["unshare", "-m", "true"]).returncode == 0:
-    os.execvpe("unshare", ["unshare", "-m", sys.executable, *sys.argv], {**os.environ, "SCRUB_HAS_NAMESPACE": "1"})
+if (
+    os.geteuid() == 0
+    and "SCRUB_HAS_NAMESPACE" not in os.environ
+    and subprocess.run(["unshare", "-m", "true"]).returncode == 0
+):
+    os.execvpe(
+        "unshare",
+        ["unshare", "-m", sys.executable, *sys.argv],
+        {**os.environ, "SCRUB_HAS_NAMESPACE": "1"},
+    )
 
 from harness import Member, b64, check, dir, end, skip
 
@@ -40,13 +49,18 @@ def findings():
 def await_scrubs(count, meanwhile=lambda: time.sleep(0.1)):
     seen, deadline = set(), time.time() + 120
     while len(seen) <= count:
-        assert time.time() < deadline, f"the scrub hangs {metric('mainstay_scrub_remaining_bytes')} bytes before its end"
+        assert time.time() < deadline, (
+            f"the scrub hangs {metric('mainstay_scrub_remaining_bytes')} bytes before its end"
+        )
         seen.add(metric("mainstay_scrub_completed_timestamp_seconds"))
         meanwhile()
 
 
 def files():
-    return set(glob.glob(f"{disk}/data/member/raft/*.raft") + glob.glob(f"{disk}/data/member/store/*/data.mdb"))
+    return set(
+        glob.glob(f"{disk}/data/member/raft/*.raft")
+        + glob.glob(f"{disk}/data/member/store/*/data.mdb")
+    )
 
 
 def damage(key):
@@ -85,7 +99,11 @@ check("the disk has the value again", found["kvs"][0]["value"] == b64(values["re
 
 damaged = damage("reported")
 await_scrubs(2)
-check("without --auto-repair, the scrub only reports", all(findings()) and damaged == files(), findings())
+check(
+    "without --auto-repair, the scrub only reports",
+    all(findings()) and damaged == files(),
+    findings(),
+)
 member.stop()
 subprocess.run(["umount", disk], check=True)
 end()

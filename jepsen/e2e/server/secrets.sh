@@ -12,7 +12,11 @@ new() { secret[$1]="s3cret-$1-$RANDOM$RANDOM"; }
 for name in root user changed wrong number flag variable foreign file jwt key; do new "$name"; done
 secret[number]=77$RANDOM$RANDOM$RANDOM
 # seen NAME command…: keeps the output of a command, and ignores its exit code.
-seen() { local name=$1; shift; "$@" >>"$dir/seen/$name" 2>&1 || true; }
+seen() {
+    local name=$1
+    shift
+    "$@" >>"$dir/seen/$name" 2>&1 || true
+}
 post() { curl -s -i -m 5 "$client/v3/$1" -d "$2" "${@:3}"; }
 root() { e --user "root:${secret[root]}" "$@"; }
 # token USER PASSWORD: authenticates through the gateway.

@@ -12,7 +12,11 @@ levels() {
     c upgrade status -w json |
         jq -r '[.cluster_level, (.members | sort_by(.name)[] | "\(.supported_level)/\(.store_level)\(if .is_converting then "+" else "" end)")] | join(" ")'
 }
-restart() { stop "$1"; start "$@"; c put "through-$1" "$RANDOM" >/dev/null; }
+restart() {
+    stop "$1"
+    start "$@"
+    c put "through-$1" "$RANDOM" >/dev/null
+}
 hashes() { c endpoint hashkv --cluster --rev "$1" | cut -d, -f2 | xargs; }
 
 an_upgrade() {
@@ -26,13 +30,15 @@ an_upgrade() {
     before=$got
     like "old members" 'nothing to finalize' "$(c upgrade finalize)"
 
-    restart 1; restart 2
+    restart 1
+    restart 2
     soon "mixed releases" '^1 3/1 3/1 1/1$' levels
     like "the status offers a rollback" 'Rollback is possible' "$(c upgrade status)"
     like "an old member is named" 'member "m3" \([0-9a-f]+\) supports only level 1' "$(c upgrade finalize 2>&1)"
     restart 2 $old
     soon "a rollback" '^1 3/1 1/1 1/1$' levels
-    restart 2; restart 3
+    restart 2
+    restart 3
     soon "all are upgraded" '^1 3/1 3/1 3/1$' levels
     same "the metrics before" "1 1 3" "$(metric 3 mainstay_format_level_cluster) $(metric 3 mainstay_format_level_store) $(metric 3 mainstay_format_level_supported)"
     like "the doctor notes it" 'NOTE \[versions\] An upgrade is not finalized' "$(c doctor --verbose)"
@@ -47,13 +53,16 @@ an_upgrade() {
     same "the metrics after" "3 3 0" "$(metric 1 mainstay_format_level_cluster) $(metric 1 mainstay_format_level_store) $(metric 1 mainstay_store_converting)"
     same "the hashes after" "$before" "$(hashes "$revision")"
 
-    stop 3; launch 3 $old; ended 3
+    stop 3
+    launch 3 $old
+    ended 3
     like "the old release rejects the directory" 'has format level 3, and this member supports only level 1' "$(cat m3.log)"
     same "it suggests no repair" "" "$(grep -o 'mainstayutl [a-z]*' m3.log)"
     start 3
     soon "a member is added" 'Member .* added' c member add m4 --learner --peer-urls "${peers[4]}"
     initial_cluster 1 2 3 4
-    launch 4 --initial-cluster-state existing $old; ended 4
+    launch 4 --initial-cluster-state existing $old
+    ended 4
     like "the old release cannot join" 'the cluster has format level 3' "$(cat m4.log)"
     start 4 --initial-cluster-state existing
     soon "the new release joins" '^3 3/3 3/3 3/3 3/3$' levels
@@ -70,7 +79,8 @@ a_new_cluster() {
 # A member that starts late must not end the time in which the others can go back.
 a_late_member() {
     initial_cluster 1 2 3
-    launch 1 $old; launch 2 $old
+    launch 1 $old
+    launch 2 $old
     await 1 2
     start 3
     soon "it has the level of the others" '^1 1/1 1/1 3/1$' levels
@@ -86,9 +96,12 @@ a_restore() {
         "$mainstayutl" snapshot restore backup.db --name m1 --data-dir m1.etcd --initial-cluster "m1=$peer" \
             --initial-advertise-peer-urls "$peer" "$@" 2>restore.log
     }
-    restore; launch 1 $old; ended 1
+    restore
+    launch 1 $old
+    ended 1
     like "a restore has the newest level" 'the store has format level 2' "$(cat m1.log)"
-    restore --format-level-max=1; start 1 $old
+    restore --format-level-max=1
+    start 1 $old
     same "a backup goes back to the old release" hello "$(c get greeting --print-value-only)"
 }
 

@@ -5,16 +5,28 @@ set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 . "$repository/jepsen/harness/archive.sh"
 setup "$@"
-needs "encrypted archives" minio mc age zstd || { verdict; exit; }
+needs "encrypted archives" minio mc age zstd || {
+    verdict
+    exit
+}
 
 # with_key FILE COMMAND… and without_key COMMAND… change the key for one command.
 with_key() { MAINSTAY_ARCHIVE_KEY_FILE=$1 "${@:2}"; }
-without_key() (unset MAINSTAY_ARCHIVE_KEY_FILE; "$@")
+without_key() (
+    unset MAINSTAY_ARCHIVE_KEY_FILE
+    "$@"
+)
 # outcome ARGUMENT…: runs mainstayctl, and prints its exit code too. An archiver that goes on has the code 124.
-outcome() { timeout 60 "$mainstayctl" --endpoints="${clients[1]}" "${access[@]}" "$@" 2>&1; echo "exit $?"; }
+outcome() {
+    timeout 60 "$mainstayctl" --endpoints="${clients[1]}" "${access[@]}" "$@" 2>&1
+    echo "exit $?"
+}
 failure='exit (1|2|128)$'
 # download PATH: copies an archive from the bucket to $dir/PATH.
-download() { rm -rf "${dir:?}/$1"; s3 mirror "s3/backups/$1" "$dir/$1" >/dev/null; }
+download() {
+    rm -rf "${dir:?}/$1"
+    s3 mirror "s3/backups/$1" "$dir/$1" >/dev/null
+}
 bases() { s3_objects one | grep ^bases/; }
 has_bases() { [ "$(bases | wc -l)" -ge "$1" ]; }
 # restored_value KEY: reads a key from a restore of the latest state.
@@ -25,7 +37,8 @@ secrets() {
     local file offset
     download "$1"
     find "$dir/$1" -type f | while read -r file; do
-        echo "$file"; cat "$file"
+        echo "$file"
+        cat "$file"
         for offset in $(LC_ALL=C grep -obUaP '\x28\xb5\x2f\xfd' "$file" | cut -d: -f1); do tail -c +$((offset + 1)) "$file" | zstd -qdc; done
     done 2>/dev/null | LC_ALL=C grep -aoE 'secret-(key|value)-(early|late)|secret-user|\$2[aby]\$04\$' | sed 's/^\$2.*/password hash/' | sort -u
 }
@@ -53,9 +66,14 @@ lost_cluster() {
     use_s3
     cluster 3 --bcrypt-cost 4
     {
-        c user add root:password; c user grant-role root root
-        c user add secret-user:word; c role add reader; c role grant-permission reader read leased; c user grant-role secret-user reader
-        c put secret-key-early secret-value-early; c auth enable
+        c user add root:password
+        c user grant-role root root
+        c user add secret-user:word
+        c role add reader
+        c role grant-permission reader read leased
+        c user grant-role secret-user reader
+        c put secret-key-early secret-value-early
+        c auth enable
     } >/dev/null 2>&1
     access=(--user root:password)
     : >"$dir/acknowledged"
@@ -63,19 +81,25 @@ lost_cluster() {
         steady 300 100 1000 >"$dir/acknowledged" &
     more_writes 50
     # The first base begins with such a compaction, and another one follows it.
-    c put doomed yes >/dev/null; c compaction --physical "$(c del doomed -w json | jq .header.revision)" >/dev/null
+    c put doomed yes >/dev/null
+    c compaction --physical "$(c del doomed -w json | jq .header.revision)" >/dev/null
     for i in 1 2 3; do at=$i archiver $i; done
     MAINSTAY_ARCHIVE_KEY_FILE= archive=s3://backups/plain archiver 4 --allow-unencrypted
     soon "the archive begins" 'exit 0' status
     archive=s3://backups/plain soon "the control begins" 'exit 0' without_key status --allow-unencrypted
     lease=$(c lease grant 7777 | cut -d' ' -f2)
-    { c put leased yes --lease "$lease"; c put secret-key-late secret-value-late; c del --prefix /registry/pods/default/pod-1; } >/dev/null
+    {
+        c put leased yes --lease "$lease"
+        c put secret-key-late secret-value-late
+        c del --prefix /registry/pods/default/pod-1
+    } >/dev/null
     compact_at_a_deletion
     more_writes $((100 + RANDOM % 100))
     like "a verification beside the cluster" 'exit 0$' "$(outcome archive verify --from "$archive")"
 
     crash "${!pids[@]}"
-    mkdir "$dir/burnt"; mv "$dir"/m?.etcd "$dir/burnt"
+    mkdir "$dir/burnt"
+    mv "$dir"/m?.etcd "$dir/burnt"
     like "a verification without the cluster" 'exit 0$' "$(outcome archive verify --from "$archive")"
     if is_mainstay; then
         restored=$(restore --all-members --data-dir "$dir" --initial-cluster "$initial" -w json 2>"$dir/error" | jq .revision)
@@ -93,7 +117,10 @@ lost_cluster() {
     like "even on a busy machine, little is lost" 'last [0-3]\.' "$got"
     # Only the test can still ask the old members.
     for i in 1 2 3; do launch $i --data-dir "$dir/burnt/m$i.etcd"; done
-    await 1; expected=$(hash_at "$restored"); crash 1 2 3; rm -r "$dir/burnt"
+    await 1
+    expected=$(hash_at "$restored")
+    crash 1 2 3
+    rm -r "$dir/burnt"
     like "the old cluster's hash" '^[0-9]+$' "$expected"
     cluster 3
     for i in 1 2 3; do same "the hash of m$i" "$restored $expected" "$(at=$i revision) $(at=$i hash_at 0)"; done
@@ -121,7 +148,9 @@ keys() {
     done
     same "the bucket is still empty" "" "$(s3 find s3/backups)"
     c put key first >/dev/null
-    archiver 1; level; stop 11
+    archiver 1
+    level
+    stop 11
 
     mv "$dir/key" "$dir/a"
     "$mainstayctl" archive keygen "$dir/b" >/dev/null 2>&1
@@ -134,17 +163,26 @@ keys() {
     done
     like "a key in place of its file is not printed" '^Error: [^-]*--archive-key-file takes the name' \
         "$(with_key "$(tail -n 1 "$dir/a")" outcome archive status --from "$archive")"
-    same "they have written nothing" "$before" "$(s3 ls --recursive s3/backups; ls -d "$dir/never" 2>/dev/null)"
+    same "they have written nothing" "$before" "$(
+        s3 ls --recursive s3/backups
+        ls -d "$dir/never" 2>/dev/null
+    )"
 
     first=$(bases)
     cat "$dir/a" "$dir/b" >"$dir/key"
     archiver 1
-    until_true 60 has_bases 2; same "a further key causes a base" 0 $?
-    c put key second >/dev/null; level
+    until_true 60 has_bases 2
+    same "a further key causes a base" 0 $?
+    c put key second >/dev/null
+    level
     same "both keys read all of the history" first "$(c get key --at 2 --archive "$archive" --print-value-only)"
     soon "the older base expires" '^$' eval 'c archive expire --from "$archive" --keep 10ms >/dev/null; bases | grep -x "$first"'
-    stop 11; cp "$dir/b" "$dir/key"; archiver 1
-    c put key third >/dev/null; level; stop 11
+    stop 11
+    cp "$dir/b" "$dir/key"
+    archiver 1
+    c put key third >/dev/null
+    level
+    stop 11
     like "the new key is enough" 'exit 0$' "$(outcome archive verify --from "$archive")"
     same "it reads the latest state" third "$(restored_value key)"
     like "the removed key does not" "$failure" "$(with_key "$dir/a" outcome archive restore --from "$archive" --data-dir "$dir/never")"
@@ -152,7 +190,8 @@ keys() {
     # Standard tools turn a base into a backup of etcd.
     before=$(bases | wc -l)
     archiver 1 --new-base
-    until_true 60 has_bases $((before + 1)); stop 11
+    until_true 60 has_bases $((before + 1))
+    stop 11
     download one
     for part in "$(ls -d "$dir"/one/parts/* | tail -n 1)"/*; do age -d -i "$dir/key" "$part"; done | zstd -d >"$dir/backup.db"
     initial_cluster 2
@@ -169,12 +208,17 @@ forgery() {
     use_s3
     cluster 1
     c put key true >/dev/null
-    archiver 1 --interval 100ms; level
-    c put key still-true >/dev/null; level; stop 11; crash 1
+    archiver 1 --interval 100ms
+    level
+    c put key still-true >/dev/null
+    level
+    stop 11
+    crash 1
     download one
     public=$(age-keygen -y "$dir/key")
 
-    rm -r "$dir/m1.etcd"; start 1
+    rm -r "$dir/m1.etcd"
+    start 1
     c put key forged >/dev/null
     age-keygen -o "$dir/own" 2>/dev/null
     mkdir "$dir/plain" "$dir/own-key"
@@ -185,8 +229,10 @@ forgery() {
         archive=file://$dir/own-key with_key "$dir/own" level
         c put key forged >/dev/null
     done
-    stop 11 12; crash 1
-    cp -r "$dir/plain" "$dir/encrypted"; cp -r "$dir/own-key" "$dir/encrypted-again"
+    stop 11 12
+    crash 1
+    cp -r "$dir/plain" "$dir/encrypted"
+    cp -r "$dir/own-key" "$dir/encrypted-again"
     # The identity of an archive is no secret.
     for kind in encrypted encrypted-again; do cp "$dir/one/identity" "$dir/$kind"; done
     while read -r file; do age -r "$public" "$dir/plain/$file" >"$dir/encrypted/$file"; done < <(find "$dir/plain" -type f ! -name identity -printf '%P\n')
@@ -197,9 +243,14 @@ forgery() {
     for kind in plain encrypted encrypted-again; do
         for scope in "" log parts; do
             archive=s3://backups/$kind-$scope
-            rm -rf "$dir/mixed" "$dir/never"; cp -r "$dir/one" "$dir/mixed"
-            if [ "$scope" = parts ]; then cp "$dir/$kind"/parts/*/* "$dir"/mixed/parts/*/*
-            else rm -r "$dir/mixed/$scope"; cp -r "$dir/$kind/$scope" "$dir/mixed/$scope"; fi
+            rm -rf "$dir/mixed" "$dir/never"
+            cp -r "$dir/one" "$dir/mixed"
+            if [ "$scope" = parts ]; then
+                cp "$dir/$kind"/parts/*/* "$dir"/mixed/parts/*/*
+            else
+                rm -r "$dir/mixed/$scope"
+                cp -r "$dir/$kind/$scope" "$dir/mixed/$scope"
+            fi
             s3 mirror "$dir/mixed" "s3/backups/$kind-$scope" >/dev/null
             like "$kind ${scope:-archive}: the restore" "$rejected" "$(outcome archive restore --from "$archive" --data-dir "$dir/never")"
             same "$kind ${scope:-archive}: no directory" "" "$(ls -d "$dir/never" 2>/dev/null)"
@@ -223,7 +274,8 @@ object_lock() {
     like "the writer starts the archive" 'exit 0$' "$(outcome archive init --to "$archive")"
     archiver 1 --no-init --base-interval 2s --verify-interval 1s --listen-metrics "$net.1:$spare_port"
     c put key value >/dev/null
-    until_true 60 has_bases 2; same "the archiver writes bases" 0 $?
+    until_true 60 has_bases 2
+    same "the archiver writes bases" 0 $?
     soon "it verifies" 'verified_timestamp_seconds[^ ]* [1-9]' curl -s "$net.1:$spare_port/metrics"
     same "no request was denied" "" "$(grep -i denied "$dir/archiver1.log")"
     first=$(bases | head -n 1)
@@ -233,7 +285,8 @@ object_lock() {
     like "another user can" 'exit 0$' "$(AWS_ACCESS_KEY_ID=expirer outcome archive expire --from "$archive" --keep 10ms)"
     same "the base has expired" "" "$(bases | grep -x "$first")"
     like "the lock keeps its version" ' PUT ' "$(s3 ls --versions "s3/backups/one/$first")"
-    c put key later >/dev/null; level
+    c put key later >/dev/null
+    level
     same "the archive goes on" later "$(restored_value key)"
 }
 

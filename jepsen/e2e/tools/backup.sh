@@ -25,8 +25,10 @@ like "help" 'hashkv' "$("$mainstayutl" help)"
 
 # restored NAME FLAG…: makes a member of the backup and starts it.
 restored() {
-    local name=$1 url; shift
-    reserve "$name"; url=${peers[$name]}
+    local name=$1 url
+    shift
+    reserve "$name"
+    url=${peers[$name]}
     "$mainstayutl" snapshot restore "$@" --name "$name" --data-dir "$dir/$name.etcd" --wal-dir "$dir/$name.wal" --initial-cluster "$name=$url" \
         --initial-cluster-token "$name" --initial-advertise-peer-urls "$url" >"$dir/restore.log" 2>&1 || return 1
     start "$name" --wal-dir "$dir/$name.wal" --initial-cluster-token "$name"
@@ -43,7 +45,10 @@ like "--mark-compacted" 'required revision has been compacted' "$(e get key1 --r
 stop
 # A file that was copied out of a data directory has no hash at its end.
 head -c -32 "$dir/backup" >"$dir/copy"
-if restored rejected "$dir/copy"; then fail "a file without a hash" "a rejection" "a member"; crash; fi
+if restored rejected "$dir/copy"; then
+    fail "a file without a hash" "a rejection" "a member"
+    crash
+fi
 restored copied "$dir/copy" --skip-hash-check
 same "--skip-hash-check" "$(lines key3 value3)" "$(e get key3)"
 stop

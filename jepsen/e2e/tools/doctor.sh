@@ -11,7 +11,10 @@ PATH=$bin:$PATH
 # -- Stand-ins for the machine of member $machine. Its /etc is below $dir/mN.
 
 machine=
-tee() { mkdir -p /etc/default; command tee "${@/#\/etc\//$dir/m$machine/etc/}"; }
+tee() {
+    mkdir -p /etc/default
+    command tee "${@/#\/etc\//$dir/m$machine/etc/}"
+}
 mkdir() { command mkdir "${@/#\/etc\//$dir/m$machine/etc/}"; }
 journalctl() { tail -n 50 "$dir/m$machine.log"; }
 timedatectl() { [ "$*" = "set-ntp true" ] && echo +0 >"$dir/m$machine.clock"; }
@@ -19,9 +22,15 @@ runs() { [ -n "${pids[$machine]:-}" ] && alive "$machine"; }
 systemctl() {
     case $1 in
     status) runs && echo active || echo inactive ;;
-    start) runs || { boot "$machine"; ready "$machine"; } ;;
+    start) runs || {
+        boot "$machine"
+        ready "$machine"
+    } ;;
     # Like systemd, this wakes a stopped process, so that it can end.
-    stop) ! runs || { kill -CONT "${pids[$machine]}"; stop "$machine"; } ;;
+    stop) ! runs || {
+        kill -CONT "${pids[$machine]}"
+        stop "$machine"
+    } ;;
     restart) systemctl stop && systemctl start ;;
     show) echo "${pids[$machine]}" ;;
     daemon-reload) ;;
@@ -46,7 +55,10 @@ join() {
 
 # -- The doctor and its patient
 
-doctor() { c doctor "$@"; echo "exit $?"; }
+doctor() {
+    c doctor "$@"
+    echo "exit $?"
+}
 # finds WHAT REGEX FLAG…: the report must match. It is then in $got.
 finds() {
     soon "$1" "$2" doctor "${@:3}"
@@ -60,14 +72,18 @@ silent() { soon "$1" '^exit 0$' doctor "${@:2}"; }
 obey() {
     local line instruction= machine count=0 outcome
     while IFS= read -r -u 3 line; do
-        [[ $line == '    $ '* ]] || { instruction=$line; continue; }
+        [[ $line == '    $ '* ]] || {
+            instruction=$line
+            continue
+        }
         [[ $instruction != '  If '* || $instruction =~ ${1:-^$} ]] || continue
         # Without a list of the members, the doctor has a URL instead of a name.
         machine=$(sed -nE 's/.*\[at (m|http.*\.)([0-9])(:[0-9]+)?\]:$/\2/p' <<<"$instruction")
         [[ $line != *'>'*/etc/* ]] || die "the stand-ins cannot redirect this: $line"
         # A cluster rejects changes of the membership for some seconds after its members have connected.
         for _ in {1..100}; do
-            eval "${line:6}" >"$dir/obeyed" 2>&1; outcome=$?
+            eval "${line:6}" >"$dir/obeyed" 2>&1
+            outcome=$?
             [ $outcome != 0 ] && grep -qE 'unhealthy cluster|can only promote' "$dir/obeyed" && sleep 0.3 || break
         done
         count=$((count + 1))
@@ -77,12 +93,16 @@ obey() {
 }
 # write: starts a client that writes until the case ends, and notes what was acknowledged.
 write() {
-    (for ((n = 1; ; n++)); do c --command-timeout=2s put "acknowledged/$n" $n && echo "acknowledged/$n $n" >>"$dir/acknowledged"; sleep 0.5; done) >/dev/null 2>&1 &
+    (for ((n = 1; ; n++)); do
+        c --command-timeout=2s put "acknowledged/$n" $n && echo "acknowledged/$n $n" >>"$dir/acknowledged"
+        sleep 0.5
+    done) >/dev/null 2>&1 &
     writer=$!
     until_true 60 test -s "$dir/acknowledged" || die "the first write"
 }
 patient() {
-    cluster "$@"; write
+    cluster "$@"
+    write
     # A new cluster reaches its format level only while all members run. Otherwise, doctor would also advise to finalize it.
     ! is_mainstay || until_true 20 eval '[ "$(c upgrade status -w json | jq .cluster_level)" != 1 ]'
 }
@@ -91,19 +111,30 @@ recovered() {
     local id before
     silent "the doctor is content" "$@"
     before=$(wc -l <"$dir/acknowledged")
-    until_true 30 eval '[ "$(wc -l <"$dir/acknowledged")" -gt $before ]'; same "writes work" 0 $?
-    kill $writer; wait $writer 2>/dev/null
+    until_true 30 eval '[ "$(wc -l <"$dir/acknowledged")" -gt $before ]'
+    same "writes work" 0 $?
+    kill $writer
+    wait $writer 2>/dev/null
     for id in "${!pids[@]}"; do
         soon "m$id has all acknowledged writes" '^$' eval 'at=$id c get --prefix acknowledged/ | paste -d" " - - | grep -vxFf - "$dir/acknowledged"'
     done
 }
 # logs WHAT MEMBER REGEX: a warning of Mainstay must match, and say since when the problem exists.
-logs() { local got; ! is_mainstay || soon "$1" '"since":"20' grep -E "\"level\":\"warn\".*$3" "$dir/m$2.log"; }
-only_mainstay() { is_mainstay || { skip "${FUNCNAME[1]}" "etcd does not report that"; return 1; }; }
+logs() {
+    local got
+    ! is_mainstay || soon "$1" '"since":"20' grep -E "\"level\":\"warn\".*$3" "$dir/m$2.log"
+}
+only_mainstay() { is_mainstay || {
+    skip "${FUNCNAME[1]}" "etcd does not report that"
+    return 1
+}; }
 id_of() { c member list | awk -F', ' -v name="m$1" '$3 == name { print $1 }'; }
 save() { c snapshot save "$1" >/dev/null 2>&1 || die "snapshot save"; }
 restore() { "$(is_mainstay && echo "$mainstayutl" || echo "$etcdutl")" snapshot restore "$@" >/dev/null 2>&1 || die "snapshot restore"; }
-promoted() { finds "a learner" "m$1 is still a learner.*exit 1"; obey; }
+promoted() {
+    finds "a learner" "m$1 is still a learner.*exit 1"
+    obey
+}
 
 # -- Members that are down
 
@@ -114,14 +145,16 @@ crashed_member() {
     finds "a dead static pod" 'm3 does not respond.*tail -n 50 /var/log/pods.*mv /etc/kubernetes/manifests/etcd.yaml' --supervisor=static-pod
     logs "the log names the peer" 1 'prober detected unhealthy status'
     finds "a dead member" 'ERROR \[health\] m3 does not respond.*member replace.*UNKNOWN \[.*disk.*\] m3 does not respond.*exit 2'
-    obey; recovered
+    obey
+    recovered
 }
 
 frozen_member() {
     patient 3
     kill -STOP "${pids[3]}"
     finds "a member that hangs" '^ERROR \[health\] m3 does not respond.*systemctl restart.*exit 2'
-    obey 'it hangs'; recovered
+    obey 'it hangs'
+    recovered
 }
 
 lost_quorum() {
@@ -129,7 +162,8 @@ lost_quorum() {
     crash 2 3
     finds "no quorum" 'have no leader. 1 of 3 voters respond.*lost-quorum.md.*exit 2'
     logs "the log names the missing voters" 1 'no quorum: 1 of 3 voters are connected, without m[23].*m[23]'
-    obey 'it is down'; recovered
+    obey 'it is down'
+    recovered
     ! is_mainstay || soon "the log has the end" 'no leader' grep 'a problem has ended' "$dir/m1.log"
 }
 
@@ -137,29 +171,36 @@ nobody_responds() {
     patient 1
     crash 1
     finds "nobody responds" 'does not respond.* 0 of 14 checks passed.*exit 2' --supervisor=systemd
-    obey 'it is down'; recovered
+    obey 'it is down'
+    recovered
 }
 
 lost_disk() {
     only_mainstay || return
     patient 3
-    crash 3; rm -r "$dir/m3.etcd"
+    crash 3
+    rm -r "$dir/m3.etcd"
     finds "a member without its data" 'm3 does not respond.*repairs itself.*two histories.*exit 2'
-    obey; recovered
+    obey
+    recovered
 }
 
 replaced_member() {
     patient 3 $(! is_mainstay || echo --auto-repair=false)
-    crash 3; rm -r "$dir/m3.etcd"
+    crash 3
+    rm -r "$dir/m3.etcd"
     finds "a member without its data" 'm3 does not respond.*member replace.*exit 2'
     in_vain='systemctl restart' obey 'is lost'
-    join 3; promoted 3; recovered
+    join 3
+    promoted 3
+    recovered
 }
 
 damaged_store() {
     only_mainstay || return
     patient 3
-    stop 3; truncate -s 8192 "$dir"/m3.etcd/member/store/*/data.mdb
+    stop 3
+    truncate -s 8192 "$dir"/m3.etcd/member/store/*/data.mdb
     finds "a member with a damaged store" 'm3 does not respond.*repairs itself.*exit 2'
     obey
     finds "the repair is noted" 'NOTE \[health\] m3 was repaired.*exit 0' --verbose
@@ -172,9 +213,11 @@ different_backups() {
     local id
     cluster 1
     save monday
-    c put acknowledged/0 0 >/dev/null; echo "acknowledged/0 0" >"$dir/acknowledged"
+    c put acknowledged/0 0 >/dev/null
+    echo "acknowledged/0 0" >"$dir/acknowledged"
     save tuesday
-    stop 1; rm -r "$dir/m1.etcd"
+    stop 1
+    rm -r "$dir/m1.etcd"
     initial_cluster 1 2 3
     for id in 1:tuesday 2:tuesday 3:monday; do
         restore ${id#*:} --name m${id%:*} --data-dir "$dir/m${id%:*}.etcd" --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[${id%:*}]}"
@@ -184,7 +227,10 @@ different_backups() {
     write
     finds "different data under load" 'ERROR \[consistency\] m3 has other keys than the majority.*exit 2'
     obey 'does not repair itself'
-    is_mainstay || { join 3; promoted 3; }
+    is_mainstay || {
+        join 3
+        promoted 3
+    }
     recovered
 }
 
@@ -196,7 +242,8 @@ corrupt_alarm() {
     like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
     start 3
     finds "the alarm CORRUPT" 'rebuild of m3 waits: --auto-repair is off.*alarm CORRUPT is on for m3.*exit 2'
-    obey; recovered
+    obey
+    recovered
 }
 
 flapping_leader() {
@@ -216,14 +263,17 @@ flapping_leader() {
     }
     until_true 90 stall
     finds "a leader that flaps" '^WARNING \[elections\] m. has seen [0-9]+ changes of the leader.*ELECTION_TIMEOUT=[12]000.*exit 1' --skip=disk
-    obey 'lengthen the timeouts'; recovered
+    obey 'lengthen the timeouts'
+    recovered
 }
 
 # -- The membership
 
 moved_member() {
     patient 3
-    crash 3; peers[3]=http://$net.3:$spare_port; launch 3
+    crash 3
+    peers[3]=http://$net.3:$spare_port
+    launch 3
     finds "a member that nobody can dial" 'm1 cannot reach m3.*m2 cannot reach m3.*member update.*exit 2'
     ! is_mainstay || same "the other direction works" 0 "$(grep -c 'm3 cannot reach' <<<"$got")"
     if is_mainstay; then obey; else PEER_URL=${peers[3]} in_vain=curl obey 'URL is wrong'; fi
@@ -235,7 +285,8 @@ unstarted_member() {
     reserve 2
     until_true 30 c member add m2 --learner --peer-urls="${peers[2]}"
     finds "a member that never started" 'has never started.*exit 1'
-    obey 'nobody is going to start it'; recovered
+    obey 'nobody is going to start it'
+    recovered
 }
 
 two_voters() {
@@ -243,7 +294,9 @@ two_voters() {
     finds "two voters" 'an even number.*exit 1'
     reserve 3
     NAME=m3 PEER_URL=${peers[3]} obey
-    join 3; promoted 3; recovered
+    join 3
+    promoted 3
+    recovered
 }
 
 # -- Space
@@ -255,7 +308,8 @@ nearly_full_quota() {
     patient 1 --quota-backend-bytes 8000000
     while [ "$(in_use)" -lt 6450000 ] && fill key; do sleep 0.15; done
     finds "a quota that is nearly full" '^WARNING \[quota\].*exit 1'
-    obey; recovered
+    obey
+    recovered
 }
 
 quota_full_of_history() {
@@ -264,7 +318,8 @@ quota_full_of_history() {
     finds "a full quota" 'alarm NOSPACE is on for m1.*compaction.*exit 2'
     logs "the log names the alarm" 1 'alarm NOSPACE.*at m1'
     logs "the log names the rejected request" 1 'a request failed.*KV/Put.*database space exceeded'
-    obey; recovered
+    obey
+    recovered
 }
 
 quota_full_of_keys() {
@@ -276,7 +331,8 @@ quota_full_of_keys() {
     finds "a full quota" 'alarm NOSPACE is on for m1.*compaction.*exit 2'
     obey
     finds "a full quota without history" 'No old revisions are left.*QUOTA_BACKEND_BYTES=8000000'
-    obey 'raise the quota'; recovered
+    obey 'raise the quota'
+    recovered
     like "all keys are there" "^($keys|$((keys + 1)))$" "$(c get --prefix key --keys-only | grep -c key)"
 }
 
@@ -284,14 +340,19 @@ forgotten_alarm() {
     patient 1
     curl -s "${clients[1]}/v3/maintenance/alarm" -d "{\"action\": \"ACTIVATE\", \"alarm\": \"NOSPACE\", \"memberID\": \"$(printf %u "0x$(id_of 1)")\"}" >/dev/null
     finds "an alarm without a cause" 'alarm NOSPACE.*No store is near its quota.*exit 2'
-    obey; recovered
+    obey
+    recovered
     like "the history is still there" acknowledged/1 "$(c get acknowledged/1 --rev 2)"
 }
 
 # -- Certificates
 
 # age FILE DAYS: the certificate of the members' key was made that many days ago, for a year.
-age() { cp "$dir/server.key" "$dir/old.key"; member_cert old --from "$2 days ago" --until "$((365 - $2)) days"; mv "$dir/old.crt" "$dir/$1"; }
+age() {
+    cp "$dir/server.key" "$dir/old.key"
+    member_cert old --from "$2 days ago" --until "$((365 - $2)) days"
+    mv "$dir/old.crt" "$dir/$1"
+}
 
 expiring_peer_certificate() {
     use_tls
@@ -318,7 +379,8 @@ expiring_client_certificate() {
     certs client --from "360 days ago" --until "5 days"
     patient 1 "${tls[@]}"
     finds "this client's certificate" '--cert of this client expires in 5d.*exit 1'
-    obey; recovered
+    obey
+    recovered
 }
 
 expiring_ca() {
@@ -326,7 +388,8 @@ expiring_ca() {
     certs ca --ca ca --subject "$(openssl x509 -in ca.crt -noout -subject -nameopt compat | cut -d= -f2-)" --from "360 days ago" --until "5 days"
     patient 1 "${tls[@]}"
     finds "a CA that expires" '--cacert of this client expires in 5d.*#the-certificate-of-a-ca.*exit 1'
-    obey; recovered
+    obey
+    recovered
 }
 
 # -- Machines
@@ -336,9 +399,11 @@ wrong_clock() {
     patient 3
     soon "the doctor's own clock" 'clock of this machine is (89|90|91)s ahead' $(shifted +90) "$mainstayctl" --endpoints="${clients[1]}" doctor
     echo +90 >"$dir/m2.clock"
-    crash 2; through="$(shifted +0 | sed 's/FAKETIME=+0//') FAKETIME_TIMESTAMP_FILE=$dir/m2.clock FAKETIME_CACHE_DURATION=1" launch 2
+    crash 2
+    through="$(shifted +0 | sed 's/FAKETIME=+0//') FAKETIME_TIMESTAMP_FILE=$dir/m2.clock FAKETIME_CACHE_DURATION=1" launch 2
     finds "a member's clock" '^WARNING \[clocks\] The clock of m2 is 90s ahead.*exit 1'
-    obey; recovered
+    obey
+    recovered
     crash 2
 }
 
@@ -347,7 +412,8 @@ few_files() {
     write
     soon "JSON with a finding" '"status":"warning".*"check":"files".*"member":"m1".*"runbook":"/usr.*"files":"warning"' doctor -w json
     finds "a low file limit" 'm1 may open only 51[12] files.*LimitNOFILE=65536.*exit 1'
-    obey; recovered
+    obey
+    recovered
 }
 
 # -- Backups
@@ -356,31 +422,45 @@ old_backup() {
     patient 1
     finds "no backup" 'No member has sent a backup for at least.*snapshot save.*exit 1' --max-backup-age=1s
     mkdir "my backups"
-    save "my backups/a.db"; touch -d '3 days ago' "my backups/a.db"; echo new | tee "my backups/"{b.db.part,job.log} >/dev/null
+    save "my backups/a.db"
+    touch -d '3 days ago' "my backups/a.db"
+    echo new | tee "my backups/"{b.db.part,job.log} >/dev/null
     finds "an old backup" 'newest backup, my backups/a.db, is 3d old.*exit 1' --backups="my backups"
-    obey; recovered --backups="my backups"
+    obey
+    recovered --backups="my backups"
 }
 
 broken_backup() {
     patient 1
-    mkdir backups; save backups/good.db; touch -d '1 hour ago' backups/good.db
+    mkdir backups
+    save backups/good.db
+    touch -d '1 hour ago' backups/good.db
     head -c -32 backups/good.db >backups/new.db
     finds "a backup without its end" 'new.db, has no checksum.*exit 2' --backups=backups
     sed 's/acknowledged/Acknowledged/' backups/good.db >backups/new.db
     finds "a damaged backup" 'new.db, does not match its checksum.*exit 2' --backups=backups
     echo "Error: context deadline exceeded" >backups/new.db
     finds "an error message as a backup" '^ERROR \[backup\] The newest backup, backups/new.db, is not a complete backup.*exit 2' --backups=backups
-    obey; recovered --backups=backups
+    obey
+    recovered --backups=backups
 }
 
 foreign_backup() {
     # This cluster has the same URLs, and so the same ids.
-    cluster 1; c put staging 1 >/dev/null; save twin.db; stop 1; rm -r "$dir/m1.etcd"
-    initial_cluster 2; start 2; at=2 save other.db; stop 2
+    cluster 1
+    c put staging 1 >/dev/null
+    save twin.db
+    stop 1
+    rm -r "$dir/m1.etcd"
+    initial_cluster 2
+    start 2
+    at=2 save other.db
+    stop 2
     patient 1
     finds "another cluster's backup" 'is not one of this cluster: it has none of its members.*exit 2' --backups=other.db
     finds "the backup of a cluster with the same ids" 'is not one of this cluster: its last write.*exit 2' --backups=twin.db
-    obey; recovered --backups=twin.db
+    obey
+    recovered --backups=twin.db
     like "the other backup is kept" '^[0-9a-f]+, 2, 1,' "$("$mainstayutl" snapshot status twin.db.[0-9]*)"
 }
 
@@ -388,7 +468,10 @@ foreign_backup() {
 
 split_cluster() {
     local id
-    cluster 1; save backup.db; stop 1; rm -r "$dir/m1.etcd"
+    cluster 1
+    save backup.db
+    stop 1
+    rm -r "$dir/m1.etcd"
     for id in 1 2 3; do restore backup.db --data-dir "$dir/m$id.etcd"; done
     cluster 3
     ! is_mainstay || finds "a restore without the flags" 'cluster of m1 lacks 2 of the members.*split-cluster.md.*exit 2'
@@ -398,7 +481,8 @@ split_cluster() {
 forced_cluster() {
     cluster 3
     # The others would exit if they reached it, because it has removed them.
-    stop 3; start 3 --force-new-cluster --listen-peer-urls "http://$net.3:$spare_port"
+    stop 3
+    start 3 --force-new-cluster --listen-peer-urls "http://$net.3:$spare_port"
     finds "a forced cluster beside the old one" "${clients[3]} belongs to another cluster.*exit 2"
     same "nothing restarts or replaces it" "" "$(grep -E 'systemctl restart|member replace' <<<"$got")"
 }
@@ -407,7 +491,8 @@ unchecked() {
     cluster 1
     finds "what was skipped" 'SKIPPED \[backup\].*SKIPPED \[clocks\]|SKIPPED \[clocks\].*SKIPPED \[backup\]' --verbose --skip=clocks
     like "the summary" 'No problem found. [0-9]+ of 14 checks passed, [0-9] skipped.*exit 0' "$got"
-    save backup.db; gzip backup.db
+    save backup.db
+    gzip backup.db
     finds "a check that could not run" '^UNKNOWN \[backup\].*compressed.*examination is incomplete.*1 could not run.*exit 3' --backups=backup.db.gz
     soon "the same as JSON" '^\{"status":"unknown","findings":\[\].*"backup":"unknown"' doctor -w json --backups=backup.db.gz
 }
@@ -424,14 +509,19 @@ lost_certificate() {
 }
 
 slow_disk() {
-    strace -o /dev/null true 2>/dev/null || { skip "a slow disk" "strace does not work here"; return; }
+    strace -o /dev/null true 2>/dev/null || {
+        skip "a slow disk" "strace does not work here"
+        return
+    }
     cluster 3
     delay() { through="strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_enter=$1" launch 3; }
-    crash 3; delay 200ms
+    crash 3
+    delay 200ms
     finds "a slow disk" 'WARNING \[disk\] The disk of m3 takes [2-4][0-9][0-9]ms for a sync.*ionice' --election-timeout=1s
     is_mainstay || return
     # The sync must outlast the case. Between two shorter ones, the doctor would report a slow disk instead.
-    crash 3; delay 600s:when=30+
+    crash 3
+    delay 600s:when=30+
     finds "a disk that hangs" 'ERROR \[disk\] The disk of m3 has not finished a write'
     logs "the log names the disk" 3 'slow disk of the log'
     # The killed member would linger until strace has ended the delay.
@@ -439,9 +529,17 @@ slow_disk() {
 }
 
 only_grpc() {
-    [[ $("$server" --help 2>&1) == *listen-client-http-urls* ]] || { skip "a port without HTTP" "the server is too old"; return; }
+    [[ $("$server" --help 2>&1) == *listen-client-http-urls* ]] || {
+        skip "a port without HTTP" "the server is too old"
+        return
+    }
     cluster 1 --listen-client-http-urls "http://$net.1:$spare_port" --bcrypt-cost 4
-    { c user add root:sesame; c role add root; c user grant-role root root; c auth enable; } >/dev/null
+    {
+        c user add root:sesame
+        c role add root
+        c user grant-role root root
+        c auth enable
+    } >/dev/null
     finds "a wrong password" 'does not accept this user.*exit 2' --user=root:wrong
     finds "no metrics" 'm1 serves no metrics.*--user=root doctor --metrics-endpoints.*exit 1' --user=root:sesame
     same "the password stays secret" 0 "$(grep -c sesame <<<"$got")"
@@ -450,13 +548,24 @@ only_grpc() {
 
 no_quorum_to_authenticate() {
     cluster 2 --bcrypt-cost 4
-    { c user add root:sesame; c role add root; c user grant-role root root; c auth enable; } >/dev/null
+    {
+        c user add root:sesame
+        c role add root
+        c user grant-role root root
+        c auth enable
+    } >/dev/null
     crash 2
     finds "no quorum to authenticate" 'runs, but has no leader.*lost-quorum.md.*exit 2' --user=root:sesame
 }
 
-etcd_with_different_backups() { server=$etcd; different_backups; }
-etcd_with_a_full_quota() { server=$etcd; quota_full_of_history; }
+etcd_with_different_backups() {
+    server=$etcd
+    different_backups
+}
+etcd_with_a_full_quota() {
+    server=$etcd
+    quota_full_of_history
+}
 
 cured=(flapping_leader frozen_member crashed_member lost_disk different_backups two_voters wrong_clock lost_quorum damaged_store corrupt_alarm
     moved_member nobody_responds unstarted_member nearly_full_quota quota_full_of_history quota_full_of_keys forgotten_alarm few_files

@@ -9,18 +9,23 @@ mkdir archive
 url=file://$dir/archive
 start source
 python3 "$here/fill.py" "$client" /a/ 30000 200
-"$mainstayctl" --endpoints "$client" archive run --to "$url" >archiver.log 2>&1 & pids[20]=$!
+"$mainstayctl" --endpoints "$client" archive run --to "$url" >archiver.log 2>&1 &
+pids[20]=$!
 until_true 120 c archive status --from "$url" || die "the archiver does not work"
 stop 20
 c snapshot save backup.db >/dev/null 2>&1
 same "an archive in a directory that existed is private" "" "$(find archive -mindepth 1 -perm /077)"
 
 export TMPDIR=$dir/out/tmp
-clean() { rm -rf out; mkdir -p out/{tmp,volume/lost+found}; }
+clean() {
+    rm -rf out
+    mkdir -p out/{tmp,volume/lost+found}
+}
 left() { find out -mindepth 1 | grep -vxE 'out/(tmp|volume|volume/lost\+found)' | xargs; }
 # interrupt SIGNAL PATTERN COMMAND…: sends a signal as soon as a file matches. $child is the command's child at that time.
 interrupt() {
-    local signal=$1 pattern=$2; shift 2
+    local signal=$1 pattern=$2
+    shift 2
     # On a busy machine, the command may finish first.
     for _ in {1..10}; do
         clean
@@ -41,7 +46,8 @@ leaves_nothing() {
 
 kill -STOP "${pids[source]}"
 leaves_nothing "snapshot save" TERM out/backup.part "$mainstayctl" --endpoints "${clients[source]}" --command-timeout 1m snapshot save out/backup
-kill -CONT "${pids[source]}"; stop source
+kill -CONT "${pids[source]}"
+stop source
 
 restore=("$mainstayctl" archive restore --from "$url")
 leaves_nothing "snapshot restore" INT 'out/new/data/member/store/*' "$mainstayutl" snapshot restore backup.db --data-dir out/new/data --wal-dir out/volume
@@ -58,6 +64,7 @@ leaves_nothing "--from-archive" TERM 'out/fork/member/store/*' "${fork[@]}"
 same "the server has waited for its child" gone "$([ -e "/proc/$child" ] || echo gone)"
 interrupt KILL 'out/fork/member/store/*' "${fork[@]}"
 same "after SIGKILL of the server, the child leaves nothing" "" "$(left)"
-spawn fork "${fork[@]}"; await fork
+spawn fork "${fork[@]}"
+await fork
 same "a second attempt works" 30000 "$(c get --prefix /a/ --limit 1 -w json | jq .count)"
 verdict

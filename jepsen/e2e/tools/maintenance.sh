@@ -56,7 +56,8 @@ crash 3
 like "a dry run" "^The next step removes member" "$(replace m3 --dry-run)"
 same "changes nothing" 3 "$(e member list | wc -l)"
 # A member that has just connected makes the cluster count as unhealthy for five seconds.
-crash 2; start 2
+crash 2
+start 2
 client=${clients[1]},${clients[2]}
 said=$(replace m3)
 like "the dead member is replaced" "is removed. Its replacement" "$said"

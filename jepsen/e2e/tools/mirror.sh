@@ -10,7 +10,8 @@ t() { at=there e "$@"; }
 mirror() { spawn "$1" "$mainstayctl" --endpoints "${clients[source]}" make-mirror "${@:2}" "${clients[there]#*://}"; }
 # arrives WHAT EXPECTED command…: the output must become this one.
 arrives() {
-    local what=$1 expected=$2; shift 2
+    local what=$1 expected=$2
+    shift 2
     is() { [ "$("$@" 2>/dev/null)" = "$expected" ]; }
     until_true 90 is "$@"
     same "$what" "$expected" "$("$@" 2>&1)"
@@ -42,7 +43,11 @@ same "the order is kept" 3 "$(t get app/during -w json | sed 's/.*"version":\([0
 
 echo "-- compactions"
 for begin in {0..1100..100}; do
-    { echo; for i in $(seq "$begin" $((begin + 99))); do printf 'put many/%04d %s\n' "$i" "$i"; done; printf '\n\n'; } | s txn >/dev/null
+    {
+        echo
+        for i in $(seq "$begin" $((begin + 99))); do printf 'put many/%04d %s\n' "$i" "$i"; done
+        printf '\n\n'
+    } | s txn >/dev/null
 done
 t put again/foreign 1 >/dev/null
 mirror again --prefix many/ --dest-prefix again/

@@ -9,7 +9,10 @@ files="$dir/it's here"
 generate() { ctl setup --dir "$files" "$@"; }
 boot() { spawn "$1" "$server" --config-file "$files/m$1/mainstay.yaml"; }
 restore() { "$mainstayutl" snapshot restore "$1" --config-file "$files/m1/mainstay.yaml" "${@:2}" 2>&1; }
-list() { local n; for n; do echo "m$n=https://127.0.0.$n:2380"; done | paste -sd,; }
+list() {
+    local n
+    for n; do echo "m$n=https://127.0.0.$n:2380"; done | paste -sd,
+}
 
 for wrong in "" m1 "m1=a m1=b" "m1=a m2=a:2380" "m1=a m2=localhost" ../m1=a "m1=a --client ca"; do
     like "setup $wrong" '^Error: ' "$(generate $wrong)"
@@ -17,7 +20,8 @@ done
 same "a mistake writes nothing" no "$([ -e "$files" ] || echo no)"
 mkdir -p other/m1
 like "other files are not overwritten" 'not from this command' "$(ctl setup --dir other m1=a)"
-ctl setup --dir other m2=a >/dev/null; echo 'wal-dir: /w' >>other/m2/mainstay.yaml
+ctl setup --dir other m2=a >/dev/null
+echo 'wal-dir: /w' >>other/m2/mainstay.yaml
 like "a change must say whether the cluster has run" 'add --join' "$(ctl setup --dir other m2=b)"
 ctl setup --dir other --new m2=b >/dev/null
 like "a moved member keeps its changes" '//b:2379.*join: false.*wal-dir' "$(cat other/m2/mainstay.yaml)"
@@ -28,7 +32,8 @@ same "the keys are private" 600 "$(stat -c %a "$files"/{,m1/}*.key | sort -u)"
 like "strict clients accept the further name" ': OK$' "$(openssl verify -x509_strict \
     -CAfile "$files/ca.crt" -verify_hostname store.example "$files/m1/server.crt" 2>&1)"
 echo 'max-learners: 2' >>"$files/m1/mainstay.yaml"
-boot 1; await 1
+boot 1
+await 1
 like "a missing certificate" $'\nCannot connect: .*requires a client certificate.*--cert' \
     "$(ctl --cacert "$files/ca.crt" --command-timeout 3s get a)"
 . "$files/root.env"
@@ -36,7 +41,10 @@ same "etcdctl writes" OK "$("$etcdctl" put a b)"
 same "a client cannot act as a member" "" \
     "$(curl -sk --cert "$ETCDCTL_CERT" --key "$ETCDCTL_KEY" https://127.0.0.1:2380/version)"
 for _ in 1 2; do same "authentication" "Authentication Enabled" "$(ctl auth enable --create-root)"; done
-like "another client" 'permission denied' "$(. "$files/shop.env"; ctl get a)"
+like "another client" 'permission denied' "$(
+    . "$files/shop.env"
+    ctl get a
+)"
 
 on_terminal() { script -qec "timeout --foreground 5 $server $*" /dev/null </dev/null; }
 like "a port in use, on a terminal" 'ERROR failed to listen on a port.*already in use' "$(on_terminal)"
@@ -46,13 +54,15 @@ like "the greeting" "INFO .*Mainstay [0-9.]+ is ready.*default.*:3379.*$dir/defa
 
 like "two more members" 'member add m3' "$(generate --join m2=127.0.0.2 m3=127.0.0.3)"
 like "the old file has them, and keeps its change" 'm3=.*join: true.*max-learners' "$(cat "$files/m1/mainstay.yaml")"
-boot 2; boot 3
+boot 2
+boot 3
 soon "a member waits until it is added" 'does not list this member' cat m2.log
 like "they join" 'has the listed members' "$(ctl member sync "$(list 1 2 3)" --wait --timeout 2m)"
 like "a removal needs consent" 'add --yes' "$(ctl member sync "$(list 1)")"
 ctl move-leader "$(ctl member list | awk -F', ' '$3 == "m3" { print $1 }')" >/dev/null
 like "they leave" 'Removed.*has the listed members' "$(ctl member sync "$(list 1)" --yes)"
-ended 2; ended 3
+ended 2
+ended 3
 generate --new --remove m2,m3 >/dev/null
 
 cp "$files/ca.crt" old-ca.crt
@@ -67,21 +77,31 @@ like "a running member is not replaced" 'in use' "$(restore backup.db --replace)
 stop 1
 like "an equal list needs no cluster" 'not changed' "$(ctl member sync "$(list 1)" --previous "$(list 1)")"
 like "old data is not overwritten" 'With --replace' "$(restore backup.db)"
-mkdir small; mount -t tmpfs -o size=16k tmpfs small; mkdir small/member; echo old >small/member/file
+mkdir small
+mount -t tmpfs -o size=16k tmpfs small
+mkdir small/member
+echo old >small/member/file
 like "a restore on a full disk" 'moved the old data.*Error' "$(restore backup.db --replace --data-dir small)"
 same "it puts the old data back" old "$(cat small/member/file)"
 like "a restore" 'moved the old data.*restored snapshot' "$(restore backup.db --replace)"
-boot 1; await 1
+boot 1
+await 1
 like "it has moved the revision on" '"revision":1000000003.*"value":"ZA=="' "$(ctl get c -w json)"
 
 archive=file://$dir/archive
 spawn archiver "$mainstayctl" archive run --to "$archive" --interval 20s
 until_true 60 "$mainstayctl" archive status --from "$archive"
-crash archiver; sleep 3
+crash archiver
+sleep 3
 same "the lag begins after the interval" 0 "$(ctl archive status --from "$archive" --max-lag 1s | grep -c 'not grown')"
-stop 1; rm -r "$files/m1.etcd/member"; boot 1; ended 1
+stop 1
+rm -r "$files/m1.etcd/member"
+boot 1
+ended 1
 like "no empty cluster begins beside old data" 'already been bootstrapped' "$(cat m1.log)"
-rm -r "$files/m1.etcd"; boot 1; await 1
+rm -r "$files/m1.etcd"
+boot 1
+await 1
 like "an empty cluster does not hide a good archive" 'Restored revision.*does not confirm' \
     "$(ctl archive verify --from "$archive")"
 unset "${!ETCDCTL_@}"

@@ -5,6 +5,7 @@ Use: steady.py URL SECONDS PUTS-PER-SECOND VALUE-BYTES
 Each acknowledged put prints its revision, the time of its response, its latency in ms, and its bytes. A value is random
 hex digits, so it shrinks to half at best. With authentication, the variable TOKEN has the token.
 """
+
 import base64
 import http.client
 import json
@@ -18,8 +19,13 @@ headers = {"Authorization": os.environ["TOKEN"]} if "TOKEN" in os.environ else {
 began = time.time()
 for number in range(seconds * rate):
     time.sleep(max(0, began + number / rate - time.time()))
-    put = {"key": f"/registry/pods/default/pod-{number % 500}", "value": os.urandom(size // 2).hex()}
-    body = json.dumps({name: base64.b64encode(text.encode()).decode() for name, text in put.items()})
+    put = {
+        "key": f"/registry/pods/default/pod-{number % 500}",
+        "value": os.urandom(size // 2).hex(),
+    }
+    body = json.dumps(
+        {name: base64.b64encode(text.encode()).decode() for name, text in put.items()}
+    )
     sent = time.time()
     try:
         connection.request("POST", "/v3/kv/put", body, headers)

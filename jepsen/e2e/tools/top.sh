@@ -9,7 +9,10 @@ with_page=$(! is_mainstay || echo --enable-status-page)
 
 t() { LC_ALL=C.UTF-8 tmux -f /dev/null -L "top-$net" "$@"; }
 screen() { t capture-pane -p -t "w$1"; }
-open() { local w; for w in 80 160; do t new-session -d -s "w$w" -x $w -y 24 "'$mainstayctl' --endpoints=${clients[1]} top --interval=1s; echo exit \$?; stty -a; sleep 60"; done; }
+open() {
+    local w
+    for w in 80 160; do t new-session -d -s "w$w" -x $w -y 24 "'$mainstayctl' --endpoints=${clients[1]} top --interval=1s; echo exit \$?; stty -a; sleep 60"; done
+}
 page() { curl -s "${metrics[1]}/status" "$@"; }
 
 # shows NAME REGEX-FOR-TOP REGEX-FOR-THE-PAGE
@@ -41,7 +44,10 @@ writes() {
 
 one_member() {
     cluster 1 $with_page --quota-backend-bytes 20000000
-    { c lease grant 600; c lease grant 600; } >/dev/null
+    {
+        c lease grant 600
+        c lease grant 600
+    } >/dev/null
     writes &
     open
     shows one 'leader m1.*keys +6 +leases +2 .*HEALTHY.*m1 +leader.*pods/wild/' 'Healthy.*Keys</td><td>6<.*Leases</td><td>2<.*pods/wild/.*/&lt;b&gt;/'
@@ -52,7 +58,9 @@ one_member() {
     same "other prefixes are left out" 0 "$(grep -c configmaps <<<"$got")"
     for _ in {1..100}; do head -c 1000000 /dev/urandom | c put /blobs/b >/dev/null 2>&1 || break; done
     shows alarm 'ALARM +NOSPACE at m1.*QUOTA' 'Alarm NOSPACE at m1'
-    t resize-window -t w80 -x 5 -y 3; sleep 0.5; t resize-window -t w80 -x 80 -y 24
+    t resize-window -t w80 -x 5 -y 3
+    sleep 0.5
+    t resize-window -t w80 -x 80 -y 24
     t send-keys -t w80 q
     soon "q ends it, and the terminal is as before" 'exit 0.* icanon.* echo ' screen 80
     t kill-server
@@ -69,7 +77,9 @@ three_members() {
     shows leaderless 'leader none.*NO LEADER' 'has no leader'
     crash 1
     soon "nobody responds" 'DOWN +m1' screen 80
-    launch 1; launch 2; launch 3
+    launch 1
+    launch 2
+    launch 3
     soon "all are back" 'members +3/3.*HEALTHY.*pods/wild/' screen 80
     t send-keys -t w80 C-c
     soon "Ctrl-C ends it" 'exit 0' screen 80
@@ -80,14 +90,22 @@ three_members() {
 unwell() {
     soon "$1" "$2" c top --interval=200ms
     same "$1: top does not call it healthy" 0 "$(grep -c HEALTHY <<<"$got")"
-    [ -z "$with_page" ] || { soon "$1, the page" "$3" page; same "$1: nor does the page" 0 "$(grep -c Healthy <<<"$got")"; }
+    [ -z "$with_page" ] || {
+        soon "$1, the page" "$3" page
+        same "$1: nor does the page" 0 "$(grep -c Healthy <<<"$got")"
+    }
 }
 
 different_data() {
     local id backup=old
     cluster 1
-    { c snapshot save old; c put a b; c snapshot save new; } >/dev/null 2>&1
-    stop 1; rm -r "$dir/m1.etcd"
+    {
+        c snapshot save old
+        c put a b
+        c snapshot save new
+    } >/dev/null 2>&1
+    stop 1
+    rm -r "$dir/m1.etcd"
     initial_cluster 1 2 3
     for id in 1 2 3; do
         "$(is_mainstay && echo "$mainstayutl" || echo "$etcdutl")" snapshot restore $backup --name m$id --data-dir "$dir/m$id.etcd" \
@@ -115,7 +133,8 @@ guarded_page() {
     cluster 1 "${tls[@]}" --bcrypt-cost 4
     local name trusted=(--cacert "$dir/ca.crt" --cert "$dir/client.crt" --key "$dir/client.key")
     same "no page without the flag" "404 page not found" "$(page "${trusted[@]}")"
-    crash 1; start 1 --enable-status-page
+    crash 1
+    start 1 --enable-status-page
     writes &
     soon "the page over TLS" 'pods/wild/' page "${trusted[@]}"
     like "the root leads to the page" '<h1>Mainstay' "$(curl -sL "${trusted[@]}" "${metrics[1]}/")"
@@ -130,7 +149,12 @@ guarded_page() {
         mainstay_backup_last_timestamp_seconds mainstay_certificate_not_before_seconds mainstay_certificate_not_after_seconds; do
         like "the metric $name" $'\n'"${name}[ {]" "$got"
     done
-    { c user add root:x; c role add root; c user grant-role root root; c auth enable; } >/dev/null
+    {
+        c user add root:x
+        c role add root
+        c user grant-role root root
+        c auth enable
+    } >/dev/null
     soon "with authentication, the page has no keys" 'prefixes are hidden' page "${trusted[@]}"
     same "none at all" 0 "$(grep -c registry <<<"$got")"
 }

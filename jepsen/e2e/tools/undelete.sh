@@ -5,7 +5,10 @@ set -uo pipefail
 setup "$@"
 
 fill() { python3 "$here/fill.py" "${clients[1]}" "$@"; }
-undelete() { c undelete "$@" --command-timeout 30s 2>&1 </dev/null; echo "exit $?"; }
+undelete() {
+    c undelete "$@" --command-timeout 30s 2>&1 </dev/null
+    echo "exit $?"
+}
 keys() { c get --prefix "$1" --keys-only | xargs; }
 count() { c get --prefix "$1" -w json | jq '.count // 0'; }
 revision() { c get x -w json | jq .header.revision; }
@@ -16,9 +19,16 @@ leases() {
     local live ended before
     cluster 1
     live=$(c lease grant 600 | cut -d' ' -f2) ended=$(c lease grant 600 | cut -d' ' -f2)
-    { c put /a/config v; c put /a/ended v --lease "$ended"; c put /a/lock v --lease "$live"; } >/dev/null
+    {
+        c put /a/config v
+        c put /a/ended v --lease "$ended"
+        c put /a/lock v --lease "$live"
+    } >/dev/null
     before=$(revision)
-    { c del --prefix /a/; c lease revoke "$ended"; } >/dev/null
+    {
+        c del --prefix /a/
+        c lease revoke "$ended"
+    } >/dev/null
     like "a key with a lease needs a flag" 'only keys with leases.*--with-lease.*exit 1' "$(undelete /a/lock)"
     like "the plan names them" 'put back +key +/a/config.*skip +key +/a/ended.*skip +key +/a/lock +it had a lease.*exit 0' "$(undelete --prefix /a/)"
     same "and they stay deleted" /a/config "$(keys /a/)"
@@ -43,7 +53,11 @@ bulk() {
     ask() { script -qefc "'$mainstayctl' --endpoints $client --command-timeout 30s undelete --prefix /a/" /dev/null; }
     like "the user says no" 'Put back 300 keys\?.*nothing was changed' "$(echo n | ask)"
     same "nothing was written" "$before" "$(revision)"
-    { until_true 60 grep -q 'y/N' asked; c put /a/00150 newer >/dev/null; echo y; } | ask >asked
+    {
+        until_true 60 grep -q 'y/N' asked
+        c put /a/00150 newer >/dev/null
+        echo y
+    } | ask >asked
     like "a key that has changed meanwhile" '\[#+ +\] 100 of 300.*/a/00150: somebody has written it.*Put back 299 keys' "$(cat asked)"
     same "keeps its value" "newer 300" "$(c get /a/00150 --print-value-only) $(count /a/)"
     like "the keys share transactions" '^1?[0-9]$' $(($(revision) - before))
@@ -52,12 +66,15 @@ bulk() {
 limits() {
     local expected before
     cluster 1 --max-txn-ops 8 --max-request-bytes 100000
-    fill /a/large/ 10 40000 2; fill /a/small/ 400 10 8
+    fill /a/large/ 10 40000 2
+    fill /a/small/ 400 10 8
     expected=$(contents /a/)
     c del --prefix /a/ >/dev/null
     before=$(revision)
-    "$mainstayctl" --endpoints "$client" undelete --prefix /a/ --yes >interrupted.log 2>&1 & pids[20]=$!
-    until_true 60 eval '[ "$(revision)" != "$before" ]'; stop 20
+    "$mainstayctl" --endpoints "$client" undelete --prefix /a/ --yes >interrupted.log 2>&1 &
+    pids[20]=$!
+    until_true 60 eval '[ "$(revision)" != "$before" ]'
+    stop 20
     # The server may still apply the last write of the first run.
     soon "a second run continues" 'exit 0' undelete --prefix /a/ --yes
     same "each key was written once" "$expected" "$(contents /a/)"
@@ -67,9 +84,14 @@ limits() {
 
 stale_archive() {
     local command url=file://$dir/archive
-    archived() { c "$@" --archive "$url" --dial-timeout "${wait:-30s}" 2>error; echo "exit $?"; cat error; }
+    archived() {
+        c "$@" --archive "$url" --dial-timeout "${wait:-30s}" 2>error
+        echo "exit $?"
+        cat error
+    }
     cluster 1
-    "$mainstayctl" --endpoints "$client" archive run --to "$url" >archiver.log 2>&1 & pids[20]=$!
+    "$mainstayctl" --endpoints "$client" archive run --to "$url" >archiver.log 2>&1 &
+    pids[20]=$!
     c put key first >/dev/null
     soon "the archiver works" 'first.exit 0$' archived get key
     c put key good >/dev/null
@@ -84,7 +106,9 @@ stale_archive() {
     like "neither does a diff of two" '^changed.*exit 0$' "$(archived diff --from 2 --to 3)"
     net= start other
     like "another cluster" '^exit 1.*ends with revision 3.*another cluster' "$(at=other archived get key)"
-    crash 1; rm -r m1.etcd; start 1
+    crash 1
+    rm -r m1.etcd
+    start 1
     like "a new cluster with the same id" '^exit 1.*has only revision 1' "$(archived get key)"
     crash 1
     like "no cluster" 'ends with revision 3.*cannot be asked' "$(wait=100ms archived get key)"
@@ -106,14 +130,20 @@ slow_link() {
 # One message of the watch takes 35 s, which is longer than the archiver tolerates silence.
 slow_archiver() {
     local url=file://$dir/archive
-    archiver() { "$mainstayctl" --endpoints "$1" archive run --to "$url" >>archiver.log 2>&1 & pids[20]=$!; }
+    archiver() {
+        "$mainstayctl" --endpoints "$1" archive run --to "$url" >>archiver.log 2>&1 &
+        pids[20]=$!
+    }
     archived() { until_true 120 c get x --archive "$url" --at "$(revision)"; }
     cluster 1
     c put key first >/dev/null
-    archiver "$client"; archived; stop 20
+    archiver "$client"
+    archived
+    stop 20
     fill /a/ 1 700000
     python3 "$here/slow_link.py" "$net.9:$spare_port" "${client#*://}" 20000 &
-    archiver "$net.9:$spare_port"; archived
+    archiver "$net.9:$spare_port"
+    archived
     same "the archiver catches up" 0 $?
 }
 

@@ -12,7 +12,10 @@ start_bucket() {
     s3_user writer PutObject
     s3_user expirer PutObject DeleteObject
 }
-stop_bucket() { kill -KILL "$s3_pid"; wait "$s3_pid"; } 2>/dev/null
+stop_bucket() {
+    kill -KILL "$s3_pid"
+    wait "$s3_pid"
+} 2>/dev/null
 has_bases() { [ "$(s3_objects "$1" | grep -c ^bases/)" -ge "$2" ]; }
 first_base() { s3_objects "$1" | grep -m1 ^bases/; }
 
@@ -31,7 +34,10 @@ check_archive_units() {
     start_bucket "$machine" 127.0.0.1
     cp "$dir/s3-certs/public.crt" "$root/usr/local/share/ca-certificates/s3.crt"
     works "the machine trusts the S3 server" inside update-ca-certificates
-    { lines ARCHIVE_URL=s3://backups/debian "AWS_ENDPOINT=$s3_url"; s3_credentials writer; } >>"$settings"
+    {
+        lines ARCHIVE_URL=s3://backups/debian "AWS_ENDPOINT=$s3_url"
+        s3_credentials writer
+    } >>"$settings"
     for unit in mainstay-archive{,-expire}; do check_hardening $unit; done
     same "systemd-analyze verify: the timer" "" "$(inside systemd-analyze verify --man=no mainstay-archive-expire.timer || echo failed)"
 

@@ -91,7 +91,10 @@ create_container() {
 # exec_in NAME COMMAND…: replaces this shell by the parent of the command, which is the first process in its namespaces.
 exec_in() {
     local variables user
-    mapfile -t variables < <(field image '.Env[]'; field "$1" '.env[]')
+    mapfile -t variables < <(
+        field image '.Env[]'
+        field "$1" '.env[]'
+    )
     user=$(field "$1" .user)
     exec nsenter --target "${networks[$1]}" --net env -i "${variables[@]}" unshare --mount --pid --uts --ipc --fork --mount-proc \
         --root "$dir/root-$1" --wd "$(field image .WorkingDir)" --setuid "${user%:*}" --setgid "${user#*:}" "${@:2}"

@@ -7,7 +7,10 @@ boot() {
     needs "$1" debootstrap || return
     local cgroups
     cgroups=$(findmnt --noheadings --first-only --types cgroup2 --output TARGET)
-    [ -w "$cgroups" ] || { skip "$1" "systemd needs writable cgroups of version 2"; return 1; }
+    [ -w "$cgroups" ] || {
+        skip "$1" "systemd needs writable cgroups of version 2"
+        return 1
+    }
     works debootstrap "$here/bootstrap" "$debian" || return
     root=$dir/machine cgroup=$cgroups$(sed -n 's/^0:://p' /proc/self/cgroup)/mainstay-${dir##*.}
     works "a copy of Debian" cp -a "$debian/root" "$root" || return
@@ -24,7 +27,10 @@ boot() {
     machine_parent=$!
     until_true 60 child_runs $machine_parent systemd
     machine=$(child $machine_parent)
-    works "systemd boots" until_true 60 inside systemctl is-active multi-user.target || { cat "$dir/boot"; return 1; }
+    works "systemd boots" until_true 60 inside systemctl is-active multi-user.target || {
+        cat "$dir/boot"
+        return 1
+    }
 }
 
 # start_systemd ROOT PACKAGES: runs in the new namespaces with `set -e`. The kernel's settings are read-only there.
@@ -46,7 +52,10 @@ start_systemd() {
 }
 
 power_off() {
-    if [ -n "$machine" ]; then kill -KILL "$machine"; wait "$machine_parent"; fi 2>/dev/null
+    if [ -n "$machine" ]; then
+        kill -KILL "$machine"
+        wait "$machine_parent"
+    fi 2>/dev/null
     [ ! -d "$cgroup" ] || until_true 10 find "$cgroup" -type d -delete
     rm -rf "$dir/machine"
     machine= cgroup=

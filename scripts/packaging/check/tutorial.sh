@@ -42,7 +42,7 @@ tutorial() {
     openssl x509 -req -in server.csr -CA ca.crt -CAkey ca.key -CAcreateserial -days 365 -out server.crt -extfile server.ext
     # Tutorials often sign the client's certificate without extensions. OpenSSL 3.0 then writes X.509 version 1.
     openssl x509 -req -in client.csr -CA ca.crt -CAkey ca.key -CAcreateserial -days 365 -out client.crt
-    chown -R etcd:etcd /etc/etcd || exit /var/lib/etcd
+    chown -R etcd:etcd /etc/etcd /var/lib/etcd
 
     lines ETCD_NAME=node1 ETCD_DATA_DIR=/var/lib/etcd \
         ETCD_{LISTEN,ADVERTISE}_CLIENT_URLS=https://127.0.0.1:2379 ETCD_{LISTEN,INITIAL_ADVERTISE}_PEER_URLS=https://127.0.0.1:2380 \

@@ -9,13 +9,19 @@ change() { hn upgrade mainstay "$chart" --reuse-values "$@"; }
 in_pod() { kn exec mainstay-0 -- mainstayctl "$@"; }
 pod_ids() { kn get pods "$@" -o 'jsonpath={.items[*].metadata.uid}'; }
 certificates() { kn get secrets -l app.kubernetes.io/name=mainstay -o 'jsonpath={..data}' | md5sum; }
-lose() { local n; kn delete $(for n; do echo {pvc/data-,pod/}mainstay-$n; done) --wait=false; }
+lose() {
+    local n
+    kn delete $(for n; do echo {pvc/data-,pod/}mainstay-$n; done) --wait=false
+}
 
 # write_for_ever: runs on the node. It logs the key, the revision and the time of each
 # acknowledged write.
 write_for_ever() {
     local n=0 reply
-    while sleep 0.3; ((++n)); do
+    while
+        sleep 0.3
+        ((++n))
+    do
         reply=$("$@" put w/$n $n -w json) && [[ $reply =~ revision.:([0-9]+) ]] &&
             echo "ack w/$n ${BASH_REMATCH[1]} $EPOCHSECONDS" || echo failed
     done 2>/dev/null
@@ -71,7 +77,10 @@ grow_without_first_pod() {
 }
 grow_while_first_pod_is_down() {
     on 1 pkill -STOP -f '^mainstay --name=mainstay-0' || return
-    (sleep 20; on 1 pkill -KILL -f '^mainstay --name=mainstay-0') &
+    (
+        sleep 20
+        on 1 pkill -KILL -f '^mainstay --name=mainstay-0'
+    ) &
     change --set members=3 --wait
 }
 # follow_helm_page TITLE: runs the commands of a section of docs/helm.md.
@@ -128,7 +137,8 @@ step_chart() {
     must "the expiry succeeds" kn wait --for condition=complete job/expire --timeout 120s
 
     # A forced cluster may lose the last writes, so the client pauses.
-    on 1 pkill -STOP -f '^bash -c write_for_ever'; sleep 2
+    on 1 pkill -STOP -f '^bash -c write_for_ever'
+    sleep 2
     must "two pods lose their volumes" lose 1 2
     must "the runbook" follow_helm_page "If the quorum is lost"
     survives "a forced cluster" 3 on 1 pkill -CONT -f '^bash -c write_for_ever'

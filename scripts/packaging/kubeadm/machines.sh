@@ -62,7 +62,8 @@ at_switch() { nsenter --net --target "$switch" "$@"; }
 power_on() {
     local n=$1 file
     if [ -z "$switch" ]; then
-        unshare --net sleep infinity & switch=$!
+        unshare --net sleep infinity &
+        switch=$!
         until_true 10 grep -qx sleep "/proc/$switch/comm" && at_switch ip link add name switch up type bridge || die "no network"
     fi
     mkdir -p "$cgroups/node$n"

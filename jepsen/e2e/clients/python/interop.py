@@ -34,7 +34,9 @@ class Client:
     def __init__(self, password):
         self.tls = ssl.create_default_context(cafile=os.environ["CA"])
         self.tls.load_cert_chain(os.environ["CERT"], os.environ["KEY"])
-        self.endpoints = [url.removeprefix("https://") for url in os.environ["ENDPOINTS"].split(",")]
+        self.endpoints = [
+            url.removeprefix("https://") for url in os.environ["ENDPOINTS"].split(",")
+        ]
         self.password = password
         self.token = None
 
@@ -46,7 +48,11 @@ class Client:
 
     def authenticate(self):
         self.token = None
-        response = json.load(self.open("auth/authenticate", {"name": os.environ["APP_USER"], "password": self.password}))
+        response = json.load(
+            self.open(
+                "auth/authenticate", {"name": os.environ["APP_USER"], "password": self.password}
+            )
+        )
         if "token" not in response:
             raise Rejected(response["message"])
         self.token = response["token"]
@@ -86,7 +92,11 @@ class Watch(threading.Thread):
         while True:
             try:
                 self.client.authenticate()
-                request = {"key": b64(self.prefix), "range_end": after(self.prefix), "start_revision": self.next}
+                request = {
+                    "key": b64(self.prefix),
+                    "range_end": after(self.prefix),
+                    "start_revision": self.next,
+                }
                 self.streams += 1
                 for line in self.client.open("watch", {"create_request": request}):
                     for event in json.loads(line)["result"].get("events", []):
@@ -132,7 +142,9 @@ def main():
     assert int(renewal["result"]["TTL"]) == 9, f"the lease has ended: {renewal}"
     last = int(client.insist("lease/revoke", {"ID": lease})["header"]["revision"])
     while watch.next <= last:
-        assert time.monotonic() < END, f"the watch stopped before revision {watch.next}, and the last one is {last}"
+        assert time.monotonic() < END, (
+            f"the watch stopped before revision {watch.next}, and the last one is {last}"
+        )
         time.sleep(0.02)
     assert watch.streams > 1, "no member's death has reached the watch"
 
@@ -145,7 +157,9 @@ def main():
             del versions[key]
             continue
         versions[key] = versions.get(key, 0) + 1
-        assert int(event["kv"]["version"]) == versions[key], f"expected version {versions[key]}: {event}"
+        assert int(event["kv"]["version"]) == versions[key], (
+            f"expected version {versions[key]}: {event}"
+        )
     kept = client.insist("kv/range", {"key": b64(PREFIX), "range_end": after(PREFIX)})["kvs"]
     kept = {b64decode(kv["key"]).decode(): int(kv["version"]) for kv in kept}
     assert kept == versions, f"the keys are {kept}, but the events {versions}"

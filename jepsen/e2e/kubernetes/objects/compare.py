@@ -9,7 +9,13 @@ from apiserver import call, must
 def pruned(value):
     """Go writes some empty fields to JSON, which protobuf cannot tell from missing ones."""
     if isinstance(value, dict):
-        return {name: it for name, it in ((name, it if name == "fieldsV1" else pruned(it)) for name, it in value.items()) if it not in (None, {}, [])}
+        return {
+            name: it
+            for name, it in (
+                (name, it if name == "fieldsV1" else pruned(it)) for name, it in value.items()
+            )
+            if it not in (None, {}, [])
+        }
     return [pruned(it) for it in value] if isinstance(value, list) else value
 
 
@@ -24,7 +30,11 @@ for entry in json.load(sys.stdin):
     base = f"/apis/{version}" if "/" in version else "/api/v1"
     if version not in plurals:
         status, found = call("GET", base)
-        plurals[version] = {it["kind"]: it["name"] for it in found["resources"] if "/" not in it["name"]} if status == 200 else None
+        plurals[version] = (
+            {it["kind"]: it["name"] for it in found["resources"] if "/" not in it["name"]}
+            if status == 200
+            else None
+        )
     if not plurals[version]:
         continue
     home = f"/namespaces/{metadata['namespace']}" if "namespace" in metadata else ""
@@ -35,5 +45,7 @@ for entry in json.load(sys.stdin):
         for claim in theirs.get("spec", {}).get("volumeClaimTemplates", []):
             del claim["apiVersion"], claim["kind"]
         if pruned(ours) != pruned(theirs):
-            sys.exit(f"ours:   {json.dumps(pruned(ours), sort_keys=True)}\ntheirs: {json.dumps(pruned(theirs), sort_keys=True)}")
+            sys.exit(
+                f"ours:   {json.dumps(pruned(ours), sort_keys=True)}\ntheirs: {json.dumps(pruned(theirs), sort_keys=True)}"
+            )
 print(*sorted(encodings) if compared > 300 else [f"only {compared} objects were compared"])
