@@ -3,16 +3,16 @@
 
 use std::path::Path;
 
-use sim::crash_matrix::bit_rot::{Sweep, Verdict, sweep};
+use sim::crash_matrix::bit_rot::{FlipCounts, Verdict, sweep};
 
-fn count(sweep: &Sweep, verdict: Verdict) -> u64 {
+fn count(sweep: &FlipCounts, verdict: Verdict) -> u64 {
     sweep.verdicts.get(&verdict).copied().unwrap_or(0)
 }
 
 #[test]
 fn flipped_bits_are_found_or_harmless() {
     let sweeps = sweep(Path::new(env!("CARGO_BIN_EXE_sim")), 61);
-    let (stores, logs): (Vec<&Sweep>, Vec<&Sweep>) =
+    let (stores, logs): (Vec<&FlipCounts>, Vec<&FlipCounts>) =
         sweeps.iter().partition(|sweep| sweep.file.ends_with("data.mdb"));
     // A log that was closed, and the name of the store in force, notice each flip that matters.
     for sweep in &logs {

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
-use mainstay_store::etcdfile::rows::Facts;
+use mainstay_store::etcdfile::rows::MetaBucket;
 use mainstay_store::etcdfile::{EtcdWal, Image, Writer, hash_kv, status};
 use mainstay_types::Index;
 use prost::encoding::{decode_varint, encode_varint};
@@ -352,7 +352,7 @@ fn database(random: &mut StdRng) -> Result<bool, String> {
             panic!("the hash does not reveal the damage");
         }
         // The results do not matter, but the calls have to return.
-        let _ = (Facts::read(&image), status(&image), hash_kv(&image, 0));
+        let _ = (MetaBucket::read(&image), status(&image), hash_kv(&image, 0));
         rows(&image)
     });
     file.check()?;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use sim::crash_matrix::bit_rot::{self, Sweep, Verdict};
+use sim::crash_matrix::bit_rot::{self, FlipCounts, Verdict};
 use sim::crash_matrix::{self, ALL, Effort, IMPORT, Row};
 
 /// The options of `sim crash-matrix`.
@@ -129,7 +129,7 @@ fn flips(step: u64) -> bool {
     print!("{:<56} {:>8} {:>8}", "file", "bytes", "flips");
     Verdict::ALL.iter().for_each(|verdict| print!(" {:>13}", verdict.name()));
     println!();
-    for Sweep { file, bytes, flips, verdicts, .. } in &sweeps {
+    for FlipCounts { file, bytes, flips, verdicts, .. } in &sweeps {
         print!("{file:<56} {bytes:>8} {flips:>8}");
         for verdict in Verdict::ALL {
             print!(" {:>13}", verdicts.get(&verdict).copied().unwrap_or(0));

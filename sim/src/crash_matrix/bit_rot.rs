@@ -78,7 +78,7 @@ impl Verdict {
 
 /// The counts for one file.
 #[derive(Clone, Debug, Default)]
-pub struct Sweep {
+pub struct FlipCounts {
     /// The format level, and the file relative to the data directory.
     pub file: String,
     /// Its length.
@@ -93,7 +93,7 @@ pub struct Sweep {
 
 /// Flips bits in the files of a small member, one in every `step`-th byte of the store and the log.
 /// `program` is this program, whose hidden command runs [`probe`].
-pub fn sweep(program: &Path, step: u64) -> Vec<Sweep> {
+pub fn sweep(program: &Path, step: u64) -> Vec<FlipCounts> {
     let dir = crate::temporary_dir();
     let mut sweeps = Vec::new();
     for level in [FormatLevel::NEWEST, FormatLevel::FIRST] {
@@ -104,7 +104,7 @@ pub fn sweep(program: &Path, step: u64) -> Vec<Sweep> {
         let files = files(&template)
             .into_iter()
             .filter(|file| level == FormatLevel::NEWEST || file.ends_with("data.mdb"));
-        sweeps.extend(files.map(|file| Sweep {
+        sweeps.extend(files.map(|file| FlipCounts {
             file: format!("level {level}: {file}"),
             ..sweep_file(program, &template, &file, step)
         }));
@@ -155,9 +155,9 @@ fn files(root: &Path) -> Vec<String> {
 /// How long one test may take. Most take some milliseconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> Sweep {
+fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> FlipCounts {
     let bytes = std::fs::metadata(template.join(file)).expect("it was just listed").len();
-    let mut sweep = Sweep { file: file.to_owned(), bytes, ..Sweep::default() };
+    let mut sweep = FlipCounts { file: file.to_owned(), bytes, ..FlipCounts::default() };
     let mut next = 0;
     while next < bytes {
         let mut child = Command::new(program)
@@ -199,7 +199,7 @@ fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> Sweep {
     sweep
 }
 
-impl Sweep {
+impl FlipCounts {
     fn add(&mut self, at: u64, verdict: Verdict, words: String) {
         self.flips += 1;
         *self.verdicts.entry(verdict).or_default() += 1;

@@ -16,7 +16,7 @@ use crate::runtime::rng::Rng;
 
 /// How often a run passed a site, and how often the site fired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Passes {
+pub struct SiteCounts {
     /// How often the run reached it.
     pub reached: u64,
     /// How often it fired.
@@ -24,7 +24,7 @@ pub struct Passes {
 }
 
 /// The counts of each site that a run reached.
-pub type Sites = BTreeMap<&'static str, Passes>;
+pub type Sites = BTreeMap<&'static str, SiteCounts>;
 
 struct Site {
     name: &'static str,
@@ -34,7 +34,7 @@ struct Site {
     /// The rate for the first passes. Without it, a site that a run seldom reaches would hardly
     /// ever fire.
     early_rate: u32,
-    passes: Passes,
+    passes: SiteCounts,
 }
 
 struct State {
@@ -168,7 +168,7 @@ impl State {
             } else {
                 (rate, early_rate)
             };
-            self.sites.push(Site { name, rng, rate, early_rate, passes: Passes::default() });
+            self.sites.push(Site { name, rng, rate, early_rate, passes: SiteCounts::default() });
         }
         self.by_address.insert(address, at);
         at
@@ -337,7 +337,7 @@ mod tests {
             quiet();
             assert!((0..1_000).all(|_| !decide("here")));
             let passes = end()["here"];
-            assert_eq!(passes, Passes { reached: 11_000, fired: fired as u64 });
+            assert_eq!(passes, SiteCounts { reached: 11_000, fired: fired as u64 });
             fired
         };
         assert!((0..20).all(|seed| fired(seed, 0) == 0));

@@ -102,7 +102,7 @@ impl Sums {
 pub(crate) type Ticket = (u64, u64, u64);
 
 /// The place of an identity among those that wait. The one with the fewest running bytes is first.
-type Turn = (usize, Ticket, IdentityId);
+type QueuePosition = (usize, Ticket, IdentityId);
 
 /// A reservation in a queue.
 pub(crate) struct Waiter {
@@ -121,7 +121,7 @@ pub(crate) struct PoolRow {
     pub active: usize,
     /// The identities that hold more than the margin.
     pub large: BTreeSet<IdentityId>,
-    turns: BTreeSet<Turn>,
+    turns: BTreeSet<QueuePosition>,
     /// The virtual time of the queues, in bytes.
     pub clock: u64,
     /// Whether a waiter was served since the last review.
@@ -142,7 +142,7 @@ pub(crate) struct IdentityRow {
     /// The number of accounts with transient memory.
     pub active: usize,
     pub queue: BTreeMap<Ticket, Waiter>,
-    turn: Option<Turn>,
+    turn: Option<QueuePosition>,
 }
 
 pub(crate) struct AccountRow {

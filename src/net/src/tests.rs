@@ -185,7 +185,7 @@ async fn server(rt: &Runtime, at: &Address, options: Options) -> Server {
     ];
     let calls = Arc::new(Calls::new(&methods, true));
     let grpc = Grpc::new(rt, &["test.Echo"], routes)
-        .taking(|_| crate::grpc::Intake { bytes_max: 1000, expansion: 1, vouch: None })
+        .taking(|_| crate::grpc::Intake { bytes_max: 1000, expansion: 1, authenticate: None })
         .counted_by(calls.clone());
     let service = Split::new(grpc, pages);
     let listener = rt.listen(at).await.expect("listen");

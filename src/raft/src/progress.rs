@@ -77,7 +77,7 @@ pub(crate) struct Progress {
     /// Whether a heartbeat of the clock still awaits its response.
     pub(crate) asked: bool,
     /// Whether to send an append even if there is no new entry.
-    pub(crate) poke: bool,
+    pub(crate) needs_append: bool,
 }
 
 impl Progress {
@@ -95,7 +95,7 @@ impl Progress {
             round: 0,
             commit_sent: Index(0),
             asked: false,
-            poke: true,
+            needs_append: true,
         }
     }
 
@@ -133,7 +133,7 @@ impl Progress {
 
     /// Tells whether an append without entries may be sent now. A full window does not prevent
     /// that.
-    pub(crate) fn may_poke(&self) -> bool {
+    pub(crate) fn may_send_empty(&self) -> bool {
         matches!(self.state, PeerState::Probe { waiting: false } | PeerState::Replicate)
     }
 
@@ -244,7 +244,7 @@ impl Progress {
         self.state = PeerState::Probe { waiting: false };
         self.next = next;
         self.probed = false;
-        self.poke = true;
+        self.needs_append = true;
     }
 
     fn become_replicate(&mut self) {

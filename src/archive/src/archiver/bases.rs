@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_runtime::{DiskFile, Instant};
-use mainstay_store::etcdfile::rows::Facts;
+use mainstay_store::etcdfile::rows::MetaBucket;
 use mainstay_store::etcdfile::{self, Image};
 use tracing::{error, info};
 
@@ -295,6 +295,6 @@ fn revision_of(file: Spool) -> Result<i64, Error> {
         return Err(Error::Cluster("the backup has ended without its hash".into()));
     }
     image.check_hash()?;
-    let compacted = Facts::read(&image)?.compact().unwrap_or_default();
+    let compacted = MetaBucket::read(&image)?.compact().unwrap_or_default();
     Ok(etcdfile::status(&image)?.revision.max(compacted.0).max(1))
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mainstay_proto::leasepb::Lease;
-use mainstay_store::etcdfile::rows::{self, Facts, RowKey};
+use mainstay_store::etcdfile::rows::{self, MetaBucket, RowKey};
 use mainstay_store::etcdfile::{Layout, Writer};
 use mainstay_types::Revision;
 use prost::Message;
@@ -61,7 +61,8 @@ impl State {
     }
 
     fn content(&self) -> Result<Content, Error> {
-        let is_later = Facts::read(&self.base)?.compact().unwrap_or_default().0 < self.compacted;
+        let is_later =
+            MetaBucket::read(&self.base)?.compact().unwrap_or_default().0 < self.compacted;
         let compacted = Revision(if is_later { self.compacted } else { 0 });
         let (mut kept, mut leased) = (BTreeMap::new(), BTreeMap::new());
         self.rows(|row, kv| {

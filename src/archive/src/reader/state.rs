@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::mvccpb::event::EventType;
-use mainstay_store::etcdfile::rows::{self, Facts, RowKey};
+use mainstay_store::etcdfile::rows::{self, MetaBucket, RowKey};
 use mainstay_store::etcdfile::{Image, hash_rows};
 use mainstay_types as types;
 use prost::Message;
@@ -139,7 +139,7 @@ impl Archive {
                 base_ms: base.time_ms,
                 auth_version: base.auth_version,
                 checkpoint: base.checkpoint.clone(),
-                base_compacted: Facts::read(&image)?.compact().unwrap_or_default().0,
+                base_compacted: MetaBucket::read(&image)?.compact().unwrap_or_default().0,
                 base: image,
                 compacted: 0,
                 leases: Vec::new(),
@@ -300,7 +300,7 @@ impl State {
                 Ok(())
             })
         };
-        let finished = Facts::read(&self.base)?.finished.unwrap_or_default();
+        let finished = MetaBucket::read(&self.base)?.finished.unwrap_or_default();
         let compact = (compacted > 0).then_some(types::Revision(compacted));
         Ok(Some(hash_rows(rows, finished, compact, types::Revision(revision))?.0))
     }

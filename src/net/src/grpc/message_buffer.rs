@@ -3,7 +3,7 @@
 //! tonic would allocate a message as soon as it has read its length, and decompress it without
 //! asking. So it only gets whole, uncompressed messages from here:
 //! 1. The length is checked against the limit. A client with a large message must have
-//!    authenticated ([`Intake::vouch`]).
+//!    authenticated ([`Intake::authenticate`]).
 //! 2. The memory for the message and for its decoded form is reserved. Meanwhile, the stream's
 //!    window holds the client back.
 //! 3. The message is collected. A compressed one passes these steps once more, with the length from
@@ -44,7 +44,7 @@ pub struct Intake {
     /// message itself.
     pub expansion: usize,
     /// Decides whether the client may send a large message. It is awaited before the first one.
-    pub vouch: Option<BoxFuture<'static, Result<(), Status>>>,
+    pub authenticate: Option<BoxFuture<'static, Result<(), Status>>>,
 }
 
 /// A body that passes messages on when they are complete and charged.
@@ -144,8 +144,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
 
     /// Reserves the memory for our copy of a message, for its decoding, and for `more` bytes.
     async fn afford(&mut self, length: usize, more: usize) -> Result<(), Status> {
-        if let Some(vouch) = self.intake.vouch.take_if(|_| length > SMALL_BYTES) {
-            vouch.await?;
+        if let Some(authenticate) = self.intake.authenticate.take_if(|_| length > SMALL_BYTES) {
+            authenticate.await?;
         }
         // Our copy ends when tonic has made its own, which is before the decoding.
         let cost = length.saturating_mul(self.intake.expansion.max(2)).saturating_add(more);

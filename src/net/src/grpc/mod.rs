@@ -76,7 +76,11 @@ impl<S> Grpc<S> {
             runtime: runtime.clone(),
             services,
             calls: None,
-            intake: Arc::new(|_| Intake { bytes_max: usize::MAX, expansion: 1, vouch: None }),
+            intake: Arc::new(|_| Intake {
+                bytes_max: usize::MAX,
+                expansion: 1,
+                authenticate: None,
+            }),
             slow_call: None,
             rejections: None,
             tracer: None,

@@ -86,14 +86,17 @@ where
 pub(crate) struct Streams {
     starter: Starter,
     running: FuturesUnordered<Limited>,
-    turn: Arc<Turn>,
+    turn: Arc<TimeSlice>,
 }
 
 impl Streams {
     /// `now` reads the runtime's clock.
     pub(crate) fn new(now: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
-        let turn =
-            Turn { ends: AtomicU64::new(0), polls_left: AtomicUsize::new(0), now: Box::new(now) };
+        let turn = TimeSlice {
+            ends: AtomicU64::new(0),
+            polls_left: AtomicUsize::new(0),
+            now: Box::new(now),
+        };
         Self { starter: Starter::default(), running: FuturesUnordered::new(), turn: Arc::new(turn) }
     }
 
@@ -137,14 +140,14 @@ impl Drop for Streams {
 }
 
 /// The limits of the current turn.
-struct Turn {
+struct TimeSlice {
     /// The end of the turn in nanoseconds of the runtime's clock.
     ends: AtomicU64,
     polls_left: AtomicUsize,
     now: Box<dyn Fn() -> Instant + Send + Sync>,
 }
 
-impl Turn {
+impl TimeSlice {
     fn begin(&self) {
         let most = mainstay_runtime::buggify!("connection_polls_few_streams", 1, TURN_POLLS_MAX);
         self.polls_left.store(most, Ordering::Relaxed);
@@ -171,7 +174,7 @@ fn nanos(Instant(since): Instant) -> u64 {
 /// A future that waits for the next turn if this one is over.
 struct Limited {
     future: BoxFuture<'static, ()>,
-    turn: Arc<Turn>,
+    turn: Arc<TimeSlice>,
 }
 
 impl Future for Limited {

@@ -309,7 +309,8 @@ impl Node {
         if std::mem::take(&mut peer.asked) {
             peer.on_heartbeat();
             // An append may be lost, so ask whether everything has arrived.
-            peer.poke |= peer.matched() < last || matches!(peer.state(), PeerState::Probe { .. });
+            peer.needs_append |=
+                peer.matched() < last || matches!(peer.state(), PeerState::Probe { .. });
         }
         self.confirm_reads();
     }
@@ -344,10 +345,10 @@ impl Sender<'_> {
         let may_send = self.peer.may_send(self.config.inflight_max, self.config.inflight_bytes_max);
         let before = next.prev().expect("the first index is 1");
         // A peer cannot use a commit index beyond the entries that it was sent.
-        let idle_news = self.peer.poke || self.peer.commit_sent < self.commit.min(before);
+        let idle_news = self.peer.needs_append || self.peer.commit_sent < self.commit.min(before);
         let carries = news && may_send;
-        let pokes = idle_news && self.peer.may_poke();
-        if !carries && !pokes {
+        let sends_empty = idle_news && self.peer.may_send_empty();
+        if !carries && !sends_empty {
             return None;
         }
         let in_memory = before >= self.log.base().index;
@@ -368,7 +369,7 @@ impl Sender<'_> {
             if carries { log.slice(next, self.config.append_bytes_max) } else { (Vec::new(), 0) };
         let last = entries.last().map_or(before, |entry| entry.index);
         self.peer.on_sent(last, bytes);
-        self.peer.poke = false;
+        self.peer.needs_append = false;
         self.peer.commit_sent = self.commit.min(last);
         let prev = LogPosition::new(before, term);
         debug_assert_ne!(self.to, self.config.id, "a node appends to itself");

@@ -30,7 +30,7 @@ impl Node {
         }
         self.transfer = Some(Transfer { target, elapsed: 0, asked: false });
         if let Some(peer) = self.peers.get_mut(&target) {
-            peer.poke = true;
+            peer.needs_append = true;
         }
         self.continue_transfer(target);
     }

@@ -99,16 +99,16 @@ impl Api {
     pub fn intake(&self, head: &Parts, bytes_max: usize) -> Intake {
         let is_known =
             head.extensions.get::<Claim>().and_then(Claim::pool) != Some(Pool::Unauthenticated);
-        let vouch = (!is_known).then(|| {
+        let authenticate = (!is_known).then(|| {
             let metadata = MetadataMap::from_headers(head.headers.clone());
             let request = Request::from_parts(metadata, head.extensions.clone(), ());
-            Box::pin(self.clone().vouch(request)) as _
+            Box::pin(self.clone().authenticate(request)) as _
         });
-        Intake { bytes_max, expansion: expansion(head.uri.path()), vouch }
+        Intake { bytes_max, expansion: expansion(head.uri.path()), authenticate }
     }
 
     /// Rejects a caller who has not authenticated, with the error that the method would return.
-    async fn vouch(self, request: Request<()>) -> Result<(), Status> {
+    async fn authenticate(self, request: Request<()>) -> Result<(), Status> {
         let caller = self.admit(&request, ServedBy::Anyone).await?;
         self.handle.authenticated(&caller).await.map_err(fail)?;
         self.recognise(&caller.claim, request.metadata().as_ref(), request.extensions());

@@ -399,7 +399,7 @@ impl Applier {
     /// No batch is closed while the worker applies entries, because it would have to wait for their
     /// reads. So call this also before the worker gets the machine again.
     pub(super) fn write_store(&mut self, now: Instant, logged: Index) -> Option<Index> {
-        self.store_writer.turn(now, self.machine.as_ref()?, logged).flushed_below
+        self.store_writer.start_due_work(now, self.machine.as_ref()?, logged)
     }
 
     /// Writes everything that is applied to the store's file. It must be durable in the log. The

@@ -130,13 +130,6 @@ fn has_steps(reader: &Reader) -> bool {
         && (store.compaction_pending() || store.storage().is_converting())
 }
 
-/// The result of a turn.
-#[derive(Default)]
-pub(crate) struct Turn {
-    /// The log may delete its entries up to this index.
-    pub(crate) flushed_below: Option<Index>,
-}
-
 impl StoreWriter {
     pub(crate) fn new(
         worker: Worker,
@@ -306,7 +299,13 @@ impl StoreWriter {
     }
 
     /// Starts a batch or a compaction step if one is due. The log is durable up to `logged`.
-    pub(crate) fn turn(&mut self, now: Instant, machine: &Machine, logged: Index) -> Turn {
+    /// Returns the index up to which the log may delete its entries, if there is one.
+    pub(crate) fn start_due_work(
+        &mut self,
+        now: Instant,
+        machine: &Machine,
+        logged: Index,
+    ) -> Option<Index> {
         let storage = machine.storage();
         self.is_packed = storage.is_packed();
         let trimmed = self.trim.take().map(|_| storage.trim_floor());
@@ -338,7 +337,7 @@ impl StoreWriter {
                 self.compact(&machine.reader(), now);
             }
         }
-        Turn { flushed_below: trimmed }
+        trimmed
     }
 
     /// Lets the worker write a batch.

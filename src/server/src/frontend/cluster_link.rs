@@ -18,7 +18,7 @@ use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision, Term};
 use tokio::sync::oneshot;
 
 use super::driver_link::DriverLink;
-use super::facts::Facts;
+use super::facts::MemberContext;
 use crate::common::error::ServeError;
 use crate::driver::{CHANGE_TIMEOUT, Event};
 
@@ -98,7 +98,7 @@ pub trait PeerCalls: Send + Sync {
 /// The link from one serving thread to the leader and the other members.
 pub(crate) struct ClusterLink {
     driver: DriverLink,
-    facts: Arc<Facts>,
+    facts: Arc<MemberContext>,
     peers: Arc<dyn PeerCalls>,
     runtime: Runtime,
     /// The renewals for the next call to each leader.
@@ -108,7 +108,7 @@ pub(crate) struct ClusterLink {
 impl ClusterLink {
     pub(super) fn new(
         runtime: Runtime,
-        facts: Arc<Facts>,
+        facts: Arc<MemberContext>,
         driver: DriverLink,
         peers: Arc<dyn PeerCalls>,
     ) -> Self {

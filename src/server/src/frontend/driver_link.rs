@@ -13,7 +13,7 @@ use mainstay_store::wal::Wal;
 use mainstay_types::{Index, LeaseId, NodeId, Origin, Term};
 use tokio::sync::{mpsc, oneshot};
 
-use super::facts::Facts;
+use super::facts::MemberContext;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::driver::event::StateCopy;
@@ -33,7 +33,7 @@ pub(crate) struct DriverLink {
     /// The renewals of this thread's clients, on their way to `events`.
     renewals: mpsc::UnboundedSender<Event>,
     ids: Arc<RequestIds>,
-    facts: Arc<Facts>,
+    facts: Arc<MemberContext>,
     runtime: Runtime,
     /// The number of the thread, see [`Runtime::for_clients`].
     thread: usize,
@@ -42,7 +42,7 @@ pub(crate) struct DriverLink {
 impl DriverLink {
     pub(crate) fn new(
         runtime: &Runtime,
-        facts: Arc<Facts>,
+        facts: Arc<MemberContext>,
         events: mpsc::UnboundedSender<Event>,
         requests: mpsc::UnboundedSender<Event>,
         ids: Arc<RequestIds>,

@@ -61,7 +61,7 @@ pub(super) struct Availability {
 }
 
 /// The facts that all serving threads share.
-pub(crate) struct Facts {
+pub(crate) struct MemberContext {
     pub(crate) id: NodeId,
     pub(crate) cluster_id: ClusterId,
     pub(crate) reader: Reader,
@@ -73,7 +73,7 @@ pub(crate) struct Facts {
     pub(crate) metrics: Arc<Metrics>,
 }
 
-impl Facts {
+impl MemberContext {
     pub(super) fn availability(&self) -> Availability {
         let status = self.status.borrow();
         let (stopped, has_leader) = (status.stopped.is_some(), status.leader.is_some());

@@ -561,7 +561,7 @@ impl Handle {
                 charge.cover(CHUNK_BYTES).await?;
                 let (store, txn) = reading();
                 let try_read = move || {
-                    if store.about_txn(&txn) <= CHUNK_KEYS {
+                    if store.estimate_txn_keys(&txn) <= CHUNK_KEYS {
                         store.try_txn_read_only(&txn)
                     } else {
                         Ok(None)

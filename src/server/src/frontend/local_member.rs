@@ -3,7 +3,7 @@
 //! the caller.
 //!
 //! A [`LocalMember`] connects four parts:
-//! - [`Facts`] has what can be read without waiting.
+//! - [`MemberContext`] has what can be read without waiting.
 //! - [`DriverLink`] proposes commands and waits for read barriers.
 //! - [`ClusterLink`] sends requests to the leader and to other members.
 //! - [`ClientResources`] has the threads, the memory and the watch hub that clients share.
@@ -25,7 +25,7 @@ use tracing::info;
 use super::client_resources::ClientResources;
 use super::cluster_link::{ClusterLink, PeerCalls};
 use super::driver_link::DriverLink;
-use super::facts::{Facts, Limits};
+use super::facts::{Limits, MemberContext};
 use super::stream_waker::{StreamWaker, wake_round_robin};
 use crate::common::{DiskSpace, NodeStatus, Repairs, ServeError};
 use crate::driver::Event;
@@ -47,7 +47,7 @@ pub struct LocalMember(Arc<Parts>);
 
 struct Parts {
     driver: DriverLink,
-    facts: Arc<Facts>,
+    facts: Arc<MemberContext>,
     cluster: ClusterLink,
     resources: Arc<ClientResources>,
     runtime: Runtime,
@@ -70,7 +70,7 @@ impl LocalMember {
     /// first one.
     pub(crate) fn for_threads(
         runtime: &Runtime,
-        facts: &Arc<Facts>,
+        facts: &Arc<MemberContext>,
         driver: &DriverLink,
         peers: &Arc<dyn PeerCalls>,
         resources: &Arc<ClientResources>,
@@ -91,7 +91,7 @@ impl LocalMember {
         WeakMember(Arc::downgrade(&self.0))
     }
 
-    pub(crate) fn facts(&self) -> &Facts {
+    pub(crate) fn facts(&self) -> &MemberContext {
         &self.0.facts
     }
 

@@ -28,7 +28,7 @@ pub use chunked::Chunked;
 pub(crate) use client_resources::ClientResources;
 pub use cluster_link::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
 pub(crate) use driver_link::DriverLink;
-pub(crate) use facts::{Facts, Limits};
+pub(crate) use facts::{Limits, MemberContext};
 pub(crate) use handle::CHUNK_BYTES;
 pub use handle::{Admission, Caller, Handle, StreamGuard};
 pub use local_member::LocalMember;

@@ -5,12 +5,12 @@ use mainstay_store::cluster::alarms::NOSPACE;
 use mainstay_store::command::{AlarmAction, Op, Put, Rejection, Txn, TxnOp};
 use tracing::warn;
 
-use super::{DriverLink, Facts};
+use super::{DriverLink, MemberContext};
 use crate::common::ServeError;
 
 /// Returns the size at which the store accepts no further data: its quota, or the end of its
 /// address space.
-pub(crate) fn quota(facts: &Facts) -> u64 {
+pub(crate) fn quota(facts: &MemberContext) -> u64 {
     let most = facts.reader.store().storage().bytes_max();
     facts.limits.quota_bytes.map_or(most, |quota| quota.min(most))
 }
@@ -53,7 +53,7 @@ fn txn_cost(txn: &Txn) -> u64 {
 /// Rejects a write that would exceed the store's quota, or that this member's disk has no space
 /// for. In both cases, it also raises the alarm, so that every member rejects writes.
 pub(super) async fn check_write(
-    facts: &Facts,
+    facts: &MemberContext,
     driver: &DriverLink,
     op: &Op,
 ) -> Result<(), ServeError> {

@@ -25,7 +25,7 @@ use crate::common::{
     Authentication, DiskSpace, NodeStatus, Repairs, Shares, TokenKind, disk_space,
 };
 use crate::driver::{Driver, Event, PeerInbox, Settings};
-use crate::frontend::{ClientResources, DriverLink, Facts, Limits, LocalMember, PeerCalls};
+use crate::frontend::{ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls};
 use crate::transport::grpc::Silence;
 use crate::transport::{Hello, Inbox, Transport};
 
@@ -171,7 +171,7 @@ pub(super) fn assemble(
         status,
     )?;
     let status = published.clone();
-    let facts = Arc::new(Facts {
+    let facts = Arc::new(MemberContext {
         id,
         cluster_id,
         reader,

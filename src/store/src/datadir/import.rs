@@ -18,7 +18,7 @@ use mainstay_types::{FormatLevel, Index, LogPosition};
 use super::takeover::{self, Barrier, EtcdState};
 use super::{BootError, DataDirPaths, io};
 use crate::command;
-use crate::etcdfile::rows::Facts;
+use crate::etcdfile::rows::MetaBucket;
 use crate::etcdfile::{EtcdWal, FileError, Image, ReadOptions, WalEntry};
 use crate::machine::backup::{
     Conversion, EtcdMember, Pass, RestoreError, TakeoverError, Workspace,
@@ -298,7 +298,7 @@ fn read(
             log.display()
         )));
     }
-    let index = Facts::read(image)?.index;
+    let index = MetaBucket::read(image)?.index;
     if index == Index(0) {
         return Err(TakeoverError::NoPosition.into());
     }

@@ -11,7 +11,7 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::Revision;
 
 use super::read::{FileError, Image};
-use super::rows::{Facts, KEY, RowKey};
+use super::rows::{KEY, MetaBucket, RowKey};
 use super::status::{change_of, key_row};
 
 /// The result of [`hash_kv`].
@@ -53,7 +53,7 @@ struct Written {
 /// # Errors
 /// If the file is damaged, or if it does not have the revision.
 pub fn hash_kv(image: &Image, revision: i64) -> Result<FileHash, HashError> {
-    let facts = Facts::read(image)?;
+    let facts = MetaBucket::read(image)?;
     let compact = facts.compact();
     if compact.is_some_and(|compact| revision != 0 && revision < compact.0) {
         return Err(HashError::Compacted);

@@ -7,7 +7,7 @@ use super::read::{FileError, Image};
 
 /// All revisions of all keys.
 pub const KEY: &[u8] = b"key";
-/// Facts about the store (see [`Facts`]).
+/// MetaBucket about the store (see [`MetaBucket`]).
 pub const META: &[u8] = b"meta";
 /// Leases by id.
 pub const LEASE: &[u8] = b"lease";
@@ -82,7 +82,7 @@ pub fn revision_fact(revision: Revision) -> [u8; 17] {
 
 /// The content of the bucket [`META`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct MetaBucket {
     /// The last log entry whose effect is in the file.
     pub index: Index,
     /// The term of that entry, or `None` for a file from before etcd 3.5.
@@ -95,7 +95,7 @@ pub struct Facts {
     pub version: String,
 }
 
-impl Facts {
+impl MetaBucket {
     /// Reads the bucket in a separate walk.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use mainstay_types::Revision;
 use prost::Message;
 
 use super::read::{FileError, Image};
-use super::rows::{Facts, KEY, RowKey};
+use super::rows::{KEY, MetaBucket, RowKey};
 
 /// The result of [`status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct FileStatus {
 /// # Errors
 /// If the file is damaged.
 pub fn status(image: &Image) -> Result<FileStatus, FileError> {
-    let facts = Facts::read(image)?;
+    let facts = MetaBucket::read(image)?;
     let mut status = FileStatus {
         used_bytes: image.used_bytes(),
         version: facts.version.clone(),

@@ -157,7 +157,7 @@ const LEASED_KEYS_MAX: usize = 20_000;
 fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec<LeaseChange>> {
     let may = matches!(delete.range, KeyRange::Span { .. })
         && !delete.prev_kv
-        && store.about(&delete.range) >= buggify!("deletion_is_deferred", 0, least)
+        && store.estimate_keys(&delete.range) >= buggify!("deletion_is_deferred", 0, least)
         && store.storage().unfinished() < LAZY_DELETES_MAX;
     if may { or_halt(store, leased_keys(store, &delete.range, LEASED_KEYS_MAX)) } else { None }
 }
@@ -295,9 +295,9 @@ impl Step<'_> {
 
     fn may_take_long(&self, op: &Op) -> bool {
         let keys = match op {
-            Op::DeleteRange(delete) => self.store.about(&delete.range),
+            Op::DeleteRange(delete) => self.store.estimate_keys(&delete.range),
             Op::Txn(txn) if txn.has_only_single_keys() => 0,
-            Op::Txn(txn) => self.store.about_txn(txn),
+            Op::Txn(txn) => self.store.estimate_txn_keys(txn),
             Op::LeaseRevoke { id } => lease_keys_up_to(self.store, *id, SHORT_KEYS),
             Op::LeaseExpire { leases, .. } => {
                 leases.iter().map(|l| lease_keys_up_to(self.store, l.id, SHORT_KEYS)).sum()

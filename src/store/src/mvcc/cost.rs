@@ -49,7 +49,7 @@ impl Cost {
 
     /// Tells whether the command would take too long.
     pub fn reads_too_much(self, store: &Store) -> bool {
-        let keys = || store.about(&KeyRange::all()) * PASSED_KEY_BYTES as u64;
+        let keys = || store.estimate_keys(&KeyRange::all()) * PASSED_KEY_BYTES as u64;
         self.read_bytes > READ_BYTES_MAX
             && self.read_bytes as u64 > 2 * (store.storage().logical_bytes() + keys())
     }

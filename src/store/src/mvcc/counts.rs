@@ -224,7 +224,7 @@ impl Counts {
     }
 
     /// Estimates how many keys a walk from `start` up to `end` passes, including dead ones.
-    pub(super) fn about(&self, start: &Bytes, end: &RangeEnd) -> u64 {
+    pub(super) fn estimate_keys(&self, start: &Bytes, end: &RangeEnd) -> u64 {
         let from = self.locate(start);
         let to = match end {
             RangeEnd::Before(end) => self.locate(end),

@@ -120,7 +120,7 @@ impl LongRange for LongRead {
     fn working_bytes(&self) -> usize {
         let Self { store, request, .. } = self;
         Order::of(request).filter(|_| !request.count_only).map_or(0, |order| {
-            let keys = usize::try_from(store.about(&request.range)).unwrap_or(usize::MAX);
+            let keys = usize::try_from(store.estimate_keys(&request.range)).unwrap_or(usize::MAX);
             let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
             order.working_bytes(keys, limit.unwrap_or(usize::MAX), self.sorting_bytes)
         })
@@ -145,7 +145,7 @@ impl Store {
         let keys = buggify!("range_is_read_later", 0, LONG_KEYS);
         matches!(request.range, KeyRange::Span { .. })
             && !request.count_only
-            && self.about(&request.range) > keys
+            && self.estimate_keys(&request.range) > keys
             && Scan::new(request, 0).may_pass(keys)
     }
 }

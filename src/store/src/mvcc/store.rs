@@ -233,22 +233,25 @@ impl Store {
 
     /// Estimates how many keys a read of a range passes, without reading any of them. This includes
     /// deleted keys that no compaction has removed.
-    pub fn about(&self, range: &KeyRange) -> u64 {
+    pub fn estimate_keys(&self, range: &KeyRange) -> u64 {
         match range {
             KeyRange::One(_) => 1,
             KeyRange::Span { .. } if range.is_empty() => 0,
-            KeyRange::Span { start, end } => self.inner.published().counts.about(start, end),
+            KeyRange::Span { start, end } => {
+                self.inner.published().counts.estimate_keys(start, end)
+            }
         }
     }
 
     /// Estimates how many keys a transaction passes, whichever branch runs.
-    pub fn about_txn(&self, txn: &Txn) -> u64 {
-        let compared: u64 = txn.compares.iter().map(|compare| self.about(&compare.range)).sum();
+    pub fn estimate_txn_keys(&self, txn: &Txn) -> u64 {
+        let compared: u64 =
+            txn.compares.iter().map(|compare| self.estimate_keys(&compare.range)).sum();
         let ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
             TxnOp::Put(_) => 1,
-            TxnOp::Range(range) => self.about(&range.range),
-            TxnOp::DeleteRange(delete) => self.about(&delete.range),
-            TxnOp::Txn(txn) => self.about_txn(txn),
+            TxnOp::Range(range) => self.estimate_keys(&range.range),
+            TxnOp::DeleteRange(delete) => self.estimate_keys(&delete.range),
+            TxnOp::Txn(txn) => self.estimate_txn_keys(txn),
         });
         compared + ops.sum::<u64>()
     }

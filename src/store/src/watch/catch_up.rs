@@ -40,12 +40,12 @@ use super::spec::{Need, WatchSpec};
 const READ_REVISIONS: i64 = 1000;
 
 /// The place of a stream among those that wait: whether it has had a turn before, and a ticket.
-pub(super) type Turn = (bool, u64);
+pub(super) type QueuePosition = (bool, u64);
 
 /// The streams that can get history now, in their order.
 #[derive(Default)]
-pub(super) struct Turns {
-    streams: BTreeMap<Turn, StreamId>,
+pub(super) struct CatchUpQueue {
+    streams: BTreeMap<QueuePosition, StreamId>,
     /// The same streams by the lowest revision that they need.
     by_revision: BTreeSet<(Revision, StreamId)>,
     tickets: u64,
@@ -53,7 +53,7 @@ pub(super) struct Turns {
     plans: u64,
 }
 
-impl Turns {
+impl CatchUpQueue {
     /// Adds or removes a stream, depending on whether it waits. Returns whether it was added.
     pub fn file(&mut self, id: StreamId, stream: &mut Stream, is_fresh: bool) -> bool {
         let lowest = stream.unsynced.first().filter(|_| stream.waits()).map(|(next, _)| *next);
@@ -182,7 +182,7 @@ impl Hub {
 
     /// Chooses the watchers that get history next. Returns `None` if no watcher can get any.
     pub fn plan(&mut self) -> Option<Plan> {
-        let Turns { streams: turns, by_revision, plans, .. } = &mut self.turns;
+        let CatchUpQueue { streams: turns, by_revision, plans, .. } = &mut self.turns;
         *plans += u64::from(!turns.is_empty()) + u64::from(buggify!("hub_serves_another_first"));
         let (is_shared, first) = (*plans % 2 == 0, (*plans % 4 == 3, 0));
         let order: &mut dyn Iterator<Item = &StreamId> = if is_shared {

@@ -10,7 +10,7 @@ use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
 use super::awaited::Awaited;
-use super::catch_up::{Kept, Turn, Turns};
+use super::catch_up::{CatchUpQueue, Kept, QueuePosition};
 use super::guards::{GuardKey, Guards};
 use super::index::{Index, KeyHasher, WatcherKey};
 use super::publish::Sweep;
@@ -154,7 +154,7 @@ pub(super) struct Stream {
     /// The memory that is set aside for the next history.
     pub credit: Charge,
     /// The place among the streams that wait for history.
-    pub turn: Option<Turn>,
+    pub turn: Option<QueuePosition>,
     /// The revision under which it waits for the shared pass.
     pub lowest: Option<Revision>,
     /// Whether the next turn is for the watcher with the lowest `next`, or for the one with the
@@ -206,7 +206,7 @@ pub struct Hub {
     next_stream: u64,
     next_delivery: u64,
     pub(super) synced: Index,
-    pub(super) turns: Turns,
+    pub(super) turns: CatchUpQueue,
     pub(super) guards: Guards,
     pub(super) kept: Option<Kept>,
     /// The streams with queued ring events, ordered by the oldest revision of these events.
@@ -240,7 +240,7 @@ impl Hub {
             next_stream: 0,
             next_delivery: 0,
             synced: Index::default(),
-            turns: Turns::default(),
+            turns: CatchUpQueue::default(),
             guards: Guards::default(),
             kept: None,
             heads: BTreeSet::new(),

@@ -63,7 +63,7 @@ const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// Passes calls to gRPC services.
 #[derive(Clone)]
-struct Gateway<G> {
+struct JsonGateway<G> {
     grpc: G,
     methods: Arc<BTreeMap<&'static str, MethodDescriptor>>,
     text_bytes_max: usize,
@@ -82,8 +82,12 @@ where
 {
     // Base64 makes bytes a third longer. The rest of the limit is for names and white space.
     let text_bytes_max = message_bytes_max.saturating_mul(2);
-    let gateway =
-        Gateway { grpc, methods: Arc::new(paths::methods()), text_bytes_max, local: local.clone() };
+    let gateway = JsonGateway {
+        grpc,
+        methods: Arc::new(paths::methods()),
+        text_bytes_max,
+        local: local.clone(),
+    };
     let mut routes = Router::new();
     for prefix in PREFIXES {
         for path in [prefix.to_owned(), format!("{prefix}{{*path}}")] {
@@ -105,7 +109,7 @@ where
     routes
 }
 
-impl<G, B> Gateway<G>
+impl<G, B> JsonGateway<G>
 where
     G: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
     B: http_body::Body<Data = Bytes> + Send + 'static,

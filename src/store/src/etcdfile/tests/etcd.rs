@@ -5,7 +5,7 @@
 use mainstay_types::Revision;
 
 use super::*;
-use crate::etcdfile::rows::Facts;
+use crate::etcdfile::rows::MetaBucket;
 
 const OLD: &[u8] = include_bytes!("../fixtures/etcd-3.4.db");
 const NEW: &[u8] = include_bytes!("../fixtures/etcd-3.7.db");
@@ -47,7 +47,7 @@ fn facts_and_hashes_of_backups_are_found() {
         let image = open(bytes);
         assert!(image.has_hash());
         image.check_hash().expect("it is the file's own");
-        let facts = Facts::read(&image).expect("sound");
+        let facts = MetaBucket::read(&image).expect("sound");
         assert_eq!((facts.scheduled, facts.finished), (Some(Revision(70)), Some(Revision(70))));
         let buckets = image.walk().expect("sound").names().len();
         assert!(buckets >= 9, "{buckets} buckets");

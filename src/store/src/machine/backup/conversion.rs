@@ -32,7 +32,7 @@ use super::receive::{RestoreError, SourceRow, add, delete_rows, detach_orphans};
 use crate::cluster::level;
 use crate::command::RowId;
 use crate::etcdfile::Image;
-use crate::etcdfile::rows::{self, Facts, RowKey};
+use crate::etcdfile::rows::{self, MetaBucket, RowKey};
 use crate::lease;
 use crate::machine::snapshot::{SMALL_TABLES, count_keys, stays};
 use crate::mvcc::{self, Corruption, GapCheck, ImportedRow, RowImporter, etcd_facts, row_key};
@@ -185,7 +185,7 @@ impl Conversion {
     }
 
     fn try_step(&mut self, image: &Image, member: &EtcdMember) -> Result<(), RestoreError> {
-        let (facts, mut digests) = (Facts::read(image)?, Vec::new());
+        let (facts, mut digests) = (MetaBucket::read(image)?, Vec::new());
         let has_all_rows = self.take_rows(image, &facts, &mut digests)?;
         if !digests.is_empty() {
             let written = self.digests.write_at(digests.as_flattened(), self.at.digest_bytes);
@@ -216,7 +216,7 @@ impl Conversion {
     fn take_rows(
         &mut self,
         image: &Image,
-        facts: &Facts,
+        facts: &MetaBucket,
         digests: &mut Vec<Digest>,
     ) -> Result<bool, RestoreError> {
         let (compact, end) = (facts.compact(), id_of(&self.at.end));
@@ -308,7 +308,7 @@ impl Conversion {
     fn finish_compaction(
         &mut self,
         row: &SourceRow<'_>,
-        facts: &Facts,
+        facts: &MetaBucket,
     ) -> Result<(), RestoreError> {
         let (main, compact) = (Some(row.id.main), facts.compact());
         let is_dead = row.is_tombstone && main < compact;

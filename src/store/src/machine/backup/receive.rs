@@ -12,7 +12,7 @@ use prost::Message;
 use crate::cluster::level;
 use crate::cluster::{Alarm, Alarms};
 use crate::command::RowId;
-use crate::etcdfile::rows::{self, Facts, RowKey};
+use crate::etcdfile::rows::{self, MetaBucket, RowKey};
 use crate::etcdfile::{FileError, Image};
 use crate::lease::{self, Leases};
 use crate::machine::snapshot::count_keys;
@@ -75,7 +75,7 @@ pub fn restore(
     dir: &Path,
     options: RestoreOptions,
 ) -> Result<Restored, RestoreError> {
-    let facts = Facts::read(image)?;
+    let facts = MetaBucket::read(image)?;
     let mut loader = BulkLoader::create(dir, level::store_options(options.level))?;
     let leases = take_leases(image, &mut loader, Index(0))?;
     let alarms = take_alarms(image, &mut loader)?;
@@ -103,7 +103,7 @@ pub fn restore(
 fn take_rows(
     image: &Image,
     loader: &mut BulkLoader,
-    facts: &Facts,
+    facts: &MetaBucket,
     leases: &BTreeSet<LeaseId>,
     compacts_all: bool,
 ) -> Result<(Revision, Option<Revision>), RestoreError> {

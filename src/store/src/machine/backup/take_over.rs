@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::receive::{RestoreError, add, copy, take_alarms, take_leases, take_users};
 use crate::cluster::{Change, Membership, Version, alarms};
-use crate::etcdfile::rows::{self, Facts};
+use crate::etcdfile::rows::{self, MetaBucket};
 use crate::etcdfile::{FileError, Image, MemberLog};
 use crate::machine::tables;
 use crate::storage::{BulkLoader, Table, Write};
@@ -77,7 +77,7 @@ impl EtcdMember {
     /// # Errors
     /// If it cannot.
     pub fn read(image: &Image, own: NodeId, cluster_id: ClusterId) -> Result<Self, TakeoverError> {
-        let facts = Facts::read(image)?;
+        let facts = MetaBucket::read(image)?;
         let Some(term) = facts.term.filter(|term| term.0 > 0 && facts.index.0 > 0) else {
             return Err(TakeoverError::NoPosition);
         };

@@ -278,14 +278,14 @@ impl Run<'_> {
     }
 
     fn delete(&mut self, delete: &DeleteRange) -> (u64, Vec<KeyValue>) {
-        let doomed: Vec<KeyValue> =
+        let to_delete: Vec<KeyValue> =
             self.live.values().filter(|kv| delete.range.contains(&kv.key)).cloned().collect();
-        for kv in &doomed {
+        for kv in &to_delete {
             self.live.remove(&kv.key);
             self.add(true, KeyValue { key: kv.key.clone(), ..KeyValue::default() });
         }
-        let deleted = u64::try_from(doomed.len()).expect("few");
-        (deleted, if delete.prev_kv { doomed } else { vec![] })
+        let deleted = u64::try_from(to_delete.len()).expect("few");
+        (deleted, if delete.prev_kv { to_delete } else { vec![] })
     }
 
     fn outer(&mut self, txn: &Txn, leases: &BTreeSet<i64>) -> Result<TxnOutcome, Rejection> {

@@ -35,21 +35,21 @@ impl Writer<'_> {
             return Ok(deleted);
         }
         let mut after = None;
-        let mut doomed = Vec::new();
+        let mut live_keys = Vec::new();
         let mut written = Vec::new();
         loop {
-            after = self.next_doomed(range, after.as_deref(), &mut doomed)?;
+            after = self.next_live_keys(range, after.as_deref(), &mut live_keys)?;
             if after.is_some() && deleted == 0 {
                 self.buf = BytesMut::with_capacity(ROWS_BUFFER);
             }
-            deleted += u64::try_from(doomed.len()).expect("counts fit");
+            deleted += u64::try_from(live_keys.len()).expect("counts fit");
             if after.is_some() && written.is_empty() {
-                let keys = usize::try_from(self.store.about(range)).unwrap_or(0);
+                let keys = usize::try_from(self.store.estimate_keys(range)).unwrap_or(0);
                 written.reserve(keys);
                 self.pending.rows.reserve(keys);
                 self.events.reserve(keys);
             }
-            for (key, state) in doomed.drain(..) {
+            for (key, state) in live_keys.drain(..) {
                 written.push(self.tombstone(key, &state)?);
             }
             if after.is_none() {
@@ -105,11 +105,11 @@ impl Writer<'_> {
     }
 
     /// Finds the next keys to delete. Returns the last key that it has passed if there may be more.
-    fn next_doomed(
+    fn next_live_keys(
         &self,
         range: &KeyRange,
         after: Option<&[u8]>,
-        doomed: &mut Vec<(Bytes, KeyState)>,
+        live_keys: &mut Vec<(Bytes, KeyState)>,
     ) -> Result<Option<Bytes>, Corruption> {
         let (from, to) = bounds_after(range, after, Direction::Up);
         let (mut passed, mut last) = (0, None);
@@ -118,7 +118,7 @@ impl Writer<'_> {
         let mut copier = Copier::default();
         self.read_view().walk(from, to, Direction::Up, |key, state| {
             if !state.tombstone {
-                doomed.push((copier.keep(key), state));
+                live_keys.push((copier.keep(key), state));
             }
             passed += 1;
             if passed < BATCH_KEYS {

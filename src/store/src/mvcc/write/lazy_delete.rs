@@ -72,7 +72,8 @@ impl Writer<'_> {
             let main = self.base.next();
             let before = self.store.storage().keep_view();
             let lazily_deleted = LazyDeleted { range: range.clone(), keys };
-            let all = usize::try_from(self.store.about(&KeyRange::all())).unwrap_or(usize::MAX);
+            let all =
+                usize::try_from(self.store.estimate_keys(&KeyRange::all())).unwrap_or(usize::MAX);
             let key_bytes =
                 Cost::deleted_key_bytes(self.store.storage().index_bytes() / all.max(1), false);
             self.lazy_delete = Some(LazyDelete { lazily_deleted, counts, main, before, key_bytes });

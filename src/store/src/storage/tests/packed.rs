@@ -162,9 +162,9 @@ fn run(steps: Vec<Step>) {
                 (storage, mirror) = (open(&dir), durable.clone());
             }
             Step::Delete(at, stride, keys) => {
-                let doomed = row_keys(&mirror).into_iter().skip(at).step_by(stride).take(60);
+                let to_delete = row_keys(&mirror).into_iter().skip(at).step_by(stride).take(60);
                 let delete = |txn: &mut WriteTxn<'_>| {
-                    for (table, key) in doomed.chain(keys.into_iter().map(index_key)) {
+                    for (table, key) in to_delete.chain(keys.into_iter().map(index_key)) {
                         assert_eq!(
                             txn.remove(table, &key),
                             mirror.remove(&(table, key.clone())).is_some()
