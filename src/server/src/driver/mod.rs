@@ -11,7 +11,7 @@
 //! The driver has the loop, the timers and the order of effects. Each part has its own state:
 //! - [`Consensus`] steps the node, writes the log, and keeps promises until they are durable.
 //! - [`Applier`] applies entries, publishes their events, and writes the store's file.
-//! - [`PendingRequests`] are those who wait for a response.
+//! - [`PendingRequests`] keeps the callers that wait for a response.
 //!
 //! The loop never waits for a disk, a peer or a long computation. Their results arrive as events.
 //! It shares its thread with the connections to the peers, and lets them run between two turns.
@@ -27,6 +27,9 @@
 //! - After an orderly stop, the store's file has everything that was applied.
 //!
 //! # Parts
+//!
+//! This file has the loop. [`dispatch`] handles its events, and [`installing`], [`importing`] and
+//! [`ending`] have its rare paths.
 //!
 //! - [`consensus`] steps the Raft node. [`wal_writer`] has the queue in front of the write-ahead
 //!   log.
@@ -47,9 +50,13 @@ mod checkpoints;
 mod compaction_turn;
 mod consensus;
 mod defragment;
+mod dispatch;
+mod ending;
 pub(crate) mod event;
 mod file_check;
 mod imported;
+mod importing;
+mod installing;
 pub(crate) mod leases;
 mod log_memory;
 mod member_state;
@@ -77,45 +84,44 @@ use std::time::Duration;
 pub(crate) use checkpoints::Label;
 pub(crate) use event::Event;
 use mainstay_budget::Pool;
-use mainstay_raft::{self as raft, Entry, Envelope, Message, Role, SnapshotRequest};
-use mainstay_runtime::{Instant, Runtime, buggify, latest, timeout};
+use mainstay_raft::{self as raft, Entry, Role};
+use mainstay_runtime::{Instant, Runtime, buggify, latest};
 use mainstay_store::auth;
 use mainstay_store::command::Op;
 use mainstay_store::datadir::repair::Finding;
-use mainstay_store::machine::terms;
 use mainstay_store::machine::{Applied, Machine};
 use mainstay_store::wal::Wal;
 use mainstay_store::watch::Hub;
-use mainstay_types::{Index, NodeId};
+use mainstay_types::Index;
 pub(crate) use membership_logging::log_changes;
 pub(crate) use peer_inbox::PeerInbox;
 pub(crate) use pending_requests::CHANGE_TIMEOUT;
 pub(crate) use requests::Proposed;
 pub(crate) use settings::{Settings, peer_addresses};
 pub(crate) use snapshots::{Destination, Incoming, IncomingError};
-use tokio::sync::{mpsc, oneshot};
-use tracing::{error, info, warn};
+use tokio::sync::mpsc;
+use tracing::error;
 
 use self::applying::{Applier, Task};
 use self::consensus::Consensus;
 use self::defragment::Defragmentation;
 use self::file_check::FileCheck;
-use self::imported::{Imported, Step};
+use self::imported::Imported;
 use self::log_memory::LogMemory;
 use self::member_state::MemberState;
 use self::pending_requests::PendingRequests;
 use self::requests::{Admitted, Load};
-use self::snapshots::{Arrived, Opened, Snapshots, Staged};
+use self::snapshots::Snapshots;
 use self::stalls::Handover;
 use self::store_writer::StoreWriter;
 use self::transfer::Transfers;
-use self::wal_writer::{WalReport, WalWriter};
+use self::wal_writer::WalWriter;
+use crate::common::StopReason;
 use crate::common::disk_space::has_space;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::common::status::NodeStatus;
 use crate::common::timeout_cause::TimeoutCause;
-use crate::common::{CHOOSE_HISTORY, StopReason};
 use crate::transport::Transport;
 
 /// The maximum number of events in one turn. It limits how long the first of them waits for the
@@ -136,10 +142,7 @@ const ENTRIES_BEFORE_SEND_MAX: usize = 16;
 /// How long the driver carries out the node's requests before it handles events and ticks again.
 const PUMP_TIME: Duration = Duration::from_millis(5);
 
-/// How long a member that stops waits until its last changes are in the store's file.
-const STORE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// See the module docs.
+/// The main loop of a member. It owns the Raft node and the state machine.
 pub(crate) struct Driver {
     runtime: Runtime,
     settings: Settings,
@@ -230,7 +233,6 @@ impl Driver {
             handover: Handover::new(settings.election_ticks, events.clone()),
             member: MemberState::new(settings.id, &machine.reader(), status),
             next_tick: runtime.now(),
-
             sends_first: false,
             applier: Applier::new(runtime, machine, hub, store_writer, events, &settings),
             settings,
@@ -291,101 +293,6 @@ impl Driver {
         }
         self.transfers.stopped();
         reason
-    }
-
-    /// Records what the end of this member says about its data. Returns the reason to publish.
-    async fn record_finding(&mut self, reason: StopReason) -> StopReason {
-        let (reader, repairs) = (self.applier.reader().clone(), self.settings.repairs.clone());
-        let storage = reader.store().storage().clone();
-        let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
-        let finding = match (&reason, self.member.finding()) {
-            // Only now is it certain that no client gets another write acknowledged.
-            (_, Some(Finding::Superseded)) if reader.has_writes() => Finding::Disowned,
-            // A sole voter commits without the members that it has forgotten.
-            (_, Some(Finding::LostPromises))
-                if reader.has_writes() && reader.members().voters().eq([self.settings.id]) =>
-            {
-                Finding::Forked
-            }
-            (_, Some(finding)) => finding,
-            (StopReason::Failed(_), _) if is_damaged => Finding::Unusable,
-            (StopReason::Failed(text), _)
-                if storage.poisoned().is_some() && !self.settings.disk_space.is_short() =>
-            {
-                self.member.close_barrier();
-                let now = self.runtime.wall().as_secs();
-                let recording = repairs.update(|record| record.note_failed_write(text, now));
-                // The log reports an error, and the member stops in any case.
-                let _ = timeout(&self.runtime, STORE_TIMEOUT, recording).await;
-                return reason;
-            }
-            (StopReason::Removed, _) if reader.members().is_replaced(self.settings.id) => {
-                Finding::LostPromises
-            }
-            _ => return reason,
-        };
-        self.member.close_barrier();
-        let text = reason.to_string();
-        let recording = repairs.update(|record| record.note(finding, &text));
-        match timeout(&self.runtime, STORE_TIMEOUT, recording).await {
-            _ if finding >= Finding::Disowned => {
-                StopReason::Failed(format!("{text}. {CHOOSE_HISTORY}"))
-            }
-            Ok(Ok(())) if repairs.is_automatic => StopReason::Repair(text),
-            _ => StopReason::Failed(text),
-        }
-    }
-
-    /// Writes everything that this member has applied to the store's file. So the tools that read
-    /// the directory of a stopped member see its last write. The log has these entries in any case.
-    async fn store_everything(&mut self) {
-        let runtime = self.runtime.clone();
-        let store = async {
-            while self.applier.is_lent()
-                || self.consensus.node().persisted() < self.applier.applied().index
-            {
-                match self.inbox.recv().await {
-                    Some(Event::ApplyFinished(back)) => drop(self.applier.take_back(*back)),
-                    Some(Event::Wal(WalReport::Durable(tickets, marked))) => {
-                        self.consensus.written(tickets, marked)
-                    }
-                    Some(
-                        Event::Unreadable(_)
-                        | Event::ApplyFailed(_)
-                        | Event::Wal(WalReport::Failed(_)),
-                    )
-                    | None => return,
-                    // Everybody who waits for a response already has one.
-                    Some(_) => {}
-                }
-            }
-            let _ = self.applier.store_everything().await;
-            self.consensus.wal().seal_durably().await;
-        };
-        if timeout(&runtime, STORE_TIMEOUT, store).await.is_err() {
-            warn!("the last changes are only in the log, because the disk is slow");
-        }
-    }
-
-    fn finished(&self) -> Option<StopReason> {
-        if let Some(failure) = self.member.failure() {
-            return Some(failure.clone());
-        }
-        let now = self.runtime.now();
-        if self.member.ends_at().is_some_and(|at| now >= at) {
-            return Some(StopReason::Removed);
-        }
-        let may_stop = self.transfers.may_stop(now, self.consensus.node());
-        may_stop.then_some(StopReason::Stopped)
-    }
-
-    fn end(&mut self, reason: &StopReason) {
-        // The callers learn from their closed channels that the member has stopped.
-        self.requests.close();
-        while self.requests.try_recv().is_ok() {}
-        self.pending_requests.stop();
-        self.transfers.stop();
-        self.member.stopped(reason);
     }
 
     fn wake_at(&self) -> Instant {
@@ -556,52 +463,6 @@ impl Driver {
         Load { room, proposed: self.pending_requests.proposals().proposed() }
     }
 
-    /// Passes messages from other members to the node, as far as the log has room for their
-    /// entries.
-    fn receive(&mut self, messages: Vec<Envelope>) {
-        for Envelope { from, to, term, message } in messages {
-            // An imported member may need further entries before it can apply any.
-            let is_full = || {
-                self.imported.is_none() && self.consensus.memory().is_full(self.consensus.node())
-            };
-            match message {
-                // The leader takes it for a lost message, and tries again after its next heartbeat.
-                Message::Append { entries, .. } if !entries.is_empty() && is_full() => {}
-                Message::Propose { proposals } => {
-                    for proposal in proposals {
-                        if self.pending_requests.requests().is_crowded() {
-                            let message = Message::ProposeRejected {
-                                id: proposal.id,
-                                reason: raft::Rejection::Overloaded,
-                            };
-                            self.consensus.transport().send(vec![Envelope {
-                                from: to,
-                                to: from,
-                                term,
-                                message,
-                            }]);
-                            continue;
-                        }
-                        let (message, load) =
-                            (Message::Propose { proposals: vec![proposal] }, self.load());
-                        let message = Envelope { from, to, term, message };
-                        self.consensus.receive(
-                            self.pending_requests.requests().enqueue_forwarded(message, load),
-                        );
-                    }
-                }
-                message => self.consensus.receive([Envelope { from, to, term, message }]),
-            }
-        }
-    }
-
-    /// Notes that messages to a peer may be lost.
-    fn messages_lost(&mut self, peer: NodeId) {
-        if self.consensus.node().leader() == Some(peer) {
-            self.pending_requests.proposals().open_window();
-        }
-    }
-
     fn propose_for(&mut self, proposed: Proposed, now: Instant) {
         if self.transfers.is_stopping() {
             proposed.reply.send(Err(ServeError::Stopped));
@@ -622,119 +483,8 @@ impl Driver {
         self.consensus.propose(self.pending_requests.propose_again(term));
     }
 
-    fn on(&mut self, event: Event) {
-        let now = self.runtime.now();
-        match event {
-            Event::Propose { of, proposed } => {
-                let load = self.load();
-                if let Some(proposed) = self.pending_requests.requests().enqueue(of, proposed, load)
-                {
-                    self.propose_for(proposed, now);
-                }
-            }
-            Event::Batch(events) => events.into_iter().for_each(|event| self.on(event)),
-            Event::Read { reply } => {
-                self.pending_requests.reads().add(reply, now + self.settings.request_timeout);
-            }
-            Event::Renew { id, arrived, via, reply } => {
-                let node = self.consensus.node();
-                let is_confirmed = via.is_some_and(|(peer, term)| node.is_confirmed_by(peer, term));
-                self.pending_requests.leases().renew(id, arrived, now, is_confirmed, reply);
-            }
-            Event::Remaining { id, reply } => {
-                self.pending_requests.leases().remaining(id, now, reply)
-            }
-            Event::Deadlines { after, reply } => {
-                let _ = reply.send(Ok(self.pending_requests.leases().deadlines(after)));
-            }
-            Event::Member { change, by, reply } => {
-                let term = self.consensus.node().term();
-                self.consensus.propose(self.pending_requests.propose_change(
-                    &change,
-                    by.as_ref(),
-                    reply,
-                    now,
-                    term,
-                ));
-            }
-            Event::Defragment { reply } => {
-                self.defragmentation.request(reply, self.applier.reader());
-            }
-            Event::Defragmented { result, took } => {
-                if let Err(why) = self.defragmentation.ended(&result, took, self.applier.reader()) {
-                    self.fail(&why);
-                }
-            }
-            Event::Progress { of, reply } => drop(reply.send(self.consensus.progress(of))),
-            Event::Transfer { to, reply } => {
-                self.transfers.start(to, reply, now, &self.settings, &mut self.consensus);
-            }
-            Event::Successor { to, stalled_at } => {
-                self.handover.give_way(to, stalled_at, &mut self.consensus);
-            }
-            Event::CopyState { to, reply } => self.with_machine(Task::Copy(to, reply)),
-            Event::Messages(messages) => self.receive(messages),
-            Event::Unreachable(peer) => {
-                self.messages_lost(peer);
-                self.consensus.peer_unreachable(peer);
-            }
-            Event::ToldRemoved => {
-                self.member.removed(now);
-                self.pending_requests.told_removed(self.applier.reader());
-            }
-            Event::Unreadable(what) => self.fail(&format!(
-                "{what}. Another member probably runs a newer release. Upgrade this member to \
-                 that release"
-            )),
-            Event::ConnectionLost(peer) => {
-                self.messages_lost(peer);
-                self.consensus.connection_lost(peer);
-            }
-            Event::Wal(WalReport::Durable(tickets, marked)) => {
-                self.consensus.written(tickets, marked);
-            }
-            Event::Wal(WalReport::Read(read, entries)) => self.consensus.log_read(read, entries),
-            Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
-            Event::WalJob(job) => self.consensus.wal().run(job),
-            Event::FilesGone(reason) => self.fail(&reason),
-            Event::Found(finding, reason) => self.member.found(finding, reason),
-            Event::ApplyFinished(back) => {
-                let Some((entries, applied, took)) = self.applier.take_back(*back) else { return };
-                self.finish(&entries, applied, took);
-                self.write_store(now);
-                self.work();
-            }
-            Event::Flushed(Ok(position)) => self.applier.flushed(position),
-            Event::DiskFull(batch) => self.applier.store_writer().disk_full(batch, now),
-            Event::CompactionStepDone(Ok(done)) => {
-                if self.applier.store_writer().finished_compaction(&done, now) {
-                    self.settings.metrics.compactions.last.set_seconds(self.runtime.wall());
-                }
-            }
-            Event::Flushed(Err(error)) => self.fail(&error.to_string()),
-            Event::CompactionStepDone(Err(error)) | Event::ApplyFailed(error) => self.fail(&error),
-            Event::SnapshotSent { to, ok, at } => {
-                self.snapshots.sent(to, ok, at, &mut self.consensus);
-            }
-            Event::SnapshotArrived(arrived) => self.snapshot_arrived(*arrived),
-            Event::SnapshotOpened(opened) => self.with_machine(Task::Install(*opened)),
-            Event::Drain => self.member.drain(),
-            Event::Stop { done } => self.start_stop(done, now),
-        }
-    }
-
     fn fail(&mut self, reason: &str) {
         self.member.fail(reason, &self.settings.disk_space);
-    }
-
-    /// Begins to stop. A leader first transfers leadership.
-    fn start_stop(&mut self, done: oneshot::Sender<()>, now: Instant) {
-        if let Some(transferee) = self.transfers.start_stop(done, now, &self.consensus) {
-            for op in self.pending_requests.leases().hand_over(now) {
-                self.propose_own(op);
-            }
-            self.consensus.transfer_to(transferee);
-        }
     }
 
     /// Carries out the node's requests. If there are many, the driver handles events and ticks
@@ -938,96 +688,8 @@ impl Driver {
         self.end_if_removed();
     }
 
-    fn end_if_removed(&mut self) {
-        let members = self.member.members();
-        if members.is_removed(self.settings.id) {
-            // After a crash of both, the last voter may have forgotten that the removal is
-            // committed. Without a leader, it learns that only from its next campaign.
-            let is_needed =
-                members.voters().count() == 1 && self.consensus.node().leader().is_none();
-            let ticks = if is_needed { 2 * self.settings.election_ticks } else { 0 };
-            self.member.removed(self.runtime.now() + self.settings.heartbeat_interval * ticks);
-        }
-    }
-
     fn alarms_changed(&mut self) {
         self.member.alarms_changed(self.applier.reader(), &self.settings.metrics);
-    }
-
-    /// Stages an arrived snapshot and tells the core, which decides at once whether to install it.
-    fn snapshot_arrived(&mut self, arrived: Arrived) {
-        let Arrived { envelope, state, staged } = arrived;
-        self.snapshots.discard_staged();
-        if buggify!("snapshot_is_thrown_away") {
-            self.snapshots.remove(state.storage);
-            return;
-        }
-        let applied = self.applier.applied();
-        if envelope.term >= self.consensus.node().term()
-            && terms::contradicts(&state.storage, applied)
-        {
-            let text = format!(
-                "leader {:x} lacks the committed entry {}",
-                envelope.from.0, applied.index.0
-            );
-            self.member.found(Finding::Forked, text);
-            self.snapshots.remove(state.storage);
-            return;
-        }
-        let Some(state) = self.keep_state(state) else {
-            let _ = staged.send(());
-            return;
-        };
-        self.snapshots.stage(state);
-        self.consensus.receive([envelope]);
-        // An error means that the sender has given up, so nobody needs the response.
-        let _ = staged.send(());
-        self.pump_until(|_| false);
-        // If the snapshot is still staged, the core does not want it.
-        self.snapshots.discard_staged();
-    }
-
-    /// Continues after the switch to another member's state on disk: replaces the machine's store,
-    /// and then lets the log start again.
-    fn install(&mut self, opened: Opened) {
-        let Opened { state: Staged { meta, storage }, keeps_log, switched } = opened;
-        if let Err(error) = switched {
-            self.fail(&format!("a snapshot could not be put in force: {error}"));
-            return;
-        }
-        let old = match self.applier.install(storage, meta.position) {
-            Ok(old) => old,
-            Err(error) => {
-                self.fail(&format!("a snapshot could not be installed: {error}"));
-                return;
-            }
-        };
-        self.pending_requests.snapshot_installed();
-        self.snapshots.remove(old);
-        self.applier.restore_watchers();
-
-        if keeps_log {
-            let at = meta.position.index;
-            self.settings.metrics.snapshot_install.set(0);
-            self.consensus.state_replaced(meta);
-            if let Some(imported) = &mut self.imported {
-                imported.state_replaced(at, self.applier.machine());
-            }
-            info!(index = at.0, "took over the state of the cluster");
-            self.pending_requests.open_reads(at);
-            self.members_changed();
-            self.alarms_changed();
-            return;
-        }
-        // The parked entries are part of the snapshot. If its state is imported, the log after it
-        // contains the offer.
-        let before = std::mem::replace(&mut self.imported, Imported::of(self.applier.machine()));
-        if let Some(useless) = before.and_then(Imported::into_arrived) {
-            self.snapshots.remove(useless.storage);
-        }
-        self.consensus.restart_wal(meta);
-        self.members_changed();
-        self.alarms_changed();
     }
 
     /// Applies committed entries, or parks them if this member is imported.
@@ -1038,80 +700,6 @@ impl Driver {
                 imported.park(entries);
                 self.use_arrived_state();
             }
-        }
-    }
-
-    /// Tells whether there are parked entries that can be applied now.
-    fn has_parked_work(&self) -> bool {
-        self.applier.is_idle() && self.imported.as_ref().is_some_and(Imported::is_settled)
-    }
-
-    /// Applies parked entries until `until`.
-    fn apply_parked(&mut self, until: Instant) {
-        while self.has_parked_work()
-            && self.member.failure().is_none()
-            && let Some(imported) = &mut self.imported
-        {
-            if imported.is_empty() {
-                info!("this member has the state of the cluster");
-                self.imported = None;
-                return;
-            }
-            if self.runtime.now() >= until {
-                return;
-            }
-            let page = imported.next_page();
-            self.with_machine(Task::Apply(page));
-        }
-    }
-
-    /// Carries out the next action of an imported member that lacks the state of the cluster.
-    fn seek_state(&mut self, now: Instant) {
-        let Some(imported) = &mut self.imported else { return };
-        match imported.next_step(now, self.consensus.node()) {
-            Some(Step::Propose(op)) => self.propose_own(op),
-            Some(Step::TransferTo(member)) => self.consensus.transfer_to(member),
-            None => {}
-        }
-    }
-
-    /// Sends the state to members that have asked for it. Only the leader does this.
-    fn serve_wanted_states(&mut self, wanted: &[NodeId], at_least: Index) {
-        let node = self.consensus.node();
-        if node.role() != Role::Leader || self.imported.is_some() {
-            return;
-        }
-        for to in wanted.iter().copied().filter(|to| *to != self.settings.id) {
-            self.applier.add(Task::Send(SnapshotRequest { to, term: node.term(), at_least }));
-        }
-    }
-
-    /// Keeps an arrived state if this member needs it beside its log. Returns it otherwise.
-    ///
-    /// If the log lacks the position of the state, the core replaces the log too, as for every
-    /// member that is far behind.
-    fn keep_state(&mut self, state: Staged) -> Option<Staged> {
-        let node = self.consensus.node();
-        let replaces_log =
-            node.wants_snapshot(state.meta.position) || node.status().installing.is_some();
-        // A leader may send its placeholder twice.
-        let is_newer = state.meta.position.index > self.applier.applied().index;
-        match &mut self.imported {
-            Some(imported) if imported.needs_state() && is_newer && !replaces_log => {
-                if let Some(older) = imported.keep_state(state) {
-                    self.snapshots.remove(older.storage);
-                }
-                self.use_arrived_state();
-                None
-            }
-            _ => Some(state),
-        }
-    }
-
-    /// Uses the arrived state once the log has reached its position.
-    fn use_arrived_state(&mut self) {
-        if let Some(state) = self.imported.as_mut().and_then(Imported::take_state) {
-            self.snapshots.switch_store(state, true, &mut self.applier);
         }
     }
 }

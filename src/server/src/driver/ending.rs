@@ -1,0 +1,134 @@
+//! Decides when the driver ends, and leaves the data directory ready for the next start.
+
+use std::time::Duration;
+
+use mainstay_runtime::{Instant, timeout};
+use mainstay_store::datadir::repair::Finding;
+use tokio::sync::oneshot;
+use tracing::warn;
+
+use super::wal_writer::WalReport;
+use super::{Driver, Event};
+use crate::common::{CHOOSE_HISTORY, StopReason};
+
+/// How long a member that stops waits until its last changes are in the store's file.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Driver {
+    /// Begins to stop. A leader first transfers leadership.
+    pub(super) fn start_stop(&mut self, done: oneshot::Sender<()>, now: Instant) {
+        if let Some(transferee) = self.transfers.start_stop(done, now, &self.consensus) {
+            for op in self.pending_requests.leases().hand_over(now) {
+                self.propose_own(op);
+            }
+            self.consensus.transfer_to(transferee);
+        }
+    }
+
+    pub(super) fn end_if_removed(&mut self) {
+        let members = self.member.members();
+        if members.is_removed(self.settings.id) {
+            // After a crash of both, the last voter may have forgotten that the removal is
+            // committed. Without a leader, it learns that only from its next campaign.
+            let is_needed =
+                members.voters().count() == 1 && self.consensus.node().leader().is_none();
+            let ticks = if is_needed { 2 * self.settings.election_ticks } else { 0 };
+            self.member.removed(self.runtime.now() + self.settings.heartbeat_interval * ticks);
+        }
+    }
+
+    /// Records what the end of this member says about its data. Returns the reason to publish.
+    pub(super) async fn record_finding(&mut self, reason: StopReason) -> StopReason {
+        let (reader, repairs) = (self.applier.reader().clone(), self.settings.repairs.clone());
+        let storage = reader.store().storage().clone();
+        let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
+        let finding = match (&reason, self.member.finding()) {
+            // Only now is it certain that no client gets another write acknowledged.
+            (_, Some(Finding::Superseded)) if reader.has_writes() => Finding::Disowned,
+            // A sole voter commits without the members that it has forgotten.
+            (_, Some(Finding::LostPromises))
+                if reader.has_writes() && reader.members().voters().eq([self.settings.id]) =>
+            {
+                Finding::Forked
+            }
+            (_, Some(finding)) => finding,
+            (StopReason::Failed(_), _) if is_damaged => Finding::Unusable,
+            (StopReason::Failed(text), _)
+                if storage.poisoned().is_some() && !self.settings.disk_space.is_short() =>
+            {
+                self.member.close_barrier();
+                let now = self.runtime.wall().as_secs();
+                let recording = repairs.update(|record| record.note_failed_write(text, now));
+                // The log reports an error, and the member stops in any case.
+                let _ = timeout(&self.runtime, STORE_TIMEOUT, recording).await;
+                return reason;
+            }
+            (StopReason::Removed, _) if reader.members().is_replaced(self.settings.id) => {
+                Finding::LostPromises
+            }
+            _ => return reason,
+        };
+        self.member.close_barrier();
+        let text = reason.to_string();
+        let recording = repairs.update(|record| record.note(finding, &text));
+        match timeout(&self.runtime, STORE_TIMEOUT, recording).await {
+            _ if finding >= Finding::Disowned => {
+                StopReason::Failed(format!("{text}. {CHOOSE_HISTORY}"))
+            }
+            Ok(Ok(())) if repairs.is_automatic => StopReason::Repair(text),
+            _ => StopReason::Failed(text),
+        }
+    }
+
+    /// Writes everything that this member has applied to the store's file. So the tools that read
+    /// the directory of a stopped member see its last write. The log has these entries in any case.
+    pub(super) async fn store_everything(&mut self) {
+        let runtime = self.runtime.clone();
+        let store = async {
+            while self.applier.is_lent()
+                || self.consensus.node().persisted() < self.applier.applied().index
+            {
+                match self.inbox.recv().await {
+                    Some(Event::ApplyFinished(back)) => drop(self.applier.take_back(*back)),
+                    Some(Event::Wal(WalReport::Durable(tickets, marked))) => {
+                        self.consensus.written(tickets, marked)
+                    }
+                    Some(
+                        Event::Unreadable(_)
+                        | Event::ApplyFailed(_)
+                        | Event::Wal(WalReport::Failed(_)),
+                    )
+                    | None => return,
+                    // Everybody who waits for a response already has one.
+                    Some(_) => {}
+                }
+            }
+            let _ = self.applier.store_everything().await;
+            self.consensus.wal().seal_durably().await;
+        };
+        if timeout(&runtime, STORE_TIMEOUT, store).await.is_err() {
+            warn!("the last changes are only in the log, because the disk is slow");
+        }
+    }
+
+    pub(super) fn finished(&self) -> Option<StopReason> {
+        if let Some(failure) = self.member.failure() {
+            return Some(failure.clone());
+        }
+        let now = self.runtime.now();
+        if self.member.ends_at().is_some_and(|at| now >= at) {
+            return Some(StopReason::Removed);
+        }
+        let may_stop = self.transfers.may_stop(now, self.consensus.node());
+        may_stop.then_some(StopReason::Stopped)
+    }
+
+    pub(super) fn end(&mut self, reason: &StopReason) {
+        // The callers learn from their closed channels that the member has stopped.
+        self.requests.close();
+        while self.requests.try_recv().is_ok() {}
+        self.pending_requests.stop();
+        self.transfers.stop();
+        self.member.stopped(reason);
+    }
+}

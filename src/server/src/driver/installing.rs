@@ -1,0 +1,88 @@
+//! Replaces this member's state with a snapshot that has arrived.
+
+use mainstay_runtime::buggify;
+use mainstay_store::datadir::repair::Finding;
+use mainstay_store::machine::terms;
+use tracing::info;
+
+use super::Driver;
+use super::imported::Imported;
+use super::snapshots::{Arrived, Opened, Staged};
+
+impl Driver {
+    /// Stages an arrived snapshot and tells the core, which decides at once whether to install it.
+    pub(super) fn snapshot_arrived(&mut self, arrived: Arrived) {
+        let Arrived { envelope, state, staged } = arrived;
+        self.snapshots.discard_staged();
+        if buggify!("snapshot_is_thrown_away") {
+            self.snapshots.remove(state.storage);
+            return;
+        }
+        let applied = self.applier.applied();
+        if envelope.term >= self.consensus.node().term()
+            && terms::contradicts(&state.storage, applied)
+        {
+            let text = format!(
+                "leader {:x} lacks the committed entry {}",
+                envelope.from.0, applied.index.0
+            );
+            self.member.found(Finding::Forked, text);
+            self.snapshots.remove(state.storage);
+            return;
+        }
+        let Some(state) = self.keep_state(state) else {
+            let _ = staged.send(());
+            return;
+        };
+        self.snapshots.stage(state);
+        self.consensus.receive([envelope]);
+        // An error means that the sender has given up, so nobody needs the response.
+        let _ = staged.send(());
+        self.pump_until(|_| false);
+        // If the snapshot is still staged, the core does not want it.
+        self.snapshots.discard_staged();
+    }
+
+    /// Continues after the switch to another member's state on disk: replaces the machine's store,
+    /// and then lets the log start again.
+    pub(super) fn install(&mut self, opened: Opened) {
+        let Opened { state: Staged { meta, storage }, keeps_log, switched } = opened;
+        if let Err(error) = switched {
+            self.fail(&format!("a snapshot could not be put in force: {error}"));
+            return;
+        }
+        let old = match self.applier.install(storage, meta.position) {
+            Ok(old) => old,
+            Err(error) => {
+                self.fail(&format!("a snapshot could not be installed: {error}"));
+                return;
+            }
+        };
+        self.pending_requests.snapshot_installed();
+        self.snapshots.remove(old);
+        self.applier.restore_watchers();
+
+        if keeps_log {
+            let at = meta.position.index;
+            self.settings.metrics.snapshot_install.set(0);
+            self.consensus.state_replaced(meta);
+            if let Some(imported) = &mut self.imported {
+                imported.state_replaced(at, self.applier.machine());
+            }
+            info!(index = at.0, "took over the state of the cluster");
+            self.pending_requests.open_reads(at);
+            self.members_changed();
+            self.alarms_changed();
+            return;
+        }
+        // The parked entries are part of the snapshot. If its state is imported, the log after it
+        // contains the offer.
+        let before = std::mem::replace(&mut self.imported, Imported::of(self.applier.machine()));
+        if let Some(useless) = before.and_then(Imported::into_arrived) {
+            self.snapshots.remove(useless.storage);
+        }
+        self.consensus.restart_wal(meta);
+        self.members_changed();
+        self.alarms_changed();
+    }
+}
