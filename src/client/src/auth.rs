@@ -10,6 +10,7 @@ use mainstay_proto::etcdserverpb::auth_client::AuthClient;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Status};
 
+use super::error::Rejection;
 use super::{Client, Error, RETRIES_MAX, RETRY_PAUSE};
 
 /// How a client authenticates.
@@ -152,7 +153,7 @@ impl Client {
 
 /// A server without authentication says so, and serves everybody.
 fn is_off(status: &Status) -> bool {
-    status.message() == "etcdserver: authentication is not enabled"
+    Rejection::of(status) == Some(Rejection::AuthenticationOff)
 }
 
 fn ascii(token: &str) -> Result<AsciiMetadataValue, Error> {

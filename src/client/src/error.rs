@@ -15,6 +15,58 @@ pub enum Error {
     Deadline(Option<String>),
 }
 
+/// The reasons for a rejection that callers tell apart.
+///
+/// etcd uses one gRPC code for several reasons, so only its messages identify them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Rejection {
+    /// A compaction has removed the requested revision.
+    Compacted,
+    /// The requested revision does not exist yet.
+    FutureRevision,
+    /// A message exceeds a size limit of the server or of this client.
+    TooLarge,
+    /// A transaction has more operations than the server allows.
+    TooManyOperations,
+    /// The server is overloaded.
+    TooManyRequests,
+    /// The member knows no leader.
+    NoLeader,
+    /// The member is a learner, which does not serve this request.
+    Learner,
+    /// Authentication is off, so nobody needs to log in.
+    AuthenticationOff,
+    /// A user with this name exists already.
+    UserExists,
+    /// A role with this name exists already.
+    RoleExists,
+    /// Authentication cannot be turned on until the user `root` has the role `root`.
+    RootLacksRole,
+}
+
+impl Rejection {
+    pub(super) fn of(status: &Status) -> Option<Self> {
+        let Some(message) = status.message().strip_prefix("etcdserver: ") else {
+            return status.message().contains("larger than max").then_some(Self::TooLarge);
+        };
+        Some(match message {
+            "mvcc: required revision has been compacted" => Self::Compacted,
+            "mvcc: required revision is a future revision" => Self::FutureRevision,
+            "request is too large" => Self::TooLarge,
+            "too many operations in txn request" => Self::TooManyOperations,
+            "too many requests" => Self::TooManyRequests,
+            "no leader" => Self::NoLeader,
+            "rpc not supported for learner" => Self::Learner,
+            "authentication is not enabled" => Self::AuthenticationOff,
+            "user name already exists" => Self::UserExists,
+            "role name already exists" => Self::RoleExists,
+            "root user does not have root role" => Self::RootLacksRole,
+            _ => return None,
+        })
+    }
+}
+
 /// Gives tonic's error for a response over the size limit the code and the message of grpc-go.
 fn sized(status: Status) -> Status {
     let sizes = status.message().strip_prefix("Error, decoded message length too large: found ");
@@ -34,6 +86,15 @@ impl Error {
             Code::DeadlineExceeded => Self::Deadline(None),
             Code::OutOfRange => Self::Status(sized(status)),
             _ => Self::Status(status),
+        }
+    }
+
+    /// Returns why the call was rejected, or `None` if it failed for another reason.
+    #[must_use]
+    pub fn rejection(&self) -> Option<Rejection> {
+        match self {
+            Self::Status(status) | Self::Authenticate(status) => Rejection::of(status),
+            Self::Deadline(_) => None,
         }
     }
 

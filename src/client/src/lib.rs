@@ -59,7 +59,7 @@ pub use self::auth::Credentials;
 use self::auth::Token;
 pub use self::dns::servers;
 pub use self::endpoint::{BadEndpoint, Endpoint};
-pub use self::error::Error;
+pub use self::error::{Error, Rejection};
 pub use self::watch::WatchSpec;
 
 /// How much of a backup or a list may be in flight. It fills a link of 1 Gbit/s with a round trip
@@ -322,7 +322,7 @@ impl Client {
                 && attempts < RETRIES_MAX;
             // A learner rejects a request before it does anything. Each of the other endpoints may
             // be a voter.
-            let is_learner = status.message() == "etcdserver: rpc not supported for learner"
+            let is_learner = Rejection::of(&status) == Some(Rejection::Learner)
                 && u32::try_from(self.shared.channels.len()).is_ok_and(|count| attempts < count);
             if !may_repeat && !is_learner && !was_not_sent(&status) {
                 return Err(Error::of(status));

@@ -14,6 +14,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
 
 use super::auth::signed;
+use super::error::Rejection;
 use super::{Client, Error};
 
 /// The keys to watch, and options.
@@ -35,7 +36,7 @@ pub struct WatchSpec {
 /// error, and the caller must learn about it, as with etcd's client.
 fn is_final(status: &tonic::Status) -> bool {
     !matches!(status.code(), Code::Unavailable | Code::Internal)
-        || status.message() == "etcdserver: no leader"
+        || Rejection::of(status) == Some(Rejection::NoLeader)
 }
 
 /// The pause before a broken watch is made again.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mainstay_client::Client;
+use mainstay_client::{Client, Rejection};
 use mainstay_metrics::stats::Verdict;
 use mainstay_proto::etcdserverpb::{HashKvRequest, RangeRequest};
 use mainstay_types::NodeId;
@@ -90,10 +90,12 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
         let asked = if asks_for_current { 0 } else { newest };
         let responses = join_all(voters.iter().map(|it| hash(it, newest, asked, limit))).await;
         let (mut hashes, mut left_out) = (BTreeMap::new(), Vec::new());
+        let mut was_compacted = false;
         for (voter, response) in voters.iter().zip(responses) {
             match response {
                 Ok(hash) => drop(hashes.insert(voter.id, hash)),
-                Err(reason) => left_out.push(format!("{} {reason}.", voter.name)),
+                Err(NoHash::Compacted) => was_compacted = true,
+                Err(NoHash::Failed(reason)) => left_out.push(format!("{} {reason}.", voter.name)),
             }
         }
         let all = |of: fn(&Hash) -> i64| hashes.values().flatten().map(of).collect::<Vec<_>>();
@@ -103,7 +105,6 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
         // come in between.
         let is_comparable = revisions.iter().all(|it| *it == newest)
             && (is_uniform || compactions == compactions_before);
-        let was_compacted = left_out.iter().any(|reason| reason.contains("has been compacted"));
         if is_comparable && !was_compacted {
             let voters: Vec<NodeId> = voters.iter().map(|voter| voter.id).collect();
             return Comparison { verdict: Verdict::of(&hashes, &voters), left_out };
@@ -121,19 +122,29 @@ async fn revision(voter: &Voter, limit: Duration) -> Result<i64, String> {
     Ok(response.map_err(failed)?.header.unwrap_or_default().revision)
 }
 
+/// Why a voter has sent no hash.
+enum NoHash {
+    Compacted,
+    Failed(String),
+}
+
 /// Returns the hash at the revision `asked`, or `None` if the voter lacks the revision `newest`.
 async fn hash(
     voter: &Voter,
     newest: i64,
     asked: i64,
     limit: Duration,
-) -> Result<Option<Hash>, String> {
-    if revision(voter, limit).await? < newest {
+) -> Result<Option<Hash>, NoHash> {
+    if revision(voter, limit).await.map_err(NoHash::Failed)? < newest {
         return Ok(None);
     }
     let (request, limit) = (HashKvRequest { revision: asked }, limit.max(HASH_LIMIT));
-    let response = voter.client.as_ref()?.hash_kv(request, Some(limit)).await;
-    let it = response.map_err(|error| format!("gives no hash: {}", Silence::from(error).reason))?;
+    let client = voter.client.as_ref().expect("the voter has just served a read");
+    let response = client.hash_kv(request, Some(limit)).await;
+    let it = response.map_err(|error| match error.rejection() {
+        Some(Rejection::Compacted) => NoHash::Compacted,
+        _ => NoHash::Failed(format!("gives no hash: {}", Silence::from(error).reason)),
+    })?;
     // The header has the hashed revision or a later one. So if all headers have `newest`, all have
     // hashed that.
     let revision = if asked == 0 { it.header.unwrap_or_default().revision } else { asked };

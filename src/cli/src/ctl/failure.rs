@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use mainstay_client::{self as client, ConnectError};
+use mainstay_client::{self as client, ConnectError, Rejection};
 
 /// An error that ends a command.
 #[derive(Debug)]
@@ -13,6 +13,8 @@ pub(crate) struct Failure {
     pub text: String,
     /// The lines before the message, such as etcdctl's log line in JSON.
     pub detail: Option<String>,
+    /// Why the server rejected a request, if that caused the failure.
+    pub rejection: Option<Rejection>,
 }
 
 /// The exit codes.
@@ -34,12 +36,22 @@ pub(crate) mod exit {
 impl Failure {
     /// Makes an error with any code.
     pub fn new(code: u8, text: impl Into<String>) -> Self {
-        Self { code, text: text.into(), detail: None }
+        Self { code, text: text.into(), detail: None, rejection: None }
     }
 
     /// Makes an error for an invalid argument.
     pub fn bad_args(text: impl Into<String>) -> Self {
         Self::new(exit::BAD_ARGS, text)
+    }
+
+    /// Makes an error for a revision that a compaction has removed.
+    pub fn compacted(text: impl Into<String>) -> Self {
+        Self { rejection: Some(Rejection::Compacted), ..Self::new(exit::ERROR, text) }
+    }
+
+    /// Tells whether a compaction caused the failure.
+    pub fn is_compacted(&self) -> bool {
+        self.rejection == Some(Rejection::Compacted)
     }
 
     /// Adds a prefix and a suffix to the message.
@@ -66,6 +78,7 @@ impl From<client::Error> for Failure {
         let lines = Vec::from_iter(line.into_iter().chain(connection_problem(&error)));
         Self {
             code,
+            rejection: error.rejection(),
             text: error.to_string(),
             detail: (!lines.is_empty()).then(|| lines.join("\n")),
         }

@@ -1,7 +1,7 @@
 //! `auth …`, `user …`, `role …`.
 
 use clap::{ArgMatches, Command};
-use mainstay_client as client;
+use mainstay_client::Rejection;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb::*;
@@ -102,7 +102,6 @@ fn done(sentence: String, header: Option<ResponseHeader>) -> Done {
 pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "auth enable command does not accept any arguments")?;
     let (client, limit) = (shell.client()?, shell.limit());
-    let says = |error: &client::Error, text: &str| error.to_string() == text;
     if matches.flag("create-root") {
         if shell.globals.cert.is_none() {
             return Err(Failure::bad_args("without a certificate for root, nobody could log in"));
@@ -110,17 +109,17 @@ pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
         let options = Some(UserAddOptions { no_password: true });
         let request = AuthUserAddRequest { name: ROOT.to_owned(), options, ..Default::default() };
         if let Err(error) = client.user_add(request, limit).await
-            && !says(&error, "etcdserver: user name already exists")
+            && error.rejection() != Some(Rejection::UserExists)
         {
             return Err(error.into());
         }
     }
     let mut enabled = client.auth_enable(AuthEnableRequest {}, limit).await;
     if let Err(error) = &enabled
-        && says(error, "etcdserver: root user does not have root role")
+        && error.rejection() == Some(Rejection::RootLacksRole)
     {
         match client.role_add(AuthRoleAddRequest { name: ROOT.to_owned() }, limit).await {
-            Err(error) if !says(&error, "etcdserver: role name already exists") => {
+            Err(error) if error.rejection() != Some(Rejection::RoleExists) => {
                 return Err(error.into());
             }
             _ => {}

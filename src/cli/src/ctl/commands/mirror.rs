@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
-use mainstay_client::{Client, Credentials, Error, WatchSpec};
+use mainstay_client::{Client, Credentials, Error, Rejection, WatchSpec};
 use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -109,7 +109,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
             Err(failure) => Err(failure),
         };
         match result {
-            Err(failure) if failure.text == COMPACTED => eprintln!(
+            Err(failure) if failure.is_compacted() => eprintln!(
                 "The source has compacted a revision that the mirror still needed. All keys are \
                  copied again."
             ),
@@ -218,7 +218,7 @@ impl Mirror {
                 Err(error) => return Err(error.into()),
             };
             if response.compact_revision != 0 {
-                return Err(Failure::new(exit::ERROR, COMPACTED));
+                return Err(Failure::compacted(COMPACTED));
             }
             if response.canceled {
                 return Err(Failure::new(exit::ERROR, response.cancel_reason));
@@ -295,7 +295,7 @@ fn missing(keys: &Keys, first: &[u8], page: &[KeyValue], more: bool) -> Vec<Vec<
 /// too many requests.
 fn is_temporary(error: &Error) -> bool {
     matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)
-        || error.to_string().ends_with("etcdserver: too many requests")
+        || error.rejection() == Some(Rejection::TooManyRequests)
 }
 
 /// Cuts events into transactions. A transaction has events of one revision, at most `ops_max`, and

@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
 use mainstay_archive::{Depth, Problem};
-use mainstay_client::Client;
+use mainstay_client::{Client, Rejection};
 use mainstay_metrics::stats::units;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_proto::mvccpb::KeyValue;
@@ -263,16 +263,18 @@ impl Content {
             revision: put.mod_revision,
             ..RangeRequest::default()
         };
-        match client.range(request, shell.limit()).await.map_err(|it| Silence::from(it).reason) {
+        match client.range(request, shell.limit()).await {
             Ok(response) => {
                 Ok((response.kvs != [put])
                     .then_some("its last write is not in the cluster's history"))
             }
-            Err(reason) if reason.contains("future revision") => {
-                Ok(Some("it has a later revision than the cluster"))
-            }
-            Err(reason) if reason.contains("has been compacted") => Ok(None),
-            Err(reason) => Err(unknown(&reason)),
+            Err(error) => match error.rejection() {
+                Some(Rejection::FutureRevision) => {
+                    Ok(Some("it has a later revision than the cluster"))
+                }
+                Some(Rejection::Compacted) => Ok(None),
+                _ => Err(unknown(&Silence::from(error).reason)),
+            },
         }
     }
 }

@@ -14,7 +14,7 @@ use mainstay_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use mainstay_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
-use super::source::{COMPACTED_MEANWHILE, Selection, Source};
+use super::source::{Selection, Source};
 use super::{namespace, shown};
 use crate::ctl::cli::{Args, arguments, command, integer, text};
 use crate::ctl::failure::{Failure, Outcome};
@@ -193,9 +193,7 @@ async fn scan(shell: &Shell, source: &Source, selection: &Selection) -> Outcome<
             *is_object |= is_probable(&kv.key, &kv.value);
         };
         match source.changes(shell, selection, None, false, count).await {
-            Err(failure) if attempt < ATTEMPTS && failure.text.contains(COMPACTED_MEANWHILE) => {
-                attempt += 1
-            }
+            Err(failure) if attempt < ATTEMPTS && failure.is_compacted() => attempt += 1,
             result => return result.map(|_| keys),
         }
     }

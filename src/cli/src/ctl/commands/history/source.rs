@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use mainstay_archive::{Archive, Change, RestorePoint, compact_revision, date, millis};
-use mainstay_client::{self as client, Client, WatchSpec};
+use mainstay_client::{self as client, Client, Rejection, WatchSpec};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusRequest};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::{Instant, timeout};
 use mainstay_store::command::KeyRange;
-use tonic::Code;
 
 use super::super::range;
 use crate::ctl::cli::Args;
@@ -26,9 +25,6 @@ use crate::ctl::{Shell, archives};
 /// and about [`PAGE_BYTES`].
 const PAGE_KEYS: (usize, usize) = (50, 5000);
 const PAGE_BYTES: usize = 4 << 20;
-
-/// The errors of a search that a compaction has interrupted contain this text.
-pub(super) const COMPACTED_MEANWHILE: &str = "compacted";
 
 /// The time between two lines about the progress of a long search.
 const NOTE_INTERVAL: Duration = Duration::from_secs(3);
@@ -265,9 +261,9 @@ pub(super) fn revision_of(point: RestorePoint) -> Outcome<i64> {
 }
 
 pub(super) fn explained(error: client::Error) -> Failure {
-    match error.code() {
-        Code::OutOfRange if error.to_string().contains("compacted") => {
-            failed(format!("{error}. An archive may still have it: add --archive=URL"))
+    match error.rejection() {
+        Some(Rejection::Compacted) => {
+            Failure::compacted(format!("{error}. An archive may still have it: add --archive=URL"))
         }
         _ => error.into(),
     }
@@ -434,12 +430,11 @@ async fn server_changes(
             .unless_silent(SILENCE_MAX, next)
             .await
             .map_err(|_| failed("the server does not send its history"))??;
-        if response.canceled {
-            let reason = if response.compact_revision > 0 {
-                "it has compacted its history meanwhile"
-            } else {
-                &response.cancel_reason
-            };
+        if response.canceled && response.compact_revision > 0 {
+            let text = "the server has ended the search: it has compacted its history meanwhile";
+            return Err(Failure::compacted(text));
+        } else if response.canceled {
+            let reason = &response.cancel_reason;
             return Err(failed(format!("the server has ended the search: {reason}")));
         } else if response.events.is_empty() && !response.created {
             reached = response.header.unwrap_or_default().revision;

@@ -6,7 +6,7 @@
 //! some of its keys, until it has found them.
 
 use bytes::Bytes;
-use mainstay_client::Client;
+use mainstay_client::{Client, Rejection};
 use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
@@ -80,13 +80,12 @@ impl<'a> Writer<'a> {
             Ok(_) => return Ok(Err("somebody has written it meanwhile")),
             Err(error) => error,
         };
-        let text = error.to_string();
         if error.code() == Code::NotFound {
             Ok(Err("its lease has ended; see --without-lease"))
-        } else if text.contains("too many operations") && batch.len() > 1 {
+        } else if error.rejection() == Some(Rejection::TooManyOperations) && batch.len() > 1 {
             self.keys_max = batch.len().div_ceil(2);
             Ok(Err("the server allows fewer operations"))
-        } else if text.contains("request is too large") || text.contains("larger than max") {
+        } else if error.rejection() == Some(Rejection::TooLarge) {
             if batch.len() > 1 {
                 self.bytes_max = batch.iter().map(|it| bytes(it)).sum::<usize>() / 2;
             }
