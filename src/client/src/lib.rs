@@ -27,6 +27,28 @@
 //! - [`Error`] has the same messages as in etcd's Go client, because scripts depend on them.
 //!
 //! Left out: load balancing (a call uses the first connected channel).
+//!
+//! # Example
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use mainstay_client::{Client, Options};
+//! use mainstay_proto::etcdserverpb::{PutRequest, RangeRequest};
+//! use mainstay_runtime::tokio::{Settings, Tokio};
+//!
+//! Tokio::start(Settings::default(), |runtime| async move {
+//!     let options = Options { endpoints: vec!["localhost:2379".into()], ..Options::default() };
+//!     let client = Client::new(&runtime, &options).unwrap();
+//!     let timeout = Some(Duration::from_secs(5));
+//!
+//!     let put = PutRequest { key: "colour".into(), value: "blue".into(), ..Default::default() };
+//!     client.put(put, timeout).await.unwrap();
+//!     let get = RangeRequest { key: "colour".into(), ..Default::default() };
+//!     assert_eq!(client.range(get, timeout).await.unwrap().kvs[0].value, "blue");
+//! })
+//! .unwrap();
+//! ```
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]

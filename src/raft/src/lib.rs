@@ -53,6 +53,43 @@
 //! Read [`Node`] in `node.rs` first, with its two functions `step` and `take_ready`. Then read the
 //! file in `node/` for the rule that interests you. Each script in `testscripts/` shows one
 //! situation.
+//!
+//! # Example
+//!
+//! A sole voter elects itself and commits a command.
+//!
+//! ```
+//! use mainstay_raft::{Config, Input, Node, Payload, Proposal, ProposalId, Restored, Role};
+//! use mainstay_types::NodeId;
+//!
+//! /// Steps the node and carries out its requests. Returns the payloads that it has committed.
+//! fn drive(node: &mut Node, input: Input) -> Vec<Payload> {
+//!     let mut committed = Vec::new();
+//!     node.step(input);
+//!     while let Some(ready) = node.take_ready() {
+//!         // A real driver first syncs `ready.hard_state` and `ready.entries` to its disk.
+//!         if let Some(ticket) = ready.ticket {
+//!             node.step(Input::Persisted(ticket));
+//!         }
+//!         for entry in ready.committed {
+//!             committed.push(entry.payload);
+//!             node.step(Input::Applied(entry.index));
+//!         }
+//!     }
+//!     committed
+//! }
+//!
+//! let (id, seed) = (NodeId(1), 42);
+//! let mut node = Node::new(Config::new(id), Restored::bootstrap([id], seed)).unwrap();
+//! for _ in 0..20 {
+//!     drive(&mut node, Input::Tick);
+//! }
+//! assert_eq!(node.role(), Role::Leader);
+//!
+//! let payload = Payload::Command("x = 1".into());
+//! let proposal = Proposal { id: ProposalId { boot: 1, sequence: 1 }, payload: payload.clone() };
+//! assert_eq!(drive(&mut node, Input::Propose(proposal)), [payload]);
+//! ```
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]

@@ -63,6 +63,37 @@
 //! - A thread that changes the store prepares a large change before it takes a lock that readers
 //!   need.
 //! - In the simulation, the same jobs run as tasks. The seed determines how long each one takes.
+//!
+//! # Example
+//!
+//! A test can run a member in its own process, on ports that the kernel chooses.
+//!
+//! ```
+//! use mainstay_client::{Client, Options};
+//! use mainstay_proto::etcdserverpb::PutRequest;
+//! use mainstay_runtime::tokio::{Settings, Tokio};
+//!
+//! let dir = tempfile::tempdir().unwrap();
+//! let flags = [
+//!     "mainstay",
+//!     &format!("--data-dir={}", dir.path().display()),
+//!     "--listen-peer-urls=http://127.0.0.1:0",
+//!     "--listen-client-urls=http://127.0.0.1:0",
+//!     "--advertise-client-urls=http://127.0.0.1:0",
+//! ];
+//! let parsed = mainstay_config::parse(&flags.map(str::to_owned), &Default::default()).unwrap();
+//!
+//! Tokio::start(Settings::default(), |runtime| async move {
+//!     let server = mainstay_server::start(parsed.config, runtime.clone()).await.unwrap();
+//!     let endpoints = vec![server.client_addresses()[0].to_string()];
+//!     let client = Client::new(&runtime, &Options { endpoints, ..Options::default() }).unwrap();
+//!
+//!     let put = PutRequest { key: "colour".into(), value: "blue".into(), ..Default::default() };
+//!     assert_eq!(client.put(put, None).await.unwrap().header.unwrap().revision, 2);
+//!     server.stop().await;
+//! })
+//! .unwrap();
+//! ```
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
