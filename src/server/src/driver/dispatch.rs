@@ -111,7 +111,7 @@ impl Driver {
 
     /// Passes messages from other members to the node, as far as the log has room for their
     /// entries.
-    fn receive(&mut self, messages: Vec<Envelope>) {
+    pub(super) fn receive(&mut self, messages: Vec<Envelope>) {
         for Envelope { from, to, term, message } in messages {
             // An imported member may need further entries before it can apply any.
             let is_full = || {
