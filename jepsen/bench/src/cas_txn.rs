@@ -8,7 +8,7 @@ use super::wire::{Value, field};
 
 /// Makes a write that applies only if the object still has this revision, or does not exist for
 /// revision 0. Otherwise, the response contains the object. Without a value, the object is deleted.
-pub fn cas_txn(key: Bytes, revision: i64, value: Option<Bytes>) -> pb::TxnRequest {
+pub(crate) fn cas_txn(key: Bytes, revision: i64, value: Option<Bytes>) -> pb::TxnRequest {
     let compare = pb::Compare {
         result: compare::CompareResult::Equal.into(),
         target: compare::CompareTarget::Mod.into(),
@@ -25,7 +25,7 @@ pub fn cas_txn(key: Bytes, revision: i64, value: Option<Bytes>) -> pb::TxnReques
 }
 
 /// Makes a put, or a deletion if there is no value.
-pub fn write_op(key: Bytes, value: Option<Bytes>) -> pb::RequestOp {
+pub(crate) fn write_op(key: Bytes, value: Option<Bytes>) -> pb::RequestOp {
     let request = match value {
         Some(value) => {
             request_op::Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
@@ -39,7 +39,7 @@ pub fn write_op(key: Bytes, value: Option<Bytes>) -> pb::RequestOp {
 }
 
 /// The response to such a write.
-pub struct Response {
+pub(crate) struct Response {
     /// Whether the write applied.
     pub succeeded: bool,
     /// The revision of the write, or that of the object if the write did not apply.
@@ -48,7 +48,7 @@ pub struct Response {
 
 impl Response {
     /// Reads it from a `TxnResponse`.
-    pub fn read(message: &[u8]) -> Option<Self> {
+    pub(crate) fn read(message: &[u8]) -> Option<Self> {
         let (mut rest, mut response) = (message, Self { succeeded: false, revision: 0 });
         while let Some((number, value)) = field(&mut rest) {
             match (number, value) {
@@ -67,7 +67,7 @@ impl Response {
 }
 
 /// Returns the revision in the header of a response.
-pub fn header_revision(mut header: &[u8]) -> i64 {
+pub(crate) fn header_revision(mut header: &[u8]) -> i64 {
     while let Some((number, value)) = field(&mut header) {
         if let (3, Value::Number(revision)) = (number, value) {
             return revision as i64;

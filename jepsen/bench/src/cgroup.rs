@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 const ROOT: &str = "/sys/fs/cgroup";
 
 /// A cgroup for servers. Drop it after they have ended.
-pub struct Cgroup {
+pub(crate) struct Cgroup {
     path: PathBuf,
     is_v2: bool,
 }
@@ -29,13 +29,13 @@ impl Cgroup {
     }
 
     /// Makes a group for [`Self::limit_writes`].
-    pub fn for_disks() -> Result<Self> {
+    pub(crate) fn for_disks() -> Result<Self> {
         Self::new("blkio")
     }
 
     /// Makes a group whose processes have this much memory together. Their part of the page cache
     /// counts too.
-    pub fn with_memory(bytes: u64) -> Result<Self> {
+    pub(crate) fn with_memory(bytes: u64) -> Result<Self> {
         let group = Self::new("memory")?;
         let file = if group.is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
         group.set(file, &bytes.to_string())?;
@@ -44,7 +44,7 @@ impl Cgroup {
 
     /// Limits the operations and bytes per second that the group writes to a device, such as `7:0`.
     /// `None` ends the limits.
-    pub fn limit_writes(&self, device: &str, limits: Option<[u64; 2]>) -> Result<()> {
+    pub(crate) fn limit_writes(&self, device: &str, limits: Option<[u64; 2]>) -> Result<()> {
         let none = if self.is_v2 { "max" } else { "0" };
         let [iops, bytes] =
             limits.map_or([none; 2].map(String::from), |it| it.map(|n| n.to_string()));
@@ -56,7 +56,7 @@ impl Cgroup {
     }
 
     /// Returns the words before a command that start it in this group.
-    pub fn launcher(&self) -> Vec<String> {
+    pub(crate) fn launcher(&self) -> Vec<String> {
         let script = r#"echo $$ >"$0/cgroup.procs" && exec "$@""#;
         ["sh", "-c", script, &self.path.to_string_lossy()].map(String::from).into()
     }

@@ -15,12 +15,12 @@ use anyhow::{Context, Result, ensure};
 use bytes::{Buf, Bytes};
 
 /// A key and its new value. A deletion has none.
-pub type Write = (Bytes, Option<Bytes>);
+pub(crate) type Write = (Bytes, Option<Bytes>);
 
 /// The shortest run of hexadecimal digits and dashes that is an ID.
 const ID_BYTES_MIN: usize = 16;
 
-pub struct Corpus {
+pub(crate) struct Corpus {
     /// Where the writes come from.
     pub name: &'static str,
     /// All writes, in their order.
@@ -40,7 +40,7 @@ enum Part {
 
 impl Corpus {
     /// Reads a recording, or generates the writes.
-    pub fn new(file: Option<&Path>) -> Result<Self> {
+    pub(crate) fn new(file: Option<&Path>) -> Result<Self> {
         if let Some(file) = file {
             let read = || parse(std::fs::read(file)?.into());
             let writes = read().with_context(|| format!("{} is no corpus", file.display()))?;
@@ -72,7 +72,7 @@ impl Corpus {
     }
 
     /// Returns a write as it is in one copy. `time` selects the timestamps.
-    pub fn copy(&self, place: usize, copy: u64, time: u64) -> Write {
+    pub(crate) fn copy(&self, place: usize, copy: u64, time: u64) -> Write {
         let (key, value) = &self.writes[place];
         // The number of the copy goes before the namespace.
         let slashes = runs(key, |byte| *byte == b'/');
@@ -110,7 +110,7 @@ impl Part {
 }
 
 /// Returns a number that looks random. This is a step of SplitMix64.
-pub fn mix(number: u64) -> u64 {
+pub(crate) fn mix(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -118,7 +118,7 @@ pub fn mix(number: u64) -> u64 {
 }
 
 /// Returns bytes that cannot be compressed.
-pub fn random_bytes(count: usize) -> Bytes {
+pub(crate) fn random_bytes(count: usize) -> Bytes {
     let mut bytes = vec![0; count];
     rand::fill(&mut bytes[..]);
     bytes.into()

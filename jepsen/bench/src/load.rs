@@ -9,7 +9,7 @@ use anyhow::Result;
 
 /// The result of a load.
 #[derive(Clone, Debug, Default)]
-pub struct Done {
+pub(crate) struct Done {
     /// The number of successful responses, or of received events.
     pub count: u64,
     /// How long the load ran.
@@ -20,12 +20,12 @@ pub struct Done {
 
 impl Done {
     /// Responses per second.
-    pub fn rate(&self) -> f64 {
+    pub(crate) fn rate(&self) -> f64 {
         self.count as f64 / self.took.as_secs_f64().max(1e-9)
     }
 
     /// Returns the latency that this part of the responses did not exceed, in microseconds.
-    pub fn percentile(&self, part: f64) -> u32 {
+    pub(crate) fn percentile(&self, part: f64) -> u32 {
         let last = self.latencies.len().saturating_sub(1);
         self.latencies.get((last as f64 * part) as usize).copied().unwrap_or(0)
     }
@@ -33,7 +33,7 @@ impl Done {
 
 /// Keeps `in_flight` calls going for `time`. Each call gets its own number. The first failure ends
 /// all of them.
-pub async fn closed_loop<F, C>(in_flight: usize, time: Duration, call: C) -> Result<Done>
+pub(crate) async fn closed_loop<F, C>(in_flight: usize, time: Duration, call: C) -> Result<Done>
 where
     C: Fn(u64) -> F + Clone + Send + 'static,
     F: Future<Output = Result<(), tonic::Status>> + Send,
@@ -62,7 +62,7 @@ where
 }
 
 /// Calls `call` with all numbers below `count`, `in_flight` at a time.
-pub async fn each<F, C>(count: u64, in_flight: usize, call: C) -> Result<()>
+pub(crate) async fn each<F, C>(count: u64, in_flight: usize, call: C) -> Result<()>
 where
     C: Fn(u64) -> F + Clone + Send + 'static,
     F: Future<Output = Result<(), tonic::Status>> + Send,

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 /// A link. All connections and both directions share its rate, so it does not matter which member
 /// dials. Clones share it too.
 #[derive(Clone)]
-pub struct Link {
+pub(crate) struct Link {
     /// The bytes per second, if they are limited.
     rate: Option<f64>,
     round_trip: Duration,
@@ -24,13 +24,13 @@ pub struct Link {
 
 impl Link {
     /// Makes an idle link.
-    pub fn new(rate: Option<f64>, round_trip: Duration) -> Self {
+    pub(crate) fn new(rate: Option<f64>, round_trip: Duration) -> Self {
         Self { rate, round_trip, free_at: Arc::new(Mutex::new(Instant::now())) }
     }
 }
 
 /// A port that leads to another one over a link. Dropping it closes its connections.
-pub struct Relay {
+pub(crate) struct Relay {
     /// `host:port` of the relay.
     pub address: String,
     task: JoinHandle<()>,
@@ -44,7 +44,7 @@ impl Drop for Relay {
 
 impl Relay {
     /// Starts a relay to `target`, which is `host:port`.
-    pub fn start(target: &str, link: &Link) -> Result<Self> {
+    pub(crate) fn start(target: &str, link: &Link) -> Result<Self> {
         let (link, is_slow) = (link.clone(), link.rate.is_some());
         // On a slow link, the senders must feel the limit. Otherwise, the relay's buffers would
         // take everything.

@@ -18,7 +18,7 @@ use super::cas_txn::write_op;
 use super::corpus::{Write, random_bytes};
 
 /// One server, or a cluster of them, that is being measured.
-pub struct Subject {
+pub(crate) struct Subject {
     /// The servers' processes.
     pub processes: Vec<Process>,
     /// How each process was started. The first one gets the load.
@@ -30,18 +30,18 @@ pub struct Subject {
 
 impl Subject {
     /// Starts one server.
-    pub async fn single(binary: &Path, directory: &Path) -> Result<Self> {
+    pub(crate) async fn single(binary: &Path, directory: &Path) -> Result<Self> {
         Self::start(binary, directory, 1, &[]).await
     }
 
     /// Starts three members.
-    pub async fn cluster(binary: &Path, directory: &Path) -> Result<Self> {
+    pub(crate) async fn cluster(binary: &Path, directory: &Path) -> Result<Self> {
         Self::start(binary, directory, 3, &[]).await
     }
 
     /// Starts one member or three, through a launcher. The channel, the first plan and the first
     /// process are the leader's.
-    pub async fn start(
+    pub(crate) async fn start(
         binary: &Path,
         directory: &Path,
         members: usize,
@@ -56,7 +56,7 @@ impl Subject {
     }
 
     /// Starts the members of a new cluster, and waits until they are ready.
-    pub async fn launch(mut plans: Vec<Plan>, directory: &Path) -> Result<Self> {
+    pub(crate) async fn launch(mut plans: Vec<Plan>, directory: &Path) -> Result<Self> {
         let mut processes = plans.iter().map(Plan::start).collect::<Result<Vec<_>>>()?;
         let deadline = Instant::now() + Duration::from_secs(30);
 
@@ -80,7 +80,7 @@ impl Subject {
 
     /// Fills the first segment of the WAL, which has 64 MB in both servers. Its syncs allocate
     /// blocks, so they are not typical. Then lets the servers finish their background work.
-    pub async fn warm_up(&self) -> Result<()> {
+    pub(crate) async fn warm_up(&self) -> Result<()> {
         let large = |key| pb::PutRequest { value: random_bytes(10_000), ..put(key) };
         self.fill("warm-up", 7_000, large).await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -89,7 +89,7 @@ impl Subject {
 
     /// Starts the first member again, after it has ended or was told to. Returns the time until it
     /// is ready.
-    pub async fn restart(&mut self, limit: Duration) -> Result<Duration> {
+    pub(crate) async fn restart(&mut self, limit: Duration) -> Result<Duration> {
         self.processes[0].kill();
         let (process, took) = self.plans[0].start_and_wait(limit).await?;
         self.processes[0] = process;
@@ -98,7 +98,7 @@ impl Subject {
     }
 
     /// Adds a learner without starting it. Returns its id and its plan.
-    pub async fn plan_learner(&self, name: &str, directory: &Path) -> Result<(u64, Plan)> {
+    pub(crate) async fn plan_learner(&self, name: &str, directory: &Path) -> Result<(u64, Plan)> {
         let mut plan = Plan::local(name, &self.plans[0].binary, directory, &quota())?;
         let entries: Vec<_> = self.plans.iter().chain([&plan]).map(Plan::cluster_entry).collect();
         plan.set_initial_cluster(&entries, "existing");
@@ -108,7 +108,11 @@ impl Subject {
     }
 
     /// Adds a learner, and returns the time until it has the data. Then removes it again.
-    pub async fn add_learner(&self, directory: &Path, launcher: &[String]) -> Result<Duration> {
+    pub(crate) async fn add_learner(
+        &self,
+        directory: &Path,
+        launcher: &[String],
+    ) -> Result<Duration> {
         let (id, mut plan) = self.plan_learner("newcomer", directory).await?;
         plan.launcher = launcher.to_vec();
         let (revision, begun) = (self.revision().await?, Instant::now());
@@ -139,40 +143,40 @@ impl Subject {
     }
 
     /// Returns the CPU time of all its processes so far.
-    pub fn cpu(&self) -> Duration {
+    pub(crate) fn cpu(&self) -> Duration {
         self.processes.iter().map(Process::cpu).sum()
     }
 
     /// Returns a client on the one connection.
-    pub fn kv(&self) -> KvClient<Channel> {
+    pub(crate) fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
     /// The store's revision.
-    pub async fn revision(&self) -> Result<i64> {
+    pub(crate) async fn revision(&self) -> Result<i64> {
         let response = self.kv().range(get("none", false)).await?.into_inner();
         Ok(response.header.map_or(0, |header| header.revision))
     }
 
     /// Returns a client for maintenance on the one connection.
-    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
+    pub(crate) fn maintenance(&self) -> MaintenanceClient<Channel> {
         MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
     /// Returns the status of the member that gets the load.
-    pub async fn status(&self) -> Result<pb::StatusResponse> {
+    pub(crate) async fn status(&self) -> Result<pb::StatusResponse> {
         Ok(self.maintenance().status(pb::StatusRequest {}).await?.into_inner())
     }
 
     /// Compacts the whole history, and waits until it is removed.
-    pub async fn compact(&self) -> Result<()> {
+    pub(crate) async fn compact(&self) -> Result<()> {
         let revision = self.revision().await?;
         self.kv().compact(pb::CompactionRequest { revision, physical: true }).await?;
         Ok(())
     }
 
     /// Writes `count` keys. `make` turns each key into its put.
-    pub async fn fill(
+    pub(crate) async fn fill(
         &self,
         prefix: &str,
         count: u64,
@@ -183,13 +187,17 @@ impl Subject {
     }
 
     /// Writes quickly, in txns of up to 100 writes.
-    pub async fn load(&self, writes: impl Iterator<Item = Write>) -> Result<()> {
+    pub(crate) async fn load(&self, writes: impl Iterator<Item = Write>) -> Result<()> {
         self.replay(writes, 100).await
     }
 
     /// Writes in txns of up to `per_txn` writes. Several are in flight, but the writes of each key
     /// keep their order.
-    pub async fn replay(&self, writes: impl Iterator<Item = Write>, per_txn: usize) -> Result<()> {
+    pub(crate) async fn replay(
+        &self,
+        writes: impl Iterator<Item = Write>,
+        per_txn: usize,
+    ) -> Result<()> {
         let (mut writes, mut open, mut keys) = (writes.peekable(), JoinSet::new(), HashSet::new());
         while writes.peek().is_some() {
             let (mut txn, mut bytes) = (pb::TxnRequest::default(), 0);
@@ -228,7 +236,7 @@ const TXN_BYTES: usize = 64_000;
 
 /// Returns a reading once it has not changed for a second. After two minutes, it returns the latest
 /// one.
-pub async fn until_steady<T: PartialEq>(read: impl AsyncFn() -> Result<T>) -> Result<T> {
+pub(crate) async fn until_steady<T: PartialEq>(read: impl AsyncFn() -> Result<T>) -> Result<T> {
     let mut last = read().await?;
     for _ in 0..120 {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -240,12 +248,12 @@ pub async fn until_steady<T: PartialEq>(read: impl AsyncFn() -> Result<T>) -> Re
 }
 
 /// Both servers get enough space for everything that is written here.
-pub fn quota() -> Vec<String> {
+pub(crate) fn quota() -> Vec<String> {
     flags(&[("quota-backend-bytes", &(32_u64 << 30).to_string())])
 }
 
 /// A read of one key.
-pub fn get(key: impl Into<Bytes>, serializable: bool) -> pb::RangeRequest {
+pub(crate) fn get(key: impl Into<Bytes>, serializable: bool) -> pb::RangeRequest {
     pb::RangeRequest { key: key.into(), serializable, ..Default::default() }
 }
 
@@ -253,18 +261,18 @@ pub fn get(key: impl Into<Bytes>, serializable: bool) -> pb::RangeRequest {
 static VALUE_BYTES: OnceLock<usize> = OnceLock::new();
 
 /// Sets the size of all values. Call it before the first put.
-pub fn set_value_bytes(bytes: usize) {
+pub(crate) fn set_value_bytes(bytes: usize) {
     VALUE_BYTES.set(bytes).expect("nobody has used a value yet");
 }
 
 /// A put of a new random value.
-pub fn put(key: String) -> pb::PutRequest {
+pub(crate) fn put(key: String) -> pb::PutRequest {
     let value = random_bytes(*VALUE_BYTES.get().expect("the size of values is known"));
     pb::PutRequest { key: key.into(), value, ..Default::default() }
 }
 
 /// Returns a key of 37 bytes. The keys are not written in their own order.
-pub fn list_key(prefix: &str, number: u64) -> String {
+pub(crate) fn list_key(prefix: &str, number: u64) -> String {
     let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31);
     format!("/registry/{prefix}/{mixed:016x}{}", "0".repeat(10 - prefix.len()))
 }

@@ -26,7 +26,7 @@ const REPORT_BYTES: u32 = 8 << 20;
 
 /// The headers of the requests to one method.
 #[derive(Clone)]
-pub struct Method(Vec<u8>);
+pub(crate) struct Method(Vec<u8>);
 
 /// The state of an open stream.
 #[derive(Default)]
@@ -38,7 +38,7 @@ struct Incoming {
 }
 
 /// One connection.
-pub struct Wire {
+pub(crate) struct Wire {
     socket: TcpStream,
     authority: String,
     /// Frames to send. Those after `allowed` have to wait until the server reads more.
@@ -57,7 +57,7 @@ pub struct Wire {
 
 impl Wire {
     /// Connects, without TLS.
-    pub async fn connect(endpoint: &Endpoint) -> Result<Self> {
+    pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Self> {
         let socket = TcpStream::connect(&endpoint.address).await.context("a connection")?;
         socket.set_nodelay(true)?;
         let mut wire = Self {
@@ -83,13 +83,18 @@ impl Wire {
     }
 
     /// Prepares the headers for `/package.Service/Method`.
-    pub fn method(&self, path: &str) -> Method {
+    pub(crate) fn method(&self, path: &str) -> Method {
         Method(frame::grpc_headers(path, &self.authority, &[]))
     }
 
     /// Adds a request, which the next turn sends. Returns the number of its stream. `is_last` is
     /// false for a watch, whose client may send more.
-    pub fn request(&mut self, method: &Method, message: &impl Message, is_last: bool) -> u32 {
+    pub(crate) fn request(
+        &mut self,
+        method: &Method,
+        message: &impl Message,
+        is_last: bool,
+    ) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
         let begin = self.output.len();
@@ -110,7 +115,7 @@ impl Wire {
     /// Sends what it can, waits for the server, and gives each message to `on` with the number of
     /// its stream. `None` means that the server has ended this stream. Dropping the future loses
     /// nothing.
-    pub async fn turn(&mut self, mut on: impl FnMut(u32, Option<&[u8]>)) -> Result<()> {
+    pub(crate) async fn turn(&mut self, mut on: impl FnMut(u32, Option<&[u8]>)) -> Result<()> {
         let read = std::future::poll_fn(|context| self.poll(context)).await?;
         ensure!(read > 0, "the server closed the connection");
         self.filled += read;
@@ -235,7 +240,7 @@ fn messages(mut bytes: &[u8], mut on: impl FnMut(&[u8])) -> &[u8] {
 }
 
 /// The value of a protobuf field.
-pub enum Value<'a> {
+pub(crate) enum Value<'a> {
     /// A number.
     Number(u64),
     /// A string, bytes or a message.
@@ -244,7 +249,7 @@ pub enum Value<'a> {
 
 /// Takes the next field from a protobuf message, without a copy. Returns its number and value, or
 /// `None` at the end.
-pub fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
+pub(crate) fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     let tag = number(message)?;
     let value = match tag & 7 {
         0 => Value::Number(number(message)?),
@@ -273,6 +278,6 @@ fn number(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// Waits at most `limit` for the end of `work`.
-pub async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+pub(crate) async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(limit, work).await.with_context(|| format!("no end after {limit:?}"))?
 }

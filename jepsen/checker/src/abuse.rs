@@ -1,6 +1,7 @@
 //! The list of attacks. The simulator and `jepsen abuse` each match on it, so both have all of
 //! them.
 
+/// Declares an enum whose variants each have a name for command lines and reports.
 #[macro_export]
 macro_rules! kinds {
     ($(#[$doc:meta])* $name:ident { $($(#[$vdoc:meta])* $variant:ident = $text:literal,)* }) => {

@@ -42,7 +42,12 @@ pub(crate) struct Context<'m> {
 
 impl Context<'_> {
     /// Finds the first difference between what the model returns and what the server returned.
-    pub fn diff(&self, op: &Operation, expected: &Reply, actual: &Reply) -> Option<Mismatch> {
+    pub(crate) fn diff(
+        &self,
+        op: &Operation,
+        expected: &Reply,
+        actual: &Reply,
+    ) -> Option<Mismatch> {
         match (op, expected, actual) {
             (Operation::Put(_), Reply::Put(expected), Reply::Put(actual)) => self
                 .header(&expected.header, &actual.header)

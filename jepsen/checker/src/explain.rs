@@ -67,7 +67,7 @@ pub(crate) struct Cursor {
 impl Cursor {
     /// The first phase whose candidates need not explain what watches showed. They are the last
     /// resort for a gap that nothing else explains. Then the watch is wrong.
-    pub const LAST_RESORT: Cursor = Cursor { phase: LAST_RESORT, place: 0 };
+    pub(crate) const LAST_RESORT: Cursor = Cursor { phase: LAST_RESORT, place: 0 };
 }
 
 /// A phase tries one kind of candidate, and says how much of the witness a candidate must explain.
@@ -137,7 +137,7 @@ pub(crate) struct Gaps<'h> {
 impl<'h> Gaps<'h> {
     /// Collects candidates and witnesses. `is_gap` tells whether nobody claims a revision.
     /// `any_gap` tells whether there is such a revision at all.
-    pub fn new(
+    pub(crate) fn new(
         records: &'h [Record],
         ops: &Ops<'h>,
         states: &'h [FinalState],
@@ -244,7 +244,7 @@ impl<'h> Gaps<'h> {
 
     /// Returns whether somebody else could have made `revision` as well, even somebody who was used
     /// elsewhere. This considers everything that was ever shown. The store is unchanged afterwards.
-    pub fn confidence(
+    pub(crate) fn confidence(
         &self,
         store: &mut Etcd,
         ops: &Ops<'h>,
@@ -338,7 +338,7 @@ impl<'h> Gaps<'h> {
     }
 
     /// Returns the first watch event of the present revision that contradicts the store.
-    pub fn contradicted(&self, store: &Etcd) -> Option<&'h Event> {
+    pub(crate) fn contradicted(&self, store: &Etcd) -> Option<&'h Event> {
         let revision = store.revision();
         let timeline = store.timeline();
         let events = &self.witness.get(&revision)?.events;
@@ -355,7 +355,7 @@ impl<'h> Gaps<'h> {
 
     /// Applies the next candidate that can have made `revision`. Returns it with the position after
     /// it. `truth` is what really happened, if that is known.
-    pub fn next(
+    pub(crate) fn next(
         &self,
         store: &mut Etcd,
         ops: &Ops<'h>,
@@ -444,7 +444,13 @@ impl<'h> Gaps<'h> {
     }
 
     /// Applies a candidate. Returns false if it changes nothing here.
-    pub fn apply(&self, store: &mut Etcd, ops: &Ops<'h>, revision: i64, who: Candidate) -> bool {
+    pub(crate) fn apply(
+        &self,
+        store: &mut Etcd,
+        ops: &Ops<'h>,
+        revision: i64,
+        who: Candidate,
+    ) -> bool {
         match who {
             Candidate::Lease(id) => store.end_lease(id),
             Candidate::Op(number) => {
@@ -501,7 +507,7 @@ impl<'h> Gaps<'h> {
     }
 
     /// Returns whether a candidate changes one of these keys.
-    pub fn concerns(&self, ops: &Ops<'h>, who: Candidate, keys: &BTreeSet<Keys>) -> bool {
+    pub(crate) fn concerns(&self, ops: &Ops<'h>, who: Candidate, keys: &BTreeSet<Keys>) -> bool {
         let meets = |start: &[u8], end: &[u8]| {
             keys.iter().any(|(from, to)| ranges_meet((from, to), (start, end)))
         };
@@ -519,14 +525,14 @@ impl<'h> Gaps<'h> {
     }
 
     /// Returns the keys that the candidates of a gap could change, whether used or not.
-    pub fn candidate_keys(&self, ops: &Ops<'h>, revision: i64) -> BTreeSet<Keys> {
+    pub(crate) fn candidate_keys(&self, ops: &Ops<'h>, revision: i64) -> BTreeSet<Keys> {
         let mut keys = self.operations_keys(ops, revision);
         keys.extend(self.leased.iter().map(|key| ((*key).clone(), Blob::default())));
         keys
     }
 
     /// Returns the keys that those of them that are operations could change.
-    pub fn operations_keys(&self, ops: &Ops<'h>, revision: i64) -> BTreeSet<Keys> {
+    pub(crate) fn operations_keys(&self, ops: &Ops<'h>, revision: i64) -> BTreeSet<Keys> {
         let before = self.unknown.partition_point(|candidate| candidate.floor < revision);
         let mut keys = BTreeSet::new();
         for candidate in self.unknown[..before].iter().filter(|other| other.latest >= revision) {
@@ -536,7 +542,7 @@ impl<'h> Gaps<'h> {
     }
 
     /// Returns the lowest gap whose explanation could affect these keys.
-    pub fn relevant_from(&self, ops: &Ops<'h>, keys: &BTreeSet<Keys>) -> i64 {
+    pub(crate) fn relevant_from(&self, ops: &Ops<'h>, keys: &BTreeSet<Keys>) -> i64 {
         let meets = |start: &Blob, end: &[u8]| {
             keys.iter().any(|(from, to)| ranges_meet((from, to), (start, end)))
         };
@@ -555,7 +561,7 @@ impl<'h> Gaps<'h> {
     }
 
     /// Returns the name and the description of a violation: a revision that nobody can have made.
-    pub fn unexplained(
+    pub(crate) fn unexplained(
         &self,
         store: &Etcd,
         ops: &Ops<'h>,

@@ -16,7 +16,7 @@ use crate::verdict::GroundTruth;
 
 /// The parameters of a history.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// The seed of all choices.
     pub seed: u64,
     /// The number of operations.
@@ -37,7 +37,7 @@ pub struct Plan {
 
 impl Plan {
     /// A small run with all features.
-    pub fn rich(seed: u64) -> Self {
+    pub(crate) fn rich(seed: u64) -> Self {
         Plan {
             seed,
             operations: 150,
@@ -53,7 +53,7 @@ impl Plan {
 
 /// A generated history.
 #[derive(Clone, Debug, Default)]
-pub struct Generated {
+pub(crate) struct Generated {
     /// What the clients saw.
     pub records: Vec<Record>,
     /// What happened.
@@ -64,16 +64,16 @@ pub struct Generated {
 
 /// A small generator of random numbers (SplitMix64).
 #[derive(Clone, Debug)]
-pub struct Random(u64);
+pub(crate) struct Random(u64);
 
 impl Random {
     /// Creates a generator. The same seed gives the same numbers.
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Random(seed)
     }
 
     /// The next number.
-    pub fn next_u64(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -82,12 +82,12 @@ impl Random {
     }
 
     /// A number below `n`, which must not be 0.
-    pub fn below(&mut self, n: u64) -> u64 {
+    pub(crate) fn below(&mut self, n: u64) -> u64 {
         self.next_u64() % n
     }
 
     /// Returns true this many times in a hundred.
-    pub fn percent(&mut self, n: u64) -> bool {
+    pub(crate) fn percent(&mut self, n: u64) -> bool {
         self.below(100) < n
     }
 }
@@ -131,7 +131,7 @@ struct Run {
 }
 
 /// Generates a history.
-pub fn generate(plan: &Plan) -> Generated {
+pub(crate) fn generate(plan: &Plan) -> Generated {
     let mut run = Run {
         random: Random::new(plan.seed),
         plan: plan.clone(),

@@ -57,7 +57,7 @@ struct Write {
 
 impl LeaderIntervals {
     /// Finds out who led when.
-    pub fn find(ops: &Ops<'_>, drift: u64) -> Self {
+    pub(crate) fn find(ops: &Ops<'_>, drift: u64) -> Self {
         // When each member was first seen in a term.
         let mut seen: BTreeMap<(u64, u64), u64> = BTreeMap::new();
         let mut terms: BTreeMap<u64, Vec<Write>> = BTreeMap::new();
@@ -88,13 +88,13 @@ impl LeaderIntervals {
     }
 
     /// Returns how short a time by a leader's clock may really be.
-    pub fn fast(&self, time: u64) -> u64 {
+    pub(crate) fn fast(&self, time: u64) -> u64 {
         time - (time / 1_000_000).saturating_mul(self.drift).min(time)
     }
 
     /// Returns the last moment at which a lease may end whose last renewal was acknowledged at
     /// `renewed`, as far as a leader can know until `now`.
-    pub fn latest_end(&self, renewed: u64, ttl: u64, now: u64) -> u64 {
+    pub(crate) fn latest_end(&self, renewed: u64, ttl: u64, now: u64) -> u64 {
         let step = (ttl / 32).clamp(SECOND / 10, 10 * SECOND);
         let written_after = self.slow((ttl / 2).min(60 * SECOND) + step) + POLL;
         let lag = self.slow((ttl / 8).clamp(SECOND, 30 * SECOND)) + POLL;

@@ -73,7 +73,7 @@ pub(crate) struct Lookahead<'h> {
 impl<'h> Lookahead<'h> {
     /// Collects everything shown of the keys that `unknown` operations touch, and of the `leased`
     /// ones.
-    pub fn new(
+    pub(crate) fn new(
         ops: &Ops<'h>,
         unknown: &[Unknown],
         leased: &BTreeSet<&'h Blob>,
@@ -222,7 +222,13 @@ impl<'h> Lookahead<'h> {
     }
 
     /// Returns how well a put at `revision` fits the future. The store is at the revision before.
-    pub fn fitness_of_put(&self, store: &Etcd, revision: i64, key: &Blob, value: &Blob) -> Fitness {
+    pub(crate) fn fitness_of_put(
+        &self,
+        store: &Etcd,
+        revision: i64,
+        key: &Blob,
+        value: &Blob,
+    ) -> Fitness {
         let fitness = self.fitness(store, revision, EventKind::Put, key);
         let found = self.compared.get(&(key, value)).is_some_and(|last| *last >= revision);
         if found && fitness != Fitness::Impossible { Fitness::Needed } else { fitness }
@@ -282,7 +288,7 @@ impl<'h> Lookahead<'h> {
 
     /// Returns how well all changes of the store's latest revision fit the future. The worst one
     /// decides.
-    pub fn fitness_of_latest(&self, store: &Etcd) -> Fitness {
+    pub(crate) fn fitness_of_latest(&self, store: &Etcd) -> Fitness {
         let revision = store.revision();
         let made = store.timeline().at(revision);
         let each = made.iter().map(|Change { kind, kv }| match kind {

@@ -18,6 +18,7 @@ macro_rules! plain {
         $(#[$doc])*
         #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default, deny_unknown_fields)]
+        #[allow(missing_docs, reason = "most fields are those of etcd's messages")]
         pub struct $name {
             $($(#[$fdoc])* #[serde(skip_serializing_if = "absent")] pub $field: $type,)*
         }

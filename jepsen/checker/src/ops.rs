@@ -38,7 +38,7 @@ pub(crate) struct Op<'h> {
 
 impl<'h> Op<'h> {
     /// The reply, if there was one.
-    pub fn reply(&self) -> Option<&'h Reply> {
+    pub(crate) fn reply(&self) -> Option<&'h Reply> {
         match self.outcome {
             Outcome::Ok(reply) => Some(reply),
             _ => None,
@@ -46,7 +46,7 @@ impl<'h> Op<'h> {
     }
 
     /// Returns the records that a reader should look at.
-    pub fn evidence(&self) -> Vec<usize> {
+    pub(crate) fn evidence(&self) -> Vec<usize> {
         std::iter::once(self.call).chain(self.ret).collect()
     }
 }
@@ -69,13 +69,13 @@ pub(crate) struct Ops<'h> {
 
 impl Ops<'_> {
     /// Returns the first moment at which anybody was shown `revision` or a later one.
-    pub fn first_seen(&self, revision: i64) -> Option<Seen> {
+    pub(crate) fn first_seen(&self, revision: i64) -> Option<Seen> {
         let at = self.seen.partition_point(|seen| seen.revision < revision);
         self.seen.get(at).copied()
     }
 
     /// Returns the greatest revision that anybody was shown.
-    pub fn greatest(&self) -> i64 {
+    pub(crate) fn greatest(&self) -> i64 {
         self.seen.last().map_or(0, |seen| seen.revision)
     }
 }

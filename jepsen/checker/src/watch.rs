@@ -71,7 +71,7 @@ struct Compaction {
 
 impl<'h> Judge<'_, 'h> {
     /// Judges all watches of a history.
-    pub fn check(&self, records: &'h [Record], verdict: &mut Verdict) {
+    pub(crate) fn check(&self, records: &'h [Record], verdict: &mut Verdict) {
         let compactions: Vec<Compaction> = self
             .ops
             .all

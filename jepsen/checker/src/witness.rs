@@ -18,13 +18,13 @@ pub(crate) struct Witness<'h> {
 
 impl<'h> Witness<'h> {
     /// Returns everything that was shown of the revision.
-    pub fn shown(&self) -> impl Iterator<Item = (EventKind, &'h KeyValue)> {
+    pub(crate) fn shown(&self) -> impl Iterator<Item = (EventKind, &'h KeyValue)> {
         let puts = self.reads.iter().chain(&self.before).map(|kv| (EventKind::Put, *kv));
         puts.chain(self.events.iter().map(|event| (event.kind, &event.kv)))
     }
 
     /// Whether a watch said something of it.
-    pub fn soft(&self) -> bool {
+    pub(crate) fn soft(&self) -> bool {
         !self.events.is_empty() || !self.before.is_empty()
     }
 }
@@ -38,7 +38,7 @@ pub(crate) struct View<'h> {
 
 impl View<'_> {
     /// Returns whether the watch must have shown this change.
-    pub fn shows(&self, change: &Change) -> bool {
+    pub(crate) fn shows(&self, change: &Change) -> bool {
         let filtered = match change.kind {
             EventKind::Put => self.request.no_put,
             EventKind::Delete => self.request.no_delete,

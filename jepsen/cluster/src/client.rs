@@ -24,14 +24,14 @@ use super::{gateway, grpc};
 
 /// The history of everything that clients saw, in order.
 #[derive(Clone)]
-pub struct Recorder {
+pub(crate) struct Recorder {
     begun: Instant,
     records: Arc<Mutex<Vec<Record>>>,
 }
 
 impl Recorder {
     /// Starts an empty history.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { begun: Instant::now(), records: Arc::default() }
     }
 
@@ -41,19 +41,19 @@ impl Recorder {
 
     /// Adds a record. This reads the clock under the lock, so that the times grow from line to
     /// line.
-    pub fn note(&self, process: u64, node: u64, what: What) {
+    pub(crate) fn note(&self, process: u64, node: u64, what: What) {
         let mut records = self.lock();
         let time = u64::try_from(self.begun.elapsed().as_nanos()).expect("a run is short");
         records.push(Record { time, process, node, what });
     }
 
     /// Returns the time on the history's clock.
-    pub fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.begun.elapsed()
     }
 
     /// Returns the revision of the last acknowledged write, if its request was sent after `since`.
-    pub fn written_since(&self, since: Duration) -> Option<i64> {
+    pub(crate) fn written_since(&self, since: Duration) -> Option<i64> {
         let records = self.lock();
         let mut recent =
             records.iter().rev().take_while(|it| Duration::from_nanos(it.time) > since);
@@ -65,16 +65,16 @@ impl Recorder {
     }
 
     /// All records so far.
-    pub fn records(&self) -> Vec<Record> {
+    pub(crate) fn records(&self) -> Vec<Record> {
         self.lock().clone()
     }
 }
 
 /// How long a client usually waits for a response.
-pub const DEADLINE: Duration = Duration::from_secs(3);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(3);
 
 /// One logical client.
-pub struct Client {
+pub(crate) struct Client {
     pub random: StdRng,
     pub deadline: Duration,
     /// The mean time between two paced requests.
@@ -97,7 +97,12 @@ pub struct Client {
 
 impl Client {
     /// Creates a client that starts at a member of its own choice.
-    pub fn new(process: u64, endpoints: Vec<Endpoint>, seed: u64, recorder: Recorder) -> Self {
+    pub(crate) fn new(
+        process: u64,
+        endpoints: Vec<Endpoint>,
+        seed: u64,
+        recorder: Recorder,
+    ) -> Self {
         let mut random = StdRng::seed_from_u64(seed ^ (process << 32));
         Self {
             member: random.random_range(0..endpoints.len()),
@@ -117,18 +122,18 @@ impl Client {
     }
 
     /// Returns a number that no client has used before.
-    pub fn unique(&mut self) -> i64 {
+    pub(crate) fn unique(&mut self) -> i64 {
         self.numbers += 1;
         i64::try_from(self.numbers * 1_000 + self.process).expect("a run is short")
     }
 
     /// Returns a value that nobody has written before. A reader of it knows which write it saw.
-    pub fn fresh(&mut self) -> Blob {
+    pub(crate) fn fresh(&mut self) -> Blob {
         self.unique().to_string().into()
     }
 
     /// Waits until the next request is due. Returns `None` if the client must stop.
-    pub async fn rest(&mut self) -> Option<()> {
+    pub(crate) async fn rest(&mut self) -> Option<()> {
         tokio::time::sleep(self.pace.mul_f64(self.random.random_range(0.2..1.8))).await;
         // Otherwise, all clients would gather at the members that had no fault for the longest
         // time.
@@ -139,20 +144,20 @@ impl Client {
     }
 
     /// Rests, and then runs an operation.
-    pub async fn paced(&mut self, operation: Operation) -> Option<Reply> {
+    pub(crate) async fn paced(&mut self, operation: Operation) -> Option<Reply> {
         self.rest().await?;
         self.run(operation).await
     }
 
     /// Runs one operation, over the present connection or a new one. Returns the reply if it
     /// succeeded.
-    pub async fn run(&mut self, operation: Operation) -> Option<Reply> {
+    pub(crate) async fn run(&mut self, operation: Operation) -> Option<Reply> {
         let channel = self.connection().await?;
         self.run_over(channel, operation).await.ok()
     }
 
     /// Runs one operation over a channel that [`Self::connection`] has just returned.
-    pub async fn run_over(
+    pub(crate) async fn run_over(
         &mut self,
         channel: Channel,
         operation: Operation,
@@ -178,12 +183,12 @@ impl Client {
     }
 
     /// Connects only to this member from now on.
-    pub fn pin(&mut self, member: usize) {
+    pub(crate) fn pin(&mut self, member: usize) {
         (self.member, self.pinned, self.channel) = (member, true, None);
     }
 
     /// Closes the connection. The next one goes to a random member, unless the client is pinned.
-    pub fn move_on(&mut self) {
+    pub(crate) fn move_on(&mut self) {
         self.channel = None;
         if !self.pinned {
             self.member = self.random.random_range(0..self.endpoints.len());
@@ -192,7 +197,7 @@ impl Client {
 
     /// Returns the present connection or a new one. A failure is not recorded, because no request
     /// was sent.
-    pub async fn connection(&mut self) -> Option<Channel> {
+    pub(crate) async fn connection(&mut self) -> Option<Channel> {
         for _ in 0..if self.pinned { 1 } else { 3 } {
             if self.channel.is_some() {
                 break;
@@ -231,7 +236,7 @@ fn failure(operation: &Operation, status: &Status) -> What {
 }
 
 /// Returns a token for a user.
-pub async fn authenticate(
+pub(crate) async fn authenticate(
     channel: Channel,
     name: &str,
     password: &str,
@@ -242,7 +247,7 @@ pub async fn authenticate(
 }
 
 /// Gives a call a deadline.
-pub async fn within<T>(
+pub(crate) async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {

@@ -28,7 +28,7 @@ const DEADLINE: Duration = Duration::from_millis(100);
 const WRITERS: usize = 4;
 
 /// The measurements of one server.
-pub struct Report {
+pub(crate) struct Report {
     /// The server's binary.
     pub binary: String,
     /// The failover time of each round, in order.
@@ -41,7 +41,7 @@ pub struct Report {
 
 impl Report {
     /// Returns the median failover time.
-    pub fn median(&self) -> Duration {
+    pub(crate) fn median(&self) -> Duration {
         let mut sorted = self.times.clone();
         sorted.sort_unstable();
         sorted.get(sorted.len() / 2).copied().unwrap_or_default()
@@ -49,7 +49,11 @@ impl Report {
 }
 
 /// Kills the leaders of clusters of the given servers `rounds` times, alternately.
-pub async fn measure(binaries: &[&Path], directory: &Path, rounds: usize) -> Result<Vec<Report>> {
+pub(crate) async fn measure(
+    binaries: &[&Path],
+    directory: &Path,
+    rounds: usize,
+) -> Result<Vec<Report>> {
     let mut clusters = Vec::new();
     for (place, binary) in binaries.iter().enumerate() {
         let members =

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A kind of fault. The *victim* is the leader in at least half of the cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fault {
+pub(crate) enum Fault {
     /// Nothing happens, for comparison.
     None,
     /// The network splits into a majority and a minority.
@@ -65,7 +65,7 @@ pub enum Fault {
 
 /// What a cluster offers for faults.
 #[derive(Clone, Copy)]
-pub struct Abilities {
+pub(crate) struct Abilities {
     pub size: usize,
     pub hosts: bool,
     pub clocks: bool,
@@ -75,7 +75,7 @@ pub struct Abilities {
 
 impl Fault {
     /// The faults that set the links once.
-    pub const LINKS: [Self; 7] = [
+    pub(crate) const LINKS: [Self; 7] = [
         Self::Halves,
         Self::Ring,
         Self::Bridge,
@@ -86,7 +86,7 @@ impl Fault {
     ];
 
     /// Whether a cluster can have this fault.
-    pub fn fits(self, cluster: Abilities) -> bool {
+    pub(crate) fn fits(self, cluster: Abilities) -> bool {
         use Fault::*;
         let replicated = cluster.size >= 3;
         match self {
@@ -104,13 +104,13 @@ impl Fault {
     }
 
     /// Returns the sentence that describes the fault.
-    pub fn description(self) -> String {
+    pub(crate) fn description(self) -> String {
         let value = self.to_possible_value().expect("no fault is hidden");
         value.get_help().map(ToString::to_string).unwrap_or_default()
     }
 
     /// Returns the directions that a fault of the network affects. The first place is the victim.
-    pub fn directions(self, places: &[usize]) -> Vec<(usize, usize)> {
+    pub(crate) fn directions(self, places: &[usize]) -> Vec<(usize, usize)> {
         let (size, middle) = (places.len(), places.len() / 2);
         let affects = |from: usize, to: usize| match self {
             Self::Halves => (from < middle) != (to < middle),

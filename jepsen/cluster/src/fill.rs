@@ -20,7 +20,7 @@ use super::members::{CLIENT, Members};
 const KEYS_PER_TXN: u64 = 100;
 
 /// The name and the password of the administrator.
-pub const ROOT: (&str, &str) = ("root", "another secret");
+pub(crate) const ROOT: (&str, &str) = ("root", "another secret");
 
 /// A user who may only read the keys of [`fill`].
 const READER: (&str, &str) = ("anna", "a secret");
@@ -43,7 +43,7 @@ fn puts(from: u64, to: u64, text: &str) -> Operation {
 }
 
 /// Writes this many keys. Returns the state of the store, as the checker needs it.
-pub async fn fill(members: &Members, keys: u64) -> Result<Etcd> {
+pub(crate) async fn fill(members: &Members, keys: u64) -> Result<Etcd> {
     let channel = members.plans[0].endpoint.connect(Duration::from_secs(5)).await?;
     let mut model = Etcd::with_any_lease();
     let mut operations: Vec<Operation> = (0..keys)
@@ -76,7 +76,7 @@ pub async fn fill(members: &Members, keys: u64) -> Result<Etcd> {
 }
 
 /// Switches authentication on. The user in the clients' certificate may do everything.
-pub async fn add_users(channel: Channel) -> Result<()> {
+pub(crate) async fn add_users(channel: Channel) -> Result<()> {
     let mut auth = AuthClient::new(channel);
     let (root, reader) = ("root".to_owned(), "reader".to_owned());
     for name in [&root, &reader] {
@@ -101,7 +101,7 @@ pub async fn add_users(channel: Channel) -> Result<()> {
 }
 
 /// Checks at each member that the reader can authenticate and may read, but not write.
-pub async fn check_users(members: &Members) -> Result<()> {
+pub(crate) async fn check_users(members: &Members) -> Result<()> {
     for plan in &members.plans {
         let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
         let (name, password) = (READER.0.to_owned(), READER.1.to_owned());
@@ -126,7 +126,7 @@ pub async fn check_users(members: &Members) -> Result<()> {
 }
 
 /// Returns the hash of all keys of a member, at a revision.
-pub async fn hash(channel: Channel, revision: i64) -> Result<(i64, u32)> {
+pub(crate) async fn hash(channel: Channel, revision: i64) -> Result<(i64, u32)> {
     let request = pb::HashKvRequest { revision };
     let response = MaintenanceClient::new(channel).hash_kv(request).await?.into_inner();
     Ok((response.compact_revision, response.hash))

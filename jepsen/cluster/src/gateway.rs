@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use tower_service::Service;
 
 /// Sends an operation on keys and returns the reply.
-pub async fn ask(channel: Channel, operation: &Operation) -> Result<Reply, Status> {
+pub(crate) async fn ask(channel: Channel, operation: &Operation) -> Result<Reply, Status> {
     let (kind, request) = request(operation);
     let response = post(channel, kind, &request).await;
     let (success, body) = response.map_err(|error| Status::unavailable(error.to_string()))?;

@@ -37,7 +37,7 @@ const SETTINGS: [&str; 5] = [
 ];
 
 /// The test of one cluster.
-pub struct Job<'a> {
+pub(crate) struct Job<'a> {
     /// Holds the history, the outcome, the list of faults and the members' logs.
     pub directory: PathBuf,
     options: &'a Options,
@@ -51,7 +51,7 @@ pub struct Job<'a> {
 
 impl<'a> Job<'a> {
     /// Returns all jobs that the options ask for.
-    pub fn all(options: &'a Options) -> Vec<Self> {
+    pub(crate) fn all(options: &'a Options) -> Vec<Self> {
         let mut jobs = Vec::new();
         for server in &options.server {
             for index in 0..options.mutants.len().max(1) {
@@ -67,7 +67,7 @@ impl<'a> Job<'a> {
     }
 
     /// Starts the process that runs this job.
-    pub fn spawn(&self, hosts: bool) -> Result<tokio::process::Child> {
+    pub(crate) fn spawn(&self, hosts: bool) -> Result<tokio::process::Child> {
         if self.directory.exists() {
             std::fs::remove_dir_all(&self.directory)?;
         }
@@ -81,7 +81,7 @@ impl<'a> Job<'a> {
     }
 
     /// Runs the job in this process, and writes its outcome.
-    pub async fn run(&self) -> Result<()> {
+    pub(crate) async fn run(&self) -> Result<()> {
         let mut members = self.start().await?;
         let workloads = Workload::all(members.plans.len());
         let pace = Duration::from_millis(self.options.pace_ms);

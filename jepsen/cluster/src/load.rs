@@ -26,10 +26,10 @@ use super::workload::{Workload, lists, prefix, update};
 
 /// How long a cluster without faults may need for anything. The limit is generous, because the
 /// machine may be busy.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running clients and watchers.
-pub struct Load {
+pub(crate) struct Load {
     pub recorder: Recorder,
     workloads: Vec<Workload>,
     stop: Arc<AtomicBool>,
@@ -40,7 +40,7 @@ pub struct Load {
 
 impl Load {
     /// Starts one client for each workload, and three watchers.
-    pub fn start(
+    pub(crate) fn start(
         members: &Members,
         workloads: Vec<Workload>,
         pace: Duration,
@@ -67,7 +67,7 @@ impl Load {
     }
 
     /// Stops the clients. Returns the broken promises that they have noticed.
-    pub async fn stop(&mut self) -> Result<Vec<Finding>> {
+    pub(crate) async fn stop(&mut self) -> Result<Vec<Finding>> {
         self.stop.store(true, Ordering::Relaxed);
         let mut findings = Vec::new();
         for client in self.clients.drain(..) {
@@ -78,7 +78,7 @@ impl Load {
 
     /// Demands that all leases expire, each member accepts a write, and the watchers catch up.
     /// Returns the members' data.
-    pub async fn finish(&mut self, members: &Members) -> Result<Vec<FinalState>> {
+    pub(crate) async fn finish(&mut self, members: &Members) -> Result<Vec<FinalState>> {
         let mut client = Client::new(999, members.endpoints(), 0, self.recorder.clone());
         let mut revision = 0;
         for place in members.places() {
@@ -95,7 +95,7 @@ impl Load {
     }
 
     /// Returns the workloads that never had a successful request, and so have tested nothing.
-    pub fn idle(&self, records: &[Record]) -> Vec<Workload> {
+    pub(crate) fn idle(&self, records: &[Record]) -> Vec<Workload> {
         let completed = records.iter().filter(|record| matches!(record.what, What::Ok(_)));
         let completed: BTreeSet<_> = completed.map(|record| record.process).collect();
         let idle = (0..).zip(&self.workloads).filter(|(process, _)| !completed.contains(process));
@@ -104,7 +104,11 @@ impl Load {
 }
 
 /// Writes a history to a directory, and judges it.
-pub fn judge(records: &[Record], options: &checker::Options, directory: &Path) -> Result<Verdict> {
+pub(crate) fn judge(
+    records: &[Record],
+    options: &checker::Options,
+    directory: &Path,
+) -> Result<Verdict> {
     history::write(BufWriter::new(File::create(directory.join("history.jsonl"))?), records)?;
     let mut verdict = checker::check(records, options);
     verdict.violations.extend(lists::check(records).into_iter().take(options.violations_max));
@@ -113,7 +117,7 @@ pub fn judge(records: &[Record], options: &checker::Options, directory: &Path) -
 }
 
 /// Repeats an attempt until it succeeds. Returns its last error after [`TIMEOUT`].
-pub async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub(crate) async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let until = Instant::now() + TIMEOUT;
     loop {
         let result = tokio::time::timeout(TIMEOUT / 4, attempt()).await;

@@ -13,13 +13,13 @@ use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use super::hosts::{self, Hosts};
 
 /// The usual number of members.
-pub const MEMBERS: usize = 3;
+pub(crate) const MEMBERS: usize = 3;
 
 /// The user in the clients' certificate.
-pub const CLIENT: &str = "alice";
+pub(crate) const CLIENT: &str = "alice";
 
 /// How to start a cluster.
-pub struct Setup<'a> {
+pub(crate) struct Setup<'a> {
     pub binary: &'a Path,
     pub size: usize,
     /// Whether there is a place for one more member.
@@ -32,7 +32,7 @@ pub struct Setup<'a> {
 
 impl<'a> Setup<'a> {
     /// Three members on loopback, with default settings.
-    pub fn plain(binary: &'a Path) -> Self {
+    pub(crate) fn plain(binary: &'a Path) -> Self {
         Self {
             binary,
             size: MEMBERS,
@@ -45,7 +45,7 @@ impl<'a> Setup<'a> {
 
 /// A cluster. A *place* is the addresses and the data directory for one member. Places are numbered
 /// from 0.
-pub struct Members {
+pub(crate) struct Members {
     /// NB: This field is dropped before the processes, because a process cannot end while its disk
     /// hangs.
     pub hosts: Option<Hosts>,
@@ -59,7 +59,7 @@ pub struct Members {
 
 impl Members {
     /// Starts the members and waits until they serve.
-    pub async fn start(setup: Setup<'_>, directory: &Path) -> Result<Self> {
+    pub(crate) async fn start(setup: Setup<'_>, directory: &Path) -> Result<Self> {
         let places = setup.size + usize::from(setup.vacant);
         let mut members = Self {
             hosts: setup.hosts.then(|| Hosts::create(places)).transpose()?,
@@ -118,23 +118,23 @@ impl Members {
     }
 
     /// Returns the places that have a member.
-    pub fn places(&self) -> Vec<usize> {
+    pub(crate) fn places(&self) -> Vec<usize> {
         (0..self.plans.len()).filter(|place| Some(*place) != self.vacant).collect()
     }
 
     /// Returns the endpoints of all places.
-    pub fn endpoints(&self) -> Vec<Endpoint> {
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         self.plans.iter().map(|plan| plan.endpoint.clone()).collect()
     }
 
     /// Replaces the key and the certificate of a member. Returns the certificate.
-    pub fn issue_certificate(&self, place: usize) -> Result<Vec<u8>> {
+    pub(crate) fn issue_certificate(&self, place: usize) -> Result<Vec<u8>> {
         let name = name(place);
         self.authority.issue(&name, Some(&name), &[self.plans[place].endpoint.host()])
     }
 
     /// Starts a member that was added to the cluster, without the data of an earlier member.
-    pub fn join(&mut self, place: usize) -> Result<()> {
+    pub(crate) fn join(&mut self, place: usize) -> Result<()> {
         if self.data[place].exists() {
             std::fs::remove_dir_all(&self.data[place])?;
         }
@@ -143,7 +143,7 @@ impl Members {
     }
 
     /// Waits until every member is ready.
-    pub async fn wait(&mut self, limit: Duration) -> Result<()> {
+    pub(crate) async fn wait(&mut self, limit: Duration) -> Result<()> {
         let deadline = Instant::now() + limit;
         for place in self.places() {
             self.wait_for(place, deadline, Duration::from_millis(50)).await?;
@@ -152,7 +152,7 @@ impl Members {
     }
 
     /// Polls one member until it is ready.
-    pub async fn wait_for(
+    pub(crate) async fn wait_for(
         &mut self,
         place: usize,
         deadline: Instant,
@@ -163,7 +163,7 @@ impl Members {
     }
 
     /// Returns the leader, as far as one of the running members knows it.
-    pub async fn leader(&self) -> Option<usize> {
+    pub(crate) async fn leader(&self) -> Option<usize> {
         for place in (0..self.plans.len()).filter(|place| self.processes[*place].is_some()) {
             if let Some(status) = status(&self.plans[place].endpoint).await
                 && status.header.is_some_and(|header| header.member_id == status.leader)
@@ -175,12 +175,12 @@ impl Members {
     }
 
     /// Kills a member without warning.
-    pub fn kill(&mut self, place: usize) {
+    pub(crate) fn kill(&mut self, place: usize) {
         self.processes[place] = None;
     }
 
     /// Starts a killed member again on its data.
-    pub fn restart(&mut self, place: usize) -> Result<()> {
+    pub(crate) fn restart(&mut self, place: usize) -> Result<()> {
         let mut plan = self.plans[place].clone();
         plan.launcher.extend(self.hosts.iter().flat_map(|hosts| hosts.launcher(place)));
         self.processes[place] = Some(plan.start()?);
@@ -189,7 +189,7 @@ impl Members {
 }
 
 /// Returns the name of the member at a place.
-pub fn name(place: usize) -> String {
+pub(crate) fn name(place: usize) -> String {
     format!("m{}", place + 1)
 }
 

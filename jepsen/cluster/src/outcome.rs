@@ -14,7 +14,7 @@ use super::store::Store;
 
 /// What the test of one cluster has seen.
 #[derive(Serialize, Deserialize)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     pub store: Store,
     /// The name and the version of the server.
     pub server: String,
@@ -35,18 +35,18 @@ impl Outcome {
     const FILE: &str = "outcome.json";
 
     /// Reads the outcome from a cluster's directory.
-    pub fn read(directory: &Path) -> Result<Self> {
+    pub(crate) fn read(directory: &Path) -> Result<Self> {
         let path = directory.join(Self::FILE);
         Ok(serde_json::from_slice(&std::fs::read(&path).context(path.display().to_string())?)?)
     }
 
     /// Writes the outcome to a cluster's directory.
-    pub fn write(&self, directory: &Path) -> Result<()> {
+    pub(crate) fn write(&self, directory: &Path) -> Result<()> {
         Ok(std::fs::write(directory.join(Self::FILE), serde_json::to_vec(self)?)?)
     }
 
     /// Mainstay must keep its promises, and a mutant must be found. etcd is only observed.
-    pub fn passes(&self) -> bool {
+    pub(crate) fn passes(&self) -> bool {
         match self.mutant {
             Some(_) => !self.findings.is_empty(),
             None => self.store != Store::Mainstay || self.findings.is_empty(),
@@ -56,7 +56,7 @@ impl Outcome {
 
 /// The experience of the clients from the beginning of a fault until the cluster had recovered.
 #[derive(Serialize, Deserialize)]
-pub struct Episode {
+pub(crate) struct Episode {
     pub fault: Fault,
     pub time: Range<Duration>,
     pub operations: usize,
@@ -67,7 +67,7 @@ pub struct Episode {
 
 impl Episode {
     /// Measures a part of a history.
-    pub fn measure(fault: Fault, time: Range<Duration>, records: &[Record]) -> Self {
+    pub(crate) fn measure(fault: Fault, time: Range<Duration>, records: &[Record]) -> Self {
         let (mut operations, mut errors, mut pause, mut written) =
             (0, 0, Duration::ZERO, time.start);
         let timed = records.iter().map(|record| (Duration::from_nanos(record.time), &record.what));
@@ -87,7 +87,7 @@ impl Episode {
 
 /// A broken promise.
 #[derive(Serialize, Deserialize)]
-pub struct Finding {
+pub(crate) struct Finding {
     pub check: String,
     pub message: String,
     /// When the evidence was complete.
@@ -96,12 +96,12 @@ pub struct Finding {
 
 impl Finding {
     /// Creates a finding of the named check.
-    pub fn new(check: &str, message: String, time: Duration) -> Self {
+    pub(crate) fn new(check: &str, message: String, time: Duration) -> Self {
         Self { check: check.to_owned(), message, time }
     }
 
     /// Converts an error that is marked as [`Broken`]. Returns any other error unchanged.
-    pub fn from_error(error: anyhow::Error, time: Duration) -> Result<Self> {
+    pub(crate) fn from_error(error: anyhow::Error, time: Duration) -> Result<Self> {
         match error.downcast_ref() {
             Some(Broken(check)) => Ok(Self::new(check, format!("{error:#}"), time)),
             None => Err(error),
@@ -112,7 +112,7 @@ impl Finding {
 /// Marks an error as the server's, and names the check. An error without this context is a failure
 /// of the test itself.
 #[derive(Debug)]
-pub struct Broken(pub &'static str);
+pub(crate) struct Broken(pub &'static str);
 
 impl std::fmt::Display for Broken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

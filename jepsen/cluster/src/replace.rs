@@ -31,7 +31,7 @@ const LEASE_SECONDS: i64 = 3_600;
 
 /// Replaces all members, beginning with the one at `first`. `mainstayctl` must be beside the
 /// server.
-pub async fn replace(
+pub(crate) async fn replace(
     members: &mut Members,
     recorder: &Recorder,
     server: &Path,

@@ -30,7 +30,7 @@ const INTRODUCTION: &str = "# Real processes under real faults
 
 /// The flags of `jepsen results`.
 #[derive(clap::Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// The directories of the clusters, such as target/jepsen/cluster*.
     #[arg(required = true)]
     clusters: Vec<PathBuf>,
@@ -40,7 +40,7 @@ pub struct Options {
 }
 
 /// Writes the file.
-pub fn run(options: &Options) -> Result<bool> {
+pub(crate) fn run(options: &Options) -> Result<bool> {
     let outcomes =
         options.clusters.iter().map(|it| Outcome::read(it)).collect::<Result<Vec<_>>>()?;
     let old = std::fs::read_to_string(&options.file).unwrap_or_default();
@@ -50,7 +50,7 @@ pub fn run(options: &Options) -> Result<bool> {
 }
 
 /// Returns all tables that have rows.
-pub fn tables(outcomes: &[Outcome]) -> String {
+pub(crate) fn tables(outcomes: &[Outcome]) -> String {
     let mut servers: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for outcome in outcomes.iter().filter(|outcome| outcome.mutant.is_none()) {
         servers.entry((outcome.store, &outcome.server)).or_default().push(outcome);

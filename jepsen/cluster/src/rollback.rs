@@ -13,7 +13,7 @@ use super::members::Members;
 
 /// Saves a backup, restores it with `etcdutl` for each member, and compares the data. `etcd` is the
 /// server's binary, and `etcdutl` must be beside it.
-pub async fn roll_back(members: &mut Members, etcd: &Path, directory: &Path) -> Result<()> {
+pub(crate) async fn roll_back(members: &mut Members, etcd: &Path, directory: &Path) -> Result<()> {
     let tool = etcd.with_file_name("etcdutl");
     ensure!(tool.exists(), "{} is missing, and etcd restores backups with it", tool.display());
     let begun = Instant::now();

@@ -16,7 +16,7 @@ use super::{failover_time, fill, replace, results, rollback};
 
 /// The flags of `jepsen cluster`.
 #[derive(clap::Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// The servers under test. A program whose name begins with etcd is taken for etcd.
     #[arg(long, value_delimiter = ',', default_value = "target/release/mainstay")]
     pub server: Vec<PathBuf>,
@@ -73,7 +73,7 @@ pub struct Options {
 }
 
 /// Runs the test. Returns true if nothing was wrong.
-pub async fn run(options: Options) -> Result<bool> {
+pub(crate) async fn run(options: Options) -> Result<bool> {
     if let Some(number) = options.job {
         return Job::all(&options)[number].run().await.map(|()| true);
     }

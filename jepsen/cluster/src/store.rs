@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 
 /// A kind of server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Store {
+pub(crate) enum Store {
     Mainstay,
     Etcd,
 }
 
 impl Store {
     /// Recognises a store by the beginning of its program's name.
-    pub fn of(binary: &Path) -> Self {
+    pub(crate) fn of(binary: &Path) -> Self {
         let name = binary.file_name().unwrap_or_default().to_string_lossy();
         if name.starts_with("etcd") { Self::Etcd } else { Self::Mainstay }
     }

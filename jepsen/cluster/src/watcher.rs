@@ -17,7 +17,7 @@ use super::client::Recorder;
 
 /// Watches until `until`. If it is connected then, it also waits for the revision of the final put.
 /// `last` holds that revision, or 0 while nobody knows it.
-pub async fn watch(
+pub(crate) async fn watch(
     process: u64,
     endpoints: Vec<Endpoint>,
     recorder: Recorder,
@@ -137,7 +137,7 @@ async fn once(
 ///
 /// The checker demands much more, but only where its replay explains every revision. This check
 /// needs no replay.
-pub fn check(records: &[Record]) -> Vec<Violation> {
+pub(crate) fn check(records: &[Record]) -> Vec<Violation> {
     let written = records.iter().filter_map(|record| match &record.what {
         What::Ok(reply) if reply.changed() => Some(reply.header().revision),
         _ => None,

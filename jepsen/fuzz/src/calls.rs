@@ -65,7 +65,7 @@ mod shape {
 }
 
 /// Returns gRPC calls of clients and peers. Some of them once cost far more than their size.
-pub fn grpc_corpus() -> Vec<Vec<u8>> {
+pub(crate) fn grpc_corpus() -> Vec<Vec<u8>> {
     let methods = methods();
     let call = |method: &str, shape: u8, message: Vec<u8>| {
         let number = methods.iter().position(|(_, known)| *known == method).expect("a method");
@@ -103,7 +103,7 @@ pub fn grpc_corpus() -> Vec<Vec<u8>> {
 }
 
 /// Makes a gRPC call.
-pub fn grpc(input: &[u8]) -> Result<(), String> {
+pub(crate) fn grpc(input: &[u8]) -> Result<(), String> {
     let [method, shape, message @ ..] = input else { return Ok(()) };
     let methods = methods();
     let (service, method) = methods[usize::from(*method) % methods.len()];
@@ -136,7 +136,7 @@ pub fn grpc(input: &[u8]) -> Result<(), String> {
 }
 
 /// Returns requests to the JSON gateway.
-pub fn json_corpus() -> Vec<Vec<u8>> {
+pub(crate) fn json_corpus() -> Vec<Vec<u8>> {
     let blown_up = [
         ("kv/txn", 7, r#"{"compare":[|{},|{}]}"#),
         ("kv/txn", 3, r#"{"success":[|{"request_range":{"key":"aw=="}},|{}]}"#),
@@ -152,7 +152,7 @@ pub fn json_corpus() -> Vec<Vec<u8>> {
 }
 
 /// Posts a body to the JSON gateway. The part between the first two bars is repeated.
-pub fn json(input: &[u8]) -> Result<(), String> {
+pub(crate) fn json(input: &[u8]) -> Result<(), String> {
     let [path, shape, body @ ..] = input else { return Ok(()) };
     let body = match body.splitn(3, |byte| *byte == b'|').collect::<Vec<_>>()[..] {
         [before, part, after] => {

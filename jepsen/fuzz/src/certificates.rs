@@ -54,13 +54,13 @@ fn load(directory: &Path, [certificate, key, authority, revoked]: [&[u8]; 4]) ->
 }
 
 /// Returns the files of a server. The first byte of an input says which file it is.
-pub fn files() -> Vec<Vec<u8>> {
+pub(crate) fn files() -> Vec<Vec<u8>> {
     let files = [(0, ALICE), (1, KEY), (2, AUTHORITY), (2, OLD_AUTHORITY), (3, REVOKED)];
     files.map(|(which, content): (u8, &[u8])| [&[which][..], content].concat()).into()
 }
 
 /// Loads a server with one file changed, and checks a client with it.
-pub fn read_file(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_file(input: &[u8]) -> Result<(), String> {
     thread_local! {
         static DIRECTORY: tempfile::TempDir = tempfile::tempdir().expect("a directory");
     }
@@ -76,7 +76,7 @@ pub fn read_file(input: &[u8]) -> Result<(), String> {
 }
 
 /// Returns the chains of clients. The length of each certificate stands before it, in two bytes.
-pub fn chains() -> Vec<Vec<u8>> {
+pub(crate) fn chains() -> Vec<Vec<u8>> {
     let encode = |chain: &[&[u8]]| {
         let each = chain.iter().flat_map(|pem| {
             let der = der(pem);
@@ -89,7 +89,7 @@ pub fn chains() -> Vec<Vec<u8>> {
 }
 
 /// Checks a chain. No changed certificate may be accepted.
-pub fn read_chain(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_chain(input: &[u8]) -> Result<(), String> {
     static SERVER: LazyLock<ServerTls> = LazyLock::new(|| {
         let directory = tempfile::tempdir().expect("a directory");
         let authorities = [AUTHORITY, OLD_AUTHORITY, P521_AUTHORITY].concat();

@@ -7,7 +7,7 @@ use mainstay_config::{self as config, Config, LogFormat, LogLine, Url};
 
 /// Returns command lines and environments. Each line is an argument, and the lines after an empty
 /// one are variables.
-pub fn flags() -> Vec<Vec<u8>> {
+pub(crate) fn flags() -> Vec<Vec<u8>> {
     let lines = [
         "--name=m1\n--data-dir\n/d\n--listen-client-urls=http://0.0.0.0:2379,https://[::1]:1\n\
          --advertise-client-urls=http://h:2379\n--cert-file=c\n--key-file=k",
@@ -37,7 +37,7 @@ pub fn flags() -> Vec<Vec<u8>> {
 }
 
 /// Reads a command line and an environment.
-pub fn read_flags(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_flags(input: &[u8]) -> Result<(), String> {
     let text = String::from_utf8_lossy(input);
     let (flags, variables) = text.split_once("\n\n").unwrap_or((&text, ""));
     // Such a flag would read files of this machine.
@@ -91,7 +91,7 @@ fn check_log(lines: &[LogLine]) -> Result<(), String> {
 }
 
 /// Returns configuration files.
-pub fn files() -> Vec<Vec<u8>> {
+pub(crate) fn files() -> Vec<Vec<u8>> {
     let texts = [
         "name: m1\ndata-dir: '/d'\nlisten-client-urls: \
          http://127.0.0.1:1,http://127.0.0.1:2\nadvertise-client-urls: http://h:1\n\
@@ -112,7 +112,7 @@ pub fn files() -> Vec<Vec<u8>> {
 }
 
 /// Reads a configuration file.
-pub fn read_file(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_file(input: &[u8]) -> Result<(), String> {
     thread_local! {
         static FILE: tempfile::NamedTempFile = tempfile::NamedTempFile::new().expect("a file");
     }
@@ -126,7 +126,7 @@ pub fn read_file(input: &[u8]) -> Result<(), String> {
 }
 
 /// Returns URLs.
-pub fn urls() -> Vec<Vec<u8>> {
+pub(crate) fn urls() -> Vec<Vec<u8>> {
     let texts = [
         "http://localhost:2379",
         "https://u:p@[fe80::1%25eth0]:1?q=1#f",
@@ -141,7 +141,7 @@ pub fn urls() -> Vec<Vec<u8>> {
 
 /// Reads a URL. Its string form must lead to the same URL, because the membership stores URLs as
 /// strings.
-pub fn read_url(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_url(input: &[u8]) -> Result<(), String> {
     let Ok(url) = Url::parse(&String::from_utf8_lossy(input)) else { return Ok(()) };
     let again = Url::parse(url.as_str())
         .map_err(|error| format!("it rejects its own string {:?}: {error}", url.as_str()))?;

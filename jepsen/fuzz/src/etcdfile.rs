@@ -29,17 +29,17 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// Returns inputs, which are only seeds.
-pub fn corpus() -> Vec<Vec<u8>> {
+pub(crate) fn corpus() -> Vec<Vec<u8>> {
     (0..16u64).map(|seed| seed.to_le_bytes().to_vec()).collect()
 }
 
 /// Damages a database or a backup and reads it. The input decides about the damage.
-pub fn read_database(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_database(input: &[u8]) -> Result<(), String> {
     database(&mut random(input)).map(drop)
 }
 
 /// Damages a log and reads it. The input decides about the damage.
-pub fn read_log(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_log(input: &[u8]) -> Result<(), String> {
     log(&mut random(input)).map(drop)
 }
 

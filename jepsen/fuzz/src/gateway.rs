@@ -14,7 +14,7 @@ const TEXT_BYTES_MAX: usize = 4 << 20;
 static TRANSLATOR: LazyLock<Translator> = LazyLock::new(|| Translator::new(TEXT_BYTES_MAX));
 
 /// Returns a body for most paths.
-pub fn corpus() -> Vec<Vec<u8>> {
+pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let bodies = [
         (
             "kv/put",
@@ -55,19 +55,19 @@ pub fn corpus() -> Vec<Vec<u8>> {
 }
 
 /// Returns the byte that stands for a path.
-pub fn number(path: &str) -> u8 {
+pub(crate) fn number(path: &str) -> u8 {
     let place = TRANSLATOR.paths().position(|known| known == path).expect("a path");
     u8::try_from(place).expect("few paths")
 }
 
 /// Returns the path that a byte stands for.
-pub fn path(number: u8) -> &'static str {
+pub(crate) fn path(number: u8) -> &'static str {
     let paths: Vec<&str> = TRANSLATOR.paths().collect();
     paths[usize::from(number) % paths.len()]
 }
 
 /// Reads a body.
-pub fn read(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read(input: &[u8]) -> Result<(), String> {
     let [path, piece, body @ ..] = input else { return Ok(()) };
     let path = self::path(*path);
     let length = if *piece == 0 { body.len().max(1) } else { usize::from(*piece) };

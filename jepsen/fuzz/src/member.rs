@@ -31,7 +31,7 @@ const READ_MAX: usize = 1 << 20;
 
 /// A port of the member.
 #[derive(Clone, Copy)]
-pub enum Port {
+pub(crate) enum Port {
     Client,
     Peer,
     Metrics,
@@ -40,7 +40,7 @@ pub enum Port {
 static MEMBER: Mutex<Option<Member>> = Mutex::new(None);
 
 /// Sends bytes on a new connection. The error says what is wrong with the member.
-pub fn send(port: Port, bytes: &[u8]) -> Result<(), String> {
+pub(crate) fn send(port: Port, bytes: &[u8]) -> Result<(), String> {
     let mut slot = MEMBER.lock().unwrap_or_else(PoisonError::into_inner);
     let mut verdict = Ok(());
     // The cost may come from what earlier inputs have stored. So an input fails only if it also
@@ -58,7 +58,7 @@ pub fn send(port: Port, bytes: &[u8]) -> Result<(), String> {
 }
 
 /// Returns the id of the member's cluster. It is the same for each new member.
-pub fn cluster_id() -> u64 {
+pub(crate) fn cluster_id() -> u64 {
     MEMBER
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
@@ -68,7 +68,7 @@ pub fn cluster_id() -> u64 {
 
 /// Ends the member, if one runs.
 #[cfg(not(feature = "libfuzzer"))]
-pub fn stop() {
+pub(crate) fn stop() {
     MEMBER.lock().unwrap_or_else(PoisonError::into_inner).take().into_iter().for_each(Member::stop);
 }
 

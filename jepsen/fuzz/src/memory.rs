@@ -22,28 +22,28 @@ static PROCESS_MOST: AtomicIsize = AtomicIsize::new(0);
 static PROCESS_ALLOCATIONS: AtomicUsize = AtomicUsize::new(0);
 
 /// Starts to count this thread's memory.
-pub fn begin() {
+pub(crate) fn begin() {
     BYTES.set((0, 0));
 }
 
 /// Returns the most bytes that this thread held at one time since [`begin`].
-pub fn peak() -> usize {
+pub(crate) fn peak() -> usize {
     usize::try_from(BYTES.get().1).unwrap_or(0)
 }
 
 /// Starts to count the memory of all threads.
-pub fn begin_process() {
+pub(crate) fn begin_process() {
     PROCESS_HELD.store(0, Relaxed);
     PROCESS_MOST.store(0, Relaxed);
 }
 
 /// Returns the most bytes that all threads held at one time since [`begin_process`].
-pub fn process_peak() -> usize {
+pub(crate) fn process_peak() -> usize {
     usize::try_from(PROCESS_MOST.load(Relaxed)).unwrap_or(0)
 }
 
 /// Returns how often the other threads have allocated.
-pub fn allocations_of_others() -> usize {
+pub(crate) fn allocations_of_others() -> usize {
     PROCESS_ALLOCATIONS.load(Relaxed) - ALLOCATIONS.get()
 }
 

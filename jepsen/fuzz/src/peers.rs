@@ -22,7 +22,7 @@ fn envelope(kind: Kind) -> wire::RaftEnvelope {
 }
 
 /// Returns one message of most kinds.
-pub fn messages() -> Vec<Vec<u8>> {
+pub(crate) fn messages() -> Vec<Vec<u8>> {
     let change = raftpb::ConfChange {
         r#type: Some(0),
         node_id: Some(4),
@@ -69,7 +69,7 @@ pub fn messages() -> Vec<Vec<u8>> {
 }
 
 /// Reads a message.
-pub fn read_message(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_message(input: &[u8]) -> Result<(), String> {
     let Ok(read) = wire::RaftEnvelope::decode(input) else { return Ok(()) };
     let Ok(message) = messages::decode(read) else { return Ok(()) };
     let again = wire::RaftEnvelope::decode(&messages::encode(&message).encode_to_vec()[..]);
@@ -80,7 +80,7 @@ pub fn read_message(input: &[u8]) -> Result<(), String> {
 }
 
 /// Returns one part of each kind.
-pub fn parts() -> Vec<Vec<u8>> {
+pub(crate) fn parts() -> Vec<Vec<u8>> {
     let message = wire::InstallSnapshot { position: position(8, 2), conf_state: conf_state() };
     let header = wire::SnapshotHeader {
         cluster_id: 5,
@@ -104,7 +104,7 @@ pub fn parts() -> Vec<Vec<u8>> {
 }
 
 /// Reads a part of a snapshot.
-pub fn read_part(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_part(input: &[u8]) -> Result<(), String> {
     let Ok(read) = wire::SnapshotChunk::decode(input) else { return Ok(()) };
     let Ok((part, envelope)) = chunks::decode_chunk(read) else { return Ok(()) };
     // Only a header contains a message. The others need any message here.

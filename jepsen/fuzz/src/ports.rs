@@ -10,22 +10,22 @@ use prost::Message;
 use crate::member::{self, Port};
 
 /// Sends an input to the port for clients.
-pub fn read_as_client(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_as_client(input: &[u8]) -> Result<(), String> {
     member::send(Port::Client, input)
 }
 
 /// Sends an input to the port for peers.
-pub fn read_as_peer(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_as_peer(input: &[u8]) -> Result<(), String> {
     member::send(Port::Peer, input)
 }
 
 /// Sends an input to the port for metrics.
-pub fn read_as_scraper(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_as_scraper(input: &[u8]) -> Result<(), String> {
     member::send(Port::Metrics, input)
 }
 
 /// Returns a request of HTTP/1.
-pub fn http1(head: &str, headers: &str, body: &[u8]) -> Vec<u8> {
+pub(crate) fn http1(head: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     let head =
         format!("{head} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {}\r\n\r\n", body.len());
     [head.as_bytes(), body].concat()
@@ -43,7 +43,7 @@ fn websocket(text: &str) -> Vec<u8> {
 }
 
 /// Returns the beginning of an HTTP/2 connection, with windows of 1 MB for responses.
-pub fn preface() -> Vec<u8> {
+pub(crate) fn preface() -> Vec<u8> {
     let mut bytes = frame::PREFACE.to_vec();
     frame::write(&mut bytes, frame::SETTINGS, 0, 0, &[0, 4, 0, 16, 0, 0]);
     frame::write(&mut bytes, frame::WINDOW_UPDATE, 0, 0, &[0, 16, 0, 0]);
@@ -97,7 +97,7 @@ fn repeated_headers() -> Vec<u8> {
 }
 
 /// Returns the connections of clients.
-pub fn for_clients() -> Vec<Vec<u8>> {
+pub(crate) fn for_clients() -> Vec<Vec<u8>> {
     let create = pb::WatchCreateRequest {
         key: "k".into(),
         range_end: "l".into(),
@@ -153,14 +153,14 @@ pub fn for_clients() -> Vec<Vec<u8>> {
 }
 
 /// Returns the connections of scrapers and probes.
-pub fn for_scrapers() -> Vec<Vec<u8>> {
+pub(crate) fn for_scrapers() -> Vec<Vec<u8>> {
     let get = |path: &str| http1(&format!("GET {path}"), "", b"");
     vec![get("/metrics"), get("/health"), get("/readyz?verbose").repeat(20), repeated_headers()]
 }
 
 /// Returns the connections of peers. They know the cluster's id, because the member tells it to
 /// everybody.
-pub fn for_peers() -> Vec<Vec<u8>> {
+pub(crate) fn for_peers() -> Vec<Vec<u8>> {
     let cluster_id = member::cluster_id();
     let hello = wire::PeerHello {
         cluster_id,

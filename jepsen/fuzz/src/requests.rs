@@ -62,7 +62,7 @@ fn txn() -> pb::TxnRequest {
 }
 
 /// Returns requests. The first byte of an input says which kind it is.
-pub fn corpus() -> Vec<Vec<u8>> {
+pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let requests = [
         put("a").encode_to_vec(),
         range("a").encode_to_vec(),
@@ -73,7 +73,7 @@ pub fn corpus() -> Vec<Vec<u8>> {
 }
 
 /// Converts a request into a command, and reads the command back from its stored form.
-pub fn read(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read(input: &[u8]) -> Result<(), String> {
     let Some((kind, request)) = input.split_first() else { return Ok(()) };
     let op = match kind % 4 {
         0 => pb::PutRequest::decode(request).ok().and_then(|it| convert::put(it).ok()).map(Op::Put),
@@ -107,7 +107,7 @@ fn survives(command: &Command) -> Result<(), String> {
 }
 
 /// Returns entries of the log, as clients and members cause them.
-pub fn entries() -> Vec<Vec<u8>> {
+pub(crate) fn entries() -> Vec<Vec<u8>> {
     let request = |kind: fn(&mut pb::InternalRaftRequest)| {
         let header = pb::RequestHeader {
             id: 9,
@@ -145,6 +145,6 @@ pub fn entries() -> Vec<Vec<u8>> {
 }
 
 /// Reads an entry. Other members send them, and disks return them.
-pub fn read_entry(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_entry(input: &[u8]) -> Result<(), String> {
     Command::decode(&Bytes::copy_from_slice(input)).map_or(Ok(()), |command| survives(&command))
 }

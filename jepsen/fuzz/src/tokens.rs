@@ -21,7 +21,7 @@ const NOW: Duration = Duration::from_secs(1_800_000_000);
 const TTL: Duration = Duration::from_secs(300);
 
 /// The parts of the production runtime that TLS needs.
-pub static PLATFORM: LazyLock<Platform> = LazyLock::new(|| {
+pub(crate) static PLATFORM: LazyLock<Platform> = LazyLock::new(|| {
     let platform =
         Tokio::start(Settings::default(), |runtime| async move { Platform::of(&runtime) });
     platform.expect("the system starts a runtime")
@@ -49,13 +49,13 @@ static VALID: LazyLock<BTreeMap<String, Identity>> = LazyLock::new(|| {
 });
 
 /// Returns valid tokens of all kinds.
-pub fn corpus() -> Vec<Vec<u8>> {
+pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let simple = ["abcdefghijklmnop.17", "x.18446744073709551615"].map(str::to_owned);
     VALID.keys().cloned().chain(simple).map(String::into_bytes).collect()
 }
 
 /// Reads a token. No changed token may be accepted.
-pub fn read(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read(input: &[u8]) -> Result<(), String> {
     if let Some(index) = token_index(input) {
         let digits = String::from_utf8_lossy(input).rsplit('.').next().map(str::parse::<u64>);
         if digits != Some(Ok(index.get())) {
@@ -77,12 +77,12 @@ pub fn read(input: &[u8]) -> Result<(), String> {
 }
 
 /// Returns the files of keys.
-pub fn keys() -> Vec<Vec<u8>> {
+pub(crate) fn keys() -> Vec<Vec<u8>> {
     [RSA, RSA_PUBLIC, P521, P521_PUBLIC, P256, P256_PUBLIC].map(<[u8]>::to_vec).into()
 }
 
 /// Reads a key. If it is accepted, it must sign tokens that it accepts itself.
-pub fn read_key(input: &[u8]) -> Result<(), String> {
+pub(crate) fn read_key(input: &[u8]) -> Result<(), String> {
     let who = Identity { user: "root".to_owned(), revision: 3 };
     for method in ["HS384", "RS256", "PS512", "ES256", "ES384", "ES512", "EdDSA"] {
         // Without a private key, nothing is signed, but reading the key must end well.

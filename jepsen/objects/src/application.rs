@@ -9,7 +9,7 @@ use crate::{Kind, Write};
 
 /// The stages of a pod's life. Each one begins with a write to the pod.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
+pub(crate) enum Stage {
     Created,
     Scheduled,
     Starting,
@@ -22,7 +22,7 @@ pub enum Stage {
 
 /// The reason of an event.
 #[derive(Clone, Copy, Debug)]
-pub enum Reason {
+pub(crate) enum Reason {
     ScalingReplicaSet,
     SuccessfulCreate,
     SuccessfulDelete,
@@ -33,7 +33,7 @@ pub enum Reason {
 }
 
 /// The kinds of which an application has one object.
-pub const SINGLES: [Kind; 4] =
+pub(crate) const SINGLES: [Kind; 4] =
     [Kind::Deployment, Kind::ReplicaSet, Kind::EndpointSlice, Kind::Endpoints];
 
 struct Pod {
@@ -47,7 +47,7 @@ struct Pod {
 }
 
 /// The state of an application. A new pod takes the place of a deleted one in `pods`.
-pub struct Application {
+pub(crate) struct Application {
     dice: Dice,
     name: String,
     namespace: String,
@@ -65,7 +65,7 @@ pub struct Application {
 
 impl Application {
     /// Makes an application without pods. Two in five have a proxy, which is the same everywhere.
-    pub fn new(seed: Dice, number: u64, now: Time) -> Self {
+    pub(crate) fn new(seed: Dice, number: u64, now: Time) -> Self {
         let (mut dice, name, namespace, image) = Self::identity(seed, number);
         let mut containers = vec![Container::new(&name, image, 8_080, &mut dice)];
         if dice.below(5) < 2 {
@@ -101,7 +101,7 @@ impl Application {
     }
 
     /// Returns the image of an application, which need not exist.
-    pub fn image(seed: Dice, number: u64) -> Image {
+    pub(crate) fn image(seed: Dice, number: u64) -> Image {
         Self::identity(seed, number).3
     }
 
@@ -114,7 +114,7 @@ impl Application {
     }
 
     /// Puts a new pod at this place, or adds it if the place is the next free one.
-    pub fn create_pod(&mut self, place: usize, node: Node, now: Time) {
+    pub(crate) fn create_pod(&mut self, place: usize, node: Node, now: Time) {
         self.serial += 1;
         let mut dice = self.dice.fork(self.serial);
         let name = format!("{}-{}-{}", self.name, self.hash, suffix(self.serial));
@@ -134,7 +134,7 @@ impl Application {
     }
 
     /// Moves a pod to this stage.
-    pub fn pod(&mut self, place: usize, stage: Stage, now: Time) -> Write {
+    pub(crate) fn pod(&mut self, place: usize, stage: Stage, now: Time) -> Write {
         let pod = &mut self.pods[place];
         (pod.stage, pod.times[stage as usize]) = (stage, now);
         let Pod { meta, dice, node, address, times, .. } = &self.pods[place];
@@ -229,7 +229,7 @@ impl Application {
     }
 
     /// Returns an event about a pod, or about an owner that acts on it.
-    pub fn event(&mut self, place: usize, reason: Reason, now: Time) -> Write {
+    pub(crate) fn event(&mut self, place: usize, reason: Reason, now: Time) -> Write {
         let Pod { meta: pod, node, .. } = &self.pods[place];
         let [(deployment, _), (set, _), ..] = &self.singles;
         let (name, node, count) = (&self.name, node.name(), self.pods.len());
@@ -306,7 +306,7 @@ impl Application {
 
     /// Returns the next version of one of the [`SINGLES`], which describes the pods as they are
     /// now.
-    pub fn update(&mut self, kind: Kind, now: Time) -> Write {
+    pub(crate) fn update(&mut self, kind: Kind, now: Time) -> Write {
         let place =
             SINGLES.iter().position(|it| *it == kind).expect("an application has one of this kind");
         self.singles[place].1 += 1;

@@ -3,39 +3,39 @@
 
 /// A stream of random numbers.
 #[derive(Clone, Copy)]
-pub struct Dice(pub u64);
+pub(crate) struct Dice(pub u64);
 
 impl Dice {
     /// Returns an independent stream. The same arguments give the same one.
-    pub fn fork(mut self, number: u64) -> Self {
+    pub(crate) fn fork(mut self, number: u64) -> Self {
         Self(Self(self.roll() ^ number).roll())
     }
 
-    pub fn roll(&mut self) -> u64 {
+    pub(crate) fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^ mixed >> 31
     }
 
-    pub fn below(&mut self, end: usize) -> usize {
+    pub(crate) fn below(&mut self, end: usize) -> usize {
         (self.roll() % end as u64) as usize
     }
 
-    pub fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+    pub(crate) fn pick<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.below(items.len())]
     }
 
-    pub fn hex(&mut self, digits: usize) -> String {
+    pub(crate) fn hex(&mut self, digits: usize) -> String {
         (0..digits).map(|_| char::from(self.pick(b"0123456789abcdef"))).collect()
     }
 
-    pub fn uid(&mut self) -> String {
+    pub(crate) fn uid(&mut self) -> String {
         let [a, b, c, d, e] = [8, 4, 3, 3, 12].map(|digits| self.hex(digits));
         format!("{a}-{b}-4{c}-{}{d}-{e}", self.pick(&['8', '9', 'a', 'b']))
     }
 
-    pub fn word(&mut self) -> &'static str {
+    pub(crate) fn word(&mut self) -> &'static str {
         let place = self.below(48);
         WORDS.split(' ').nth(place).expect("there are enough words")
     }
@@ -48,7 +48,7 @@ const WORDS: &str = "account audit basket billing cache catalog checkout config 
                      token trace user video";
 
 /// Returns five letters, as Kubernetes appends to a name. They repeat only after 27⁵ numbers.
-pub fn suffix(number: u64) -> String {
+pub(crate) fn suffix(number: u64) -> String {
     let mixed = number % 27_u64.pow(5) * 7_919_993;
     let letter = |place| b"bcdfghjklmnpqrstvwxz2456789"[(mixed / 27_u64.pow(place) % 27) as usize];
     (0..5).map(letter).map(char::from).collect()

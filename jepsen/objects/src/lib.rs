@@ -89,6 +89,7 @@ const START: [Step; 17] = [
 
 /// The kinds of objects, under their names in Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "Kubernetes documents them")]
 pub enum Kind {
     Lease,
     Node,

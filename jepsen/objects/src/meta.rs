@@ -6,22 +6,22 @@ use std::fmt;
 use crate::{Kind, Write, notation};
 
 /// The manager of most fields.
-pub const CONTROLLERS: &str = "kube-controller-manager";
+pub(crate) const CONTROLLERS: &str = "kube-controller-manager";
 
 /// Nanoseconds since 1970. It is displayed as a message with whole seconds.
 #[derive(Clone, Copy)]
-pub struct Time(pub u64);
+pub(crate) struct Time(pub u64);
 
 impl Time {
     /// The first of January, 2026.
-    pub const START: Self = Self(1_767_225_600_000_000_000);
+    pub(crate) const START: Self = Self(1_767_225_600_000_000_000);
 
-    pub fn with_micros(self) -> String {
+    pub(crate) fn with_micros(self) -> String {
         format!("(1={} 2={})", self.0 / 1_000_000_000, self.0 / 1_000 % 1_000_000 * 1_000)
     }
 
     /// Formats it as in RFC 3339, but every month is January.
-    pub fn text(self) -> String {
+    pub(crate) fn text(self) -> String {
         let seconds = (self.0 - Self::START.0) / 1_000_000_000;
         let (day, hour, minute) =
             (seconds / 86_400 % 31 + 1, seconds / 3_600 % 24, seconds / 60 % 60);
@@ -36,7 +36,7 @@ impl fmt::Display for Time {
 }
 
 /// The metadata that an object keeps for life.
-pub struct Meta {
+pub(crate) struct Meta {
     pub kind: Kind,
     pub namespace: String,
     pub name: String,
@@ -47,7 +47,7 @@ pub struct Meta {
 impl Meta {
     /// Returns a version of the object. `metadata` has the further fields of `ObjectMeta`, and
     /// `body` those of the object.
-    pub fn put(&self, generation: u64, metadata: &str, body: &str) -> Write {
+    pub(crate) fn put(&self, generation: u64, metadata: &str, body: &str) -> Write {
         let Self { kind, namespace, name, uid, created } = self;
         let api = kind.api_version();
         let is_generated = matches!(kind, Kind::Pod | Kind::EndpointSlice);
@@ -63,14 +63,20 @@ impl Meta {
         Write { value: Some(value), ..self.delete() }
     }
 
-    pub fn delete(&self) -> Write {
+    pub(crate) fn delete(&self) -> Write {
         let slash = if self.namespace.is_empty() { "" } else { "/" };
         let key = [self.kind.prefix(), &self.namespace, slash, &self.name].concat();
         Write { kind: self.kind, key, value: None }
     }
 
     /// Returns an entry of `managedFields`.
-    pub fn managed(&self, manager: &str, time: Time, subresource: &str, fields: &str) -> String {
+    pub(crate) fn managed(
+        &self,
+        manager: &str,
+        time: Time,
+        subresource: &str,
+        fields: &str,
+    ) -> String {
         let (api, operation) = match manager {
             "helm" => (self.kind.api_version(), "Apply"),
             "kube-scheduler" => ("events.k8s.io/v1", "Update"),
@@ -83,26 +89,26 @@ impl Meta {
     }
 
     /// Returns an entry of `ownerReferences` for a dependent of this object.
-    pub fn owner(&self) -> String {
+    pub(crate) fn owner(&self) -> String {
         let Self { kind, name, uid, .. } = self;
         let controls = if *kind == Kind::Node { "" } else { "6=1 7=1" };
         format!("13(1'{kind:?}' 3'{name}' 4'{uid}' 5'{}' {controls})", kind.api_version())
     }
 
     /// Returns the first fields of an `ObjectReference`.
-    pub fn reference(&self) -> String {
+    pub(crate) fn reference(&self) -> String {
         let Self { kind, namespace, name, uid, .. } = self;
         format!("1'{kind:?}' 2'{namespace}' 3'{name}' 4'{uid}'")
     }
 }
 
 /// Returns the entries of a map in this field, and their names for `managedFields`.
-pub fn map(field: u8, entries: &[(&str, &str)]) -> (String, String) {
+pub(crate) fn map(field: u8, entries: &[(&str, &str)]) -> (String, String) {
     let text = entries.iter().map(|(key, value)| format!("{field}(1'{key}' 2'{value}')"));
     (text.collect(), entries.iter().flat_map(|(key, _)| [key, " "]).collect())
 }
 
 /// Returns the status of a condition.
-pub fn truth(is_true: bool) -> &'static str {
+pub(crate) fn truth(is_true: bool) -> &'static str {
     if is_true { "True" } else { "False" }
 }

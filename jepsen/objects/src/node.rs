@@ -7,18 +7,18 @@ use crate::{Kind, Write};
 
 /// The number of a node, from which everything else about it follows.
 #[derive(Clone, Copy)]
-pub struct Node(pub u64);
+pub(crate) struct Node(pub u64);
 
 impl Node {
-    pub fn address(self) -> String {
+    pub(crate) fn address(self) -> String {
         format!("10.{}.{}.{}", self.0 / 64_000 + 1, self.0 / 250 % 256, self.0 % 250 + 2)
     }
 
-    pub fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         format!("ip-{}.west-1.compute.internal", self.address().replace('.', "-"))
     }
 
-    pub fn zone(self) -> &'static str {
+    pub(crate) fn zone(self) -> &'static str {
         ["west-1a", "west-1b", "west-1c"][(self.0 % 3) as usize]
     }
 
@@ -28,7 +28,7 @@ impl Node {
         Meta { kind, namespace, name: self.name(), uid, created: Time::START }
     }
 
-    pub fn lease(self, seed: Dice, now: Time) -> Write {
+    pub(crate) fn lease(self, seed: Dice, now: Time) -> Write {
         let (lease, node) = (self.meta(Kind::Lease, seed), self.meta(Kind::Node, seed));
         let fields = format!(
             "metadata(ownerReferences(. uid={})) spec(holderIdentity leaseDurationSeconds \
@@ -40,7 +40,7 @@ impl Node {
     }
 
     /// Returns the node with a new heartbeat. It has 30 of these images.
-    pub fn status(self, seed: Dice, images: &[Image], now: Time) -> Write {
+    pub(crate) fn status(self, seed: Dice, images: &[Image], now: Time) -> Write {
         let node = self.meta(Kind::Node, seed);
         let mut dice = seed.fork(Kind::Node as u64).fork(self.0).fork(0);
         let (name, address, zone, created) =

@@ -7,7 +7,7 @@
 //! panic.
 
 /// Appends the encoded message to `output`.
-pub fn encode(mut text: &str, output: &mut Vec<u8>) {
+pub(crate) fn encode(mut text: &str, output: &mut Vec<u8>) {
     // The starts of the fields whose length is not known yet.
     let mut open = Vec::new();
     loop {

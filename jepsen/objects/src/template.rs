@@ -7,14 +7,14 @@ use crate::dice::Dice;
 use crate::meta::Time;
 
 /// A container image.
-pub struct Image {
+pub(crate) struct Image {
     pub tag: String,
     pub digest: String,
     pub bytes: usize,
 }
 
 impl Image {
-    pub fn new(path: &str, dice: &mut Dice) -> Self {
+    pub(crate) fn new(path: &str, dice: &mut Dice) -> Self {
         Self {
             tag: format!("registry.example.com/{path}:1.{}.{}", dice.below(40), dice.below(9)),
             digest: format!("registry.example.com/{path}@sha256:{}", dice.hex(64)),
@@ -24,7 +24,7 @@ impl Image {
 }
 
 /// A container with random arguments and a random environment.
-pub struct Container {
+pub(crate) struct Container {
     pub name: String,
     pub image: Image,
     cpu: usize,
@@ -39,7 +39,7 @@ const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUMES: [&str; 3] = ["config", "tls", "tmp"];
 
 impl Container {
-    pub fn new(name: &str, image: Image, port: usize, dice: &mut Dice) -> Self {
+    pub(crate) fn new(name: &str, image: Image, port: usize, dice: &mut Dice) -> Self {
         let mut env = BTreeMap::new();
         for _ in 0..4 + dice.below(21) {
             let [first, second, host, part, space] = [(); 5].map(|()| dice.word());
@@ -117,7 +117,12 @@ impl Container {
     }
 
     /// Returns its entry in `containerStatuses`. A running container has an ID and a start time.
-    pub fn status(&self, token: &str, running: Option<(String, Time)>, is_ready: bool) -> String {
+    pub(crate) fn status(
+        &self,
+        token: &str,
+        running: Option<(String, Time)>,
+        is_ready: bool,
+    ) -> String {
         let (Self { name, image: Image { tag, digest, .. }, cpu, .. }, ready) =
             (self, u8::from(is_ready));
         let state = match running {
@@ -138,7 +143,7 @@ fn resources(cpu: usize) -> String {
 }
 
 /// The containers of a pod, and the managed fields of its `PodSpec`.
-pub struct Template {
+pub(crate) struct Template {
     pub containers: Vec<Container>,
     /// The fields that a controller manages.
     pub fields: String,
@@ -147,7 +152,7 @@ pub struct Template {
 }
 
 impl Template {
-    pub fn new(containers: Vec<Container>) -> Self {
+    pub(crate) fn new(containers: Vec<Container>) -> Self {
         let mut fields: Vec<_> = containers.iter().map(|it| it.fields.as_str()).collect();
         fields.sort_unstable();
         let fields = format!(
@@ -170,7 +175,7 @@ impl Template {
     }
 
     /// Returns the `PodSpec`. A pod also has the name of its token's volume and that of its node.
-    pub fn spec(&self, pod: Option<(&str, &str)>) -> String {
+    pub(crate) fn spec(&self, pod: Option<(&str, &str)>) -> String {
         let [volume, mount, place, defaults] = match pod {
             None => ["", "", "8'' 9'' 10''", "24''"].map(String::from),
             Some((token, node)) => [

@@ -8,7 +8,7 @@ use sim::crash_matrix::{self, ALL, Effort, IMPORT, Row};
 
 /// The options of `sim crash-matrix`.
 #[derive(Args)]
-pub struct CrashMatrix {
+pub(crate) struct CrashMatrix {
     /// Only these operations, by name.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -34,7 +34,7 @@ pub struct CrashMatrix {
 
 /// The options of the hidden command that starts on flipped bits.
 #[derive(Args)]
-pub struct FlipProbe {
+pub(crate) struct FlipProbe {
     #[arg(long)]
     template: PathBuf,
     #[arg(long)]
@@ -46,7 +46,7 @@ pub struct FlipProbe {
 }
 
 /// Fills the matrix and prints it. Returns whether all promises were kept.
-pub fn run(args: &CrashMatrix) -> bool {
+pub(crate) fn run(args: &CrashMatrix) -> bool {
     let names: Vec<&str> = ALL.iter().map(|operation| operation.name).chain([IMPORT]).collect();
     if let Some(name) = args.only.iter().find(|name| !names.contains(&name.as_str())) {
         println!("there is no operation {name:?}; choose from: {}", names.join(", "));
@@ -146,7 +146,7 @@ fn flips(step: u64) -> bool {
 }
 
 /// Starts on flipped bits. The process may crash before the end.
-pub fn probe(args: &FlipProbe) -> bool {
+pub(crate) fn probe(args: &FlipProbe) -> bool {
     bit_rot::probe(&args.template, &args.file, args.from, args.step);
     true
 }

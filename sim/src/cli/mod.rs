@@ -178,7 +178,7 @@ struct Report {
 }
 
 /// Runs the command.
-pub fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     let cli = Cli::parse();
     let held = match cli.command {
         What::Run(args) => run_one(&args),

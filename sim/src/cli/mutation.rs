@@ -12,7 +12,7 @@ use sim::raft_sim::Interrupt;
 
 /// What to test.
 #[derive(Args)]
-pub struct Mutation {
+pub(crate) struct Mutation {
     /// Only these mutants, by id, in this order.
     #[arg(long, value_delimiter = ',')]
     mutant: Vec<String>,
@@ -40,7 +40,7 @@ pub struct Mutation {
 }
 
 /// Tests the mutants, and prints the table.
-pub fn run(args: &Mutation) -> ExitCode {
+pub(crate) fn run(args: &Mutation) -> ExitCode {
     if !sim::switch::HAS_MUTANTS {
         eprintln!("this program has no mutants; scripts/mutation builds one that has, and runs it");
         return ExitCode::FAILURE;

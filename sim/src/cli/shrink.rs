@@ -10,7 +10,7 @@ use sim::run::shrink::{self, Cuts};
 
 /// What to leave out of a seed.
 #[derive(Args, Default)]
-pub struct Less {
+pub(crate) struct Less {
     /// Only deal these kinds of faults (names as `sim faults` prints them, or `none`), and wait
     /// instead of dealing others.
     #[arg(long, value_delimiter = ',', value_name = "FAULTS")]
@@ -51,7 +51,7 @@ pub struct Less {
 
 /// Which seed to make small.
 #[derive(Args)]
-pub struct Shrink {
+pub(crate) struct Shrink {
     /// The seed; it must fail.
     #[arg(long)]
     seed: u64,
@@ -88,7 +88,7 @@ fn named<T: Copy + ToString>(names: &[String], all: &[T]) -> Result<Vec<T>, Stri
 
 impl Less {
     /// Reads the options.
-    pub fn cuts(&self) -> Result<Cuts, String> {
+    pub(crate) fn cuts(&self) -> Result<Cuts, String> {
         let numbers = |names: &Vec<String>| {
             let names = names.iter().filter(|name| *name != "none");
             names.map(|n| n.parse().map_err(|_| format!("{n:?} is not a number"))).collect()
@@ -112,7 +112,7 @@ impl Less {
 }
 
 /// Makes a failing seed small, and prints the result.
-pub fn run(args: &Shrink) -> bool {
+pub(crate) fn run(args: &Shrink) -> bool {
     // A panic in a run is its verdict, so the hundreds of panics are not printed.
     std::panic::set_hook(Box::new(|_| {}));
     let options = Options { mutants: args.mutant.clone(), ..Options::default() };

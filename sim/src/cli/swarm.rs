@@ -13,7 +13,7 @@ use sim::run::{self, Report};
 
 /// The options of `sim swarm`.
 #[derive(Args)]
-pub struct Swarm {
+pub(crate) struct Swarm {
     /// Run for this many seconds. Raft seeds get a tenth of the time, and whole-server seeds the
     /// rest.
     #[arg(long, conflicts_with_all = ["seeds", "raft_seeds"])]
@@ -245,7 +245,7 @@ fn default_from() -> u64 {
 }
 
 /// Runs a campaign, and returns whether all seeds held.
-pub fn run(args: &Swarm) -> bool {
+pub(crate) fn run(args: &Swarm) -> bool {
     let from = args.from.unwrap_or_else(default_from);
     let mut campaign = Campaign::new(from, args.keep_going);
     (campaign.mtls_only, campaign.limits_only) = (args.mtls, args.limits);
@@ -344,7 +344,7 @@ fn share(part: u64, whole: u64) -> f64 {
 
 /// Runs seeds, and prints how often they passed and took each rare code path. Fails if one was
 /// never taken.
-pub fn buggify(from: u64, seeds: u64) -> bool {
+pub(crate) fn buggify(from: u64, seeds: u64) -> bool {
     let campaign = Campaign::new(from, true);
     supervise(&campaign, 2, seeds, 0, None);
     let sums = campaign.sums.lock().expect("nobody panics while counting");
@@ -389,7 +389,7 @@ fn campaign_end(campaign: &Campaign, sums: &Sums) -> String {
 
 /// Runs seeds, and prints how often each fault took effect and how much work the cluster did
 /// meanwhile.
-pub fn faults(from: u64, seeds: u64) -> bool {
+pub(crate) fn faults(from: u64, seeds: u64) -> bool {
     let campaign = Campaign::new(from, true);
     supervise(&campaign, 2, seeds, 0, None);
     let sums = campaign.sums.lock().expect("nobody panics while counting");
@@ -399,7 +399,7 @@ pub fn faults(from: u64, seeds: u64) -> bool {
 }
 
 /// Runs seeds of both levels once, and prints all statistics.
-pub fn report(from: u64, seeds: u64, raft_seeds: u64) -> bool {
+pub(crate) fn report(from: u64, seeds: u64, raft_seeds: u64) -> bool {
     let campaign = Campaign::new(from, true);
     supervise(&campaign, 2, seeds, raft_seeds, None);
     println!("\n{}\n", campaign.line(None));

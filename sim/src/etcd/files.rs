@@ -33,7 +33,7 @@ struct Metadata {
 }
 
 /// Writes all files of a member into its data directory.
-pub fn write(cluster: &Cluster, member: &Stopped, data_dir: &Path) -> io::Result<()> {
+pub(crate) fn write(cluster: &Cluster, member: &Stopped, data_dir: &Path) -> io::Result<()> {
     let (wal, snap) = (data_dir.join("member/wal"), data_dir.join("member/snap"));
     for dir in [&wal, &snap] {
         if dir.exists() {

@@ -33,7 +33,7 @@ impl Entry {
 /// The term, vote and commit index that etcd stores beside its entries. The vote is 0 if there is
 /// none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Hard {
+pub(crate) struct Hard {
     /// The latest term.
     pub term: u64,
     /// The candidate that got the member's vote in that term.
@@ -44,7 +44,7 @@ pub struct Hard {
 
 /// A record of the write-ahead log, in the order of writing.
 #[derive(Clone, Debug)]
-pub enum Record {
+pub(crate) enum Record {
     /// An entry with its index.
     Entry(u64, Entry),
     /// The term, the vote and the commit index.
@@ -57,7 +57,7 @@ pub enum Record {
 
 /// A member of the group.
 #[derive(Clone, Debug)]
-pub struct Peer {
+pub(crate) struct Peer {
     /// Its id.
     pub id: u64,
     /// Its entries, from index 1.
@@ -70,12 +70,12 @@ pub struct Peer {
 }
 
 /// Returns the number of entries.
-pub fn len(log: &[Entry]) -> u64 {
+pub(crate) fn len(log: &[Entry]) -> u64 {
     log.len() as u64
 }
 
 /// Returns the entries up to an index.
-pub fn upto(log: &[Entry], index: u64) -> &[Entry] {
+pub(crate) fn upto(log: &[Entry], index: u64) -> &[Entry] {
     &log[..usize::try_from(index).expect("logs are short")]
 }
 
@@ -109,7 +109,7 @@ impl Peer {
 
 /// A group of members.
 #[derive(Clone, Debug)]
-pub struct Group {
+pub(crate) struct Group {
     /// The members.
     pub peers: Vec<Peer>,
     /// Everything that was ever committed.
@@ -123,7 +123,7 @@ pub struct Group {
 
 impl Group {
     /// Bootstraps a group. Each member begins with the same entries.
-    pub fn new(ids: &[u64], first: &[Entry]) -> Self {
+    pub(crate) fn new(ids: &[u64], first: &[Entry]) -> Self {
         let peers = ids.iter().map(|id| Peer::new(*id, first)).collect();
         let (committed, matched) = (first.to_vec(), vec![0; ids.len()]);
         Self { peers, committed, leaders: BTreeMap::new(), leader: None, matched }
@@ -134,13 +134,13 @@ impl Group {
     }
 
     /// Ends a member for ever.
-    pub fn stop(&mut self, i: usize) {
+    pub(crate) fn stop(&mut self, i: usize) {
         self.peers[i].is_up = false;
         self.leader = self.leader.filter(|leader| *leader != i);
     }
 
     /// A member campaigns. Some of the others may not hear of it.
-    pub fn elect(&mut self, rng: &mut Rng) {
+    pub(crate) fn elect(&mut self, rng: &mut Rng) {
         let up = self.up();
         let candidate = *rng.pick(&up);
         let id = self.peers[candidate].id;
@@ -171,7 +171,7 @@ impl Group {
     }
 
     /// The leader appends a request to its log. Returns whether there is a leader.
-    pub fn propose(&mut self, request: Arc<Request>) -> bool {
+    pub(crate) fn propose(&mut self, request: Arc<Request>) -> bool {
         let Some(leader) = self.leader else { return false };
         let peer = &mut self.peers[leader];
         let term = peer.hard.term;
@@ -181,7 +181,7 @@ impl Group {
     }
 
     /// A member gets a part of the leader's log, and acknowledges it.
-    pub fn replicate(&mut self, to: usize, end: u64) {
+    pub(crate) fn replicate(&mut self, to: usize, end: u64) {
         let Some(leader) = self.leader.filter(|leader| *leader != to) else { return };
         let (log, own) = (self.peers[leader].log.clone(), self.peers[leader].hard);
         let peer = &mut self.peers[to];
@@ -227,7 +227,7 @@ impl Group {
     }
 
     /// Brings all running members to the same log, of which everything is committed.
-    pub fn agree(&mut self, rng: &mut Rng) {
+    pub(crate) fn agree(&mut self, rng: &mut Rng) {
         loop {
             while self.leader.is_none() {
                 self.elect(rng);
@@ -250,7 +250,7 @@ impl Group {
     }
 
     /// One random step of the running members.
-    pub fn step(&mut self, rng: &mut Rng, request: impl FnOnce(&mut Rng) -> Request) {
+    pub(crate) fn step(&mut self, rng: &mut Rng, request: impl FnOnce(&mut Rng) -> Request) {
         let up = self.up();
         let i = *rng.pick(&up);
         match rng.below(100) {

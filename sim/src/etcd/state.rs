@@ -14,7 +14,7 @@ use super::raft::Entry;
 use crate::world::endpoint::CLIENT_PORT;
 
 /// The number of the alarm NOSPACE.
-pub const NOSPACE: i32 = 1;
+pub(crate) const NOSPACE: i32 = 1;
 
 /// The request in an entry.
 #[derive(Clone, Debug)]
@@ -240,7 +240,7 @@ fn takes_space(operation: &Operation) -> bool {
 }
 
 /// Returns a user as etcd stores it.
-pub fn user(name: &str) -> Vec<u8> {
+pub(crate) fn user(name: &str) -> Vec<u8> {
     let options = Some(authpb::UserAddOptions { no_password: true });
     let name = Bytes::copy_from_slice(name.as_bytes());
     authpb::User { name, options, ..Default::default() }.encode_to_vec()

@@ -9,7 +9,7 @@ use crate::invariants::Violation;
 /// The ids of members that the alarms name. No such members exist, so no member removes these
 /// alarms by itself. Each injection names another id, because a removal without a response may
 /// still take effect during a later alarm.
-pub const ABOUT: std::ops::Range<u64> = 0xA1A2..0xB1A2;
+pub(crate) const ABOUT: std::ops::Range<u64> = 0xA1A2..0xB1A2;
 
 impl Injection {
     /// Raises an alarm for a while. During the alarm, no put may be acknowledged, and the alarm

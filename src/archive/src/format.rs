@@ -69,7 +69,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    pub fn encoded(Identity { archive_id, cluster_id }: Identity, keys: Vec<u64>) -> Bytes {
+    pub(crate) fn encoded(Identity { archive_id, cluster_id }: Identity, keys: Vec<u64>) -> Bytes {
         let version = if keys.is_empty() { VERSION } else { ENCRYPTED };
         encode_version(version, &Self { archive_id, cluster_id, keys })
     }
@@ -95,11 +95,11 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    pub fn of(name: &str) -> Self {
+    pub(crate) fn of(name: &str) -> Self {
         Self { first: name.to_owned(), last: name.to_owned() }
     }
 
-    pub fn contains(&self, other: &Self) -> bool {
+    pub(crate) fn contains(&self, other: &Self) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 }
@@ -252,25 +252,25 @@ pub(crate) struct Loss {
 
 impl Upkeep {
     /// Records a loss, if it is later than the known ones.
-    pub fn note_loss(&mut self, label: Label, text: String) {
+    pub(crate) fn note_loss(&mut self, label: Label, text: String) {
         if self.loss_label() < label {
             self.add_loss(label, text);
         }
     }
 
     /// Records a loss in any case.
-    pub fn add_loss(&mut self, (sequence, time_ms): Label, text: String) {
+    pub(crate) fn add_loss(&mut self, (sequence, time_ms): Label, text: String) {
         self.losses.push(Loss { sequence, time_ms, text });
         self.losses.drain(..self.losses.len().saturating_sub(LOSSES_MAX));
     }
 
-    pub fn loss_label(&self) -> Label {
+    pub(crate) fn loss_label(&self) -> Label {
         self.losses.iter().map(Loss::label).max().unwrap_or_default()
     }
 }
 
 impl Loss {
-    pub fn label(&self) -> Label {
+    pub(crate) fn label(&self) -> Label {
         (self.sequence, self.time_ms)
     }
 }
@@ -347,24 +347,24 @@ pub(crate) struct Base {
 }
 
 impl Base {
-    pub fn label(&self) -> Label {
+    pub(crate) fn label(&self) -> Label {
         (self.after.sequence, self.time_ms)
     }
 
     /// Returns the names of the bases that have existed before it.
-    pub fn predecessors(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn predecessors(&self) -> impl Iterator<Item = &String> {
         self.earlier.iter().chain([&self.previous])
     }
 
-    pub fn name_in(&self, folder: &str) -> String {
+    pub(crate) fn name_in(&self, folder: &str) -> String {
         format!("{folder}/{:012}-{}", self.after.sequence, self.time_ms)
     }
 
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         self.name_in(BASES)
     }
 
-    pub fn part_name(&self, number: usize) -> String {
+    pub(crate) fn part_name(&self, number: usize) -> String {
         let end = if self.keys.is_empty() { "zst" } else { "zst.age" };
         format!("{}/{number:06}.{end}", self.name_in(PARTS))
     }

@@ -17,7 +17,9 @@ use crate::goflag;
 
 /// Why no command runs: a help text (code 0) or an error.
 pub struct Stop {
+    /// The exit code of the process.
     pub code: u8,
+    /// The text to print.
     pub text: String,
 }
 
@@ -193,12 +195,14 @@ pub fn duration(name: &'static str, help: &'static str) -> Arg {
     text(name, help).value_parser(read_duration).value_name("duration")
 }
 
+/// Parses a Boolean with Go's syntax. An error has Go's message.
 pub fn read_bool(value: &str) -> Result<bool, String> {
     goflag::parse_bool(value).ok_or_else(|| {
         format!("strconv.ParseBool: parsing {}: invalid syntax", goflag::quote(value))
     })
 }
 
+/// Parses an integer with Go's syntax. An error has Go's message.
 pub fn read_integer(value: &str) -> Result<i64, String> {
     goflag::parse_int(value)
         .map_err(|error| format!("strconv.ParseInt: parsing {}: {error}", goflag::quote(value)))
@@ -215,9 +219,13 @@ pub fn read_duration(value: &str) -> Result<Duration, String> {
 
 /// Reads the values of flags and arguments.
 pub trait Args {
+    /// Returns the positional arguments, which need not be UTF-8.
     fn arguments(&self) -> Vec<Vec<u8>>;
+    /// Returns the value of a Boolean flag.
     fn flag(&self, name: &str) -> bool;
+    /// Returns the value of an integer flag.
     fn number(&self, name: &str) -> i64;
+    /// Returns the value of a string flag.
     fn string(&self, name: &str) -> &str;
 }
 

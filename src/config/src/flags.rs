@@ -82,7 +82,7 @@ impl Slot {
     }
 
     /// Parses a value and stores it. The error is the reason in Go's words.
-    pub fn set(self, raw: &mut Raw, text: &str) -> Result<(), String> {
+    pub(crate) fn set(self, raw: &mut Raw, text: &str) -> Result<(), String> {
         let parse_error = || "parse error".to_owned();
         let number_error = |why: NotANumber| match why {
             NotANumber::Syntax => parse_error(),
@@ -128,7 +128,7 @@ impl Slot {
     }
 
     /// Prints the stored value.
-    pub fn print(self, raw: &Raw) -> String {
+    pub(crate) fn print(self, raw: &Raw) -> String {
         let raw = &mut raw.clone();
         let join = |texts: &BTreeSet<String>| Vec::from_iter(texts.iter().cloned()).join(",");
         match self {

@@ -36,7 +36,7 @@ impl UniqueUrls {
     }
 
     /// Parses a list that is separated by commas.
-    pub fn set(&mut self, text: &str) -> Result<(), String> {
+    pub(crate) fn set(&mut self, text: &str) -> Result<(), String> {
         if self.texts.contains(text) {
             return Ok(());
         }

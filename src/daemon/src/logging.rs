@@ -32,7 +32,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
 /// The outputs and the format of log lines.
-pub struct Sink {
+pub(crate) struct Sink {
     format: LogFormat,
     level: LogLevel,
     outputs: Vec<Output>,
@@ -47,7 +47,7 @@ impl Sink {
     ///
     /// # Errors
     /// When a file cannot be opened, or when there is no journal. The error names the output.
-    pub fn new(
+    pub(crate) fn new(
         format: LogFormat,
         level: LogLevel,
         chosen: &[LogOutput],
@@ -95,7 +95,7 @@ impl Sink {
     }
 
     /// Prints a line without checking its level.
-    pub fn print(&self, printed: &LogLine) {
+    pub(crate) fn print(&self, printed: &LogLine) {
         let line = Arc::new(line(printed, self.format));
         for output in &self.outputs {
             output.push(line.clone());
@@ -151,7 +151,7 @@ static INSTALLED: OnceLock<Arc<Sink>> = OnceLock::new();
 
 /// The log while the process runs. Dropping it waits a short time for the last lines.
 #[must_use]
-pub struct Installed(());
+pub(crate) struct Installed(());
 
 impl Drop for Installed {
     fn drop(&mut self) {
@@ -160,7 +160,7 @@ impl Drop for Installed {
 }
 
 /// Sends the events of the program and the messages of panics to the outputs.
-pub fn install(sink: Arc<Sink>) -> Installed {
+pub(crate) fn install(sink: Arc<Sink>) -> Installed {
     let subscriber = tracing_subscriber::registry().with(Lines::new(sink.clone()));
     tracing::subscriber::set_global_default(subscriber).expect("the log is installed once");
     let panics = INSTALLED.get_or_init(|| sink);
@@ -172,28 +172,28 @@ pub fn install(sink: Arc<Sink>) -> Installed {
 ///
 /// NB: The level is `error`. Bitnami's start script deletes the data directory after any `fatal`
 /// line, and Mainstay also stops to protect data that exists nowhere else.
-pub fn fatal(message: &str, error: &str) {
+pub(crate) fn fatal(message: &str, error: &str) {
     if let Some(sink) = INSTALLED.get() {
         sink.print(&LogLine::new(LogLevel::Error, message, vec![("error", error.into())]));
     }
 }
 
 /// Prints a text for the person who has started the server, if the log is for a person.
-pub fn announce(text: String) {
+pub(crate) fn announce(text: String) {
     if let Some(sink) = INSTALLED.get().filter(|sink| sink.format == LogFormat::Text) {
         sink.stderr.push(Arc::new(Line { level: LogLevel::Info, caller: String::new(), text }));
     }
 }
 
 /// Waits until all lines are written, but only for a short time.
-pub fn finish() {
+pub(crate) fn finish() {
     if let Some(sink) = INSTALLED.get() {
         sink.outputs.iter().chain([&sink.stderr]).for_each(Output::finish);
     }
 }
 
 /// Returns the number of lines that an output did not take in time, or rejected.
-pub fn lost_lines() -> u64 {
+pub(crate) fn lost_lines() -> u64 {
     let sink = INSTALLED.get();
     sink.map_or(0, |sink| sink.outputs.iter().chain([&sink.stderr]).map(Output::lost).sum())
 }
@@ -203,7 +203,7 @@ fn since_epoch() -> Duration {
 }
 
 /// Formats the current time like etcd, in UTC: `2006-01-02T15:04:05.000000Z`.
-pub fn timestamp() -> String {
+pub(crate) fn timestamp() -> String {
     mainstay_runtime::timestamp(since_epoch())
 }
 

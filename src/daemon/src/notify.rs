@@ -15,7 +15,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Reports that clients are served. It always logs etcd's two lines, even without a manager.
-pub fn ready() {
+pub(crate) fn ready() {
     tracing::info!("notifying init daemon");
     match tell("READY=1") {
         Ok(()) => tracing::info!("successfully notified init daemon"),
@@ -24,7 +24,7 @@ pub fn ready() {
 }
 
 /// Reports that the server begins to stop.
-pub fn stopping() {
+pub(crate) fn stopping() {
     if let Err(error) = tell("STOPPING=1") {
         tracing::warn!(%error, "failed to notify systemd of the stop");
     }

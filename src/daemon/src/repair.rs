@@ -14,7 +14,7 @@ static RECORD: OnceLock<CString> = OnceLock::new();
 
 /// Leaves a mark in the data directory if the process crashes, so that the next start verifies the
 /// store. LMDB trusts its pages, and a sector that cannot be read through a map raises SIGBUS.
-pub fn mark_crashes(paths: &DataDirPaths) {
+pub(crate) fn mark_crashes(paths: &DataDirPaths) {
     let Ok(path) = CString::new(repair::path(paths).into_os_string().into_vec()) else { return };
     RECORD.get_or_init(|| path);
     for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGABRT, libc::SIGFPE] {
@@ -43,7 +43,7 @@ extern "C" fn on_crash(signal: c_int) {
 
 /// Replaces this process with a new start of the program, under the same process id. So a repair
 /// needs no supervisor, and does not wait for the back-off of one. It returns only after an error.
-pub fn start_again() -> io::Error {
+pub(crate) fn start_again() -> io::Error {
     // LMDB lets a new program inherit its file, whose disk space would then never become free.
     for entry in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
         let target = std::fs::read_link(entry.path()).unwrap_or_default();

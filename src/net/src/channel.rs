@@ -109,7 +109,7 @@ impl ChannelOptions {
 }
 
 /// A function that is called for each change of a channel.
-pub type OnChange = Arc<dyn Fn(&Change) + Send + Sync>;
+pub(crate) type OnChange = Arc<dyn Fn(&Change) + Send + Sync>;
 
 /// A change of a channel's state.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ const SMALL: usize = 9;
 /// Returns the greatest number that a quorum has reached. `of` returns the number of each voter.
 ///
 /// The result is 0 for a configuration without voters.
-pub fn agreed(conf: &ConfState, of: impl Fn(NodeId) -> u64) -> u64 {
+pub(crate) fn agreed(conf: &ConfState, of: impl Fn(NodeId) -> u64) -> u64 {
     let voters = &conf.voters;
     if voters.is_empty() {
         return 0;

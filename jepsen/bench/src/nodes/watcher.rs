@@ -20,16 +20,16 @@ use crate::wire::{Value, Wire, field};
 const PAGE: i64 = 500;
 
 /// The end of the last key of each kind. Its event ends the watch.
-pub const LAST: &str = "~end";
+pub(crate) const LAST: &str = "~end";
 
 /// Returns whether an apiserver watches a kind. It keeps no cache of events.
-pub fn is_watched(kind: &Kind) -> bool {
+pub(crate) fn is_watched(kind: &Kind) -> bool {
     *kind != Kind::Event
 }
 
 /// The measurements of an apiserver. Times are in microseconds after the begin.
 #[derive(Default)]
-pub struct Arrivals {
+pub(crate) struct Arrivals {
     /// The revision of each event, and when it arrived.
     pub events: Vec<(i64, u32)>,
     /// When the last watch began, if the apiserver listed the objects before that.
@@ -65,7 +65,11 @@ enum Next {
 
 /// Watches from a revision, or lists everything before that. Returns after the last event of each
 /// kind.
-pub async fn watch(endpoint: &Endpoint, from: Option<i64>, begun: Instant) -> Result<Arrivals> {
+pub(crate) async fn watch(
+    endpoint: &Endpoint,
+    from: Option<i64>,
+    begun: Instant,
+) -> Result<Arrivals> {
     tokio::time::sleep_until(begun.into()).await;
     let mut wire = Wire::connect(endpoint).await?;
     let range = wire.method("/etcdserverpb.KV/Range");

@@ -31,7 +31,7 @@ const ERRORS_MAX: usize = 10_000;
 
 /// A load: when it begins, how long it takes, and the number of nodes of all writers.
 #[derive(Clone, Copy)]
-pub struct Load {
+pub(crate) struct Load {
     pub begun: Instant,
     pub time: Duration,
     pub nodes: u64,
@@ -39,7 +39,7 @@ pub struct Load {
 
 /// The measurements of a writer. Times are in microseconds.
 #[derive(Default)]
-pub struct Seen {
+pub(crate) struct Seen {
     /// The latencies of the lease renewals. An error counts as the longest one.
     pub renewals: Vec<u32>,
     /// How long after its due time each request was sent.
@@ -54,7 +54,7 @@ pub struct Seen {
 }
 
 /// A write that was sent.
-pub struct Write {
+pub(crate) struct Write {
     kind: Kind,
     key: Bytes,
     /// A deletion has no value.
@@ -65,7 +65,7 @@ pub struct Write {
 }
 
 /// One apiserver's connection for writes, and the state of its objects.
-pub struct Writer {
+pub(crate) struct Writer {
     wire: Wire,
     txn: Method,
     random: StdRng,
@@ -77,7 +77,7 @@ pub struct Writer {
 
 impl Writer {
     /// Connects to a server. `place` is the writer's number among the apiservers.
-    pub async fn connect(endpoint: &Endpoint, place: u64) -> Result<Self> {
+    pub(crate) async fn connect(endpoint: &Endpoint, place: u64) -> Result<Self> {
         let wire = Wire::connect(endpoint).await?;
         Ok(Self {
             txn: wire.method("/etcdserverpb.KV/Txn"),
@@ -90,7 +90,7 @@ impl Writer {
     }
 
     /// Creates its part of the objects that are missing for these numbers of nodes.
-    pub async fn grow(&mut self, nodes: u64, complete_nodes: u64) -> Result<()> {
+    pub(crate) async fn grow(&mut self, nodes: u64, complete_nodes: u64) -> Result<()> {
         let [nodes, complete_nodes] =
             [nodes, complete_nodes].map(|all| all.div_ceil(APISERVERS).max(1) as usize);
         let (begun, mut seen, mut errors) = (Instant::now(), Seen::default(), 0);
@@ -114,7 +114,7 @@ impl Writer {
     }
 
     /// Sends the load, and waits for all responses.
-    pub async fn run(&mut self, load: Load) -> Result<Seen> {
+    pub(crate) async fn run(&mut self, load: Load) -> Result<Seen> {
         let (mut seen, mut end) = (Seen::default(), load.begun + load.time);
         let rate = load.nodes as f64 / APISERVERS as f64 * WRITES_PER_NODE;
         let mut due = load.begun;
@@ -203,6 +203,6 @@ impl Writer {
 }
 
 /// Returns a whole number of microseconds.
-pub fn micros(time: Duration) -> u32 {
+pub(crate) fn micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }

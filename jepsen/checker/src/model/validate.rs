@@ -8,7 +8,7 @@ use crate::model::Rejection;
 use crate::op::*;
 
 /// Largest number of operations (or compares) at one level of a txn.
-pub const TXN_OPERATIONS_MAX: usize = 128;
+pub(crate) const TXN_OPERATIONS_MAX: usize = 128;
 /// Rejects requests that are wrong in every state.
 pub(crate) fn validate(op: &Operation) -> Result<(), Rejection> {
     match op {

@@ -19,32 +19,32 @@ pub(crate) struct HistoryBuilder {
 pub(crate) const SECOND: u64 = 1_000_000_000;
 
 impl HistoryBuilder {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let options = Options::default();
         HistoryBuilder { records: Vec::new(), store: Etcd::default(), options, time: 1 }
     }
 
     /// Lets time pass.
-    pub fn wait(&mut self, time: u64) {
+    pub(crate) fn wait(&mut self, time: u64) {
         self.time += time;
     }
 
     /// Adds a record and returns its number.
-    pub fn add(&mut self, process: u64, what: What) -> usize {
+    pub(crate) fn add(&mut self, process: u64, what: What) -> usize {
         self.time += 1000;
         self.records.push(Record { time: self.time, process, node: 1, what });
         self.records.len() - 1
     }
 
     /// Invokes an operation, applies it and responds to it. Returns the number of the response.
-    pub fn run(&mut self, process: u64, operation: Operation) -> usize {
+    pub(crate) fn run(&mut self, process: u64, operation: Operation) -> usize {
         let reply = self.store.step(&operation).expect("a history is valid until it is mutated");
         self.add(process, What::Invoke(operation));
         self.add(process, What::Ok(reply))
     }
 
     /// Invokes an operation that never gets a response. It is applied now or never.
-    pub fn lose(&mut self, process: u64, operation: Operation, applied: bool) {
+    pub(crate) fn lose(&mut self, process: u64, operation: Operation, applied: bool) {
         if applied {
             self.store.step(&operation).expect("a history is valid until it is mutated");
         }
@@ -52,16 +52,16 @@ impl HistoryBuilder {
         self.add(process, What::Info("lost".into()));
     }
 
-    pub fn put(&mut self, process: u64, key: &str, value: &str) -> usize {
+    pub(crate) fn put(&mut self, process: u64, key: &str, value: &str) -> usize {
         self.run(process, put(key, value))
     }
 
-    pub fn get(&mut self, process: u64, key: &str) -> usize {
+    pub(crate) fn get(&mut self, process: u64, key: &str) -> usize {
         self.run(process, get(key))
     }
 
     /// Changes a response.
-    pub fn edit(&mut self, record: usize, edit: impl FnOnce(&mut Reply)) {
+    pub(crate) fn edit(&mut self, record: usize, edit: impl FnOnce(&mut Reply)) {
         match &mut self.records[record].what {
             What::Ok(reply) => edit(reply),
             other => panic!("record {record} is {other:?}"),
@@ -69,7 +69,7 @@ impl HistoryBuilder {
     }
 
     /// Changes the response to a range.
-    pub fn edit_range(&mut self, record: usize, edit: impl FnOnce(&mut RangeReply)) {
+    pub(crate) fn edit_range(&mut self, record: usize, edit: impl FnOnce(&mut RangeReply)) {
         self.edit(record, |reply| match reply {
             Reply::Range(reply) => edit(reply),
             other => panic!("{other:?} is no range"),
@@ -77,18 +77,18 @@ impl HistoryBuilder {
     }
 
     /// Opens a watch on its own stream. Returns the number of the record that confirms it.
-    pub fn watch(&mut self, watch: u64, request: WatchRequest) -> usize {
+    pub(crate) fn watch(&mut self, watch: u64, request: WatchRequest) -> usize {
         self.add(99, What::Watch(WatchRecord::Create { stream: watch, watch, request }));
         let header = self.header(self.store.revision());
         self.add(99, What::Watch(WatchRecord::Created { watch, header }))
     }
 
-    pub fn header(&self, revision: i64) -> Header {
+    pub(crate) fn header(&self, revision: i64) -> Header {
         Header { revision, member: 1, term: 1 }
     }
 
     /// All events of some revisions, with prev_kv.
-    pub fn events_of(&self, revisions: std::ops::RangeInclusive<i64>) -> Vec<Event> {
+    pub(crate) fn events_of(&self, revisions: std::ops::RangeInclusive<i64>) -> Vec<Event> {
         let timeline = self.store.timeline();
         let changes = revisions.flat_map(|at| timeline.at(at).iter().map(move |c| (at, c)));
         changes
@@ -101,36 +101,36 @@ impl HistoryBuilder {
     }
 
     /// Delivers events in one response.
-    pub fn deliver(&mut self, watch: u64, events: Vec<Event>) -> usize {
+    pub(crate) fn deliver(&mut self, watch: u64, events: Vec<Event>) -> usize {
         let header = self.header(self.store.revision());
         self.add(99, What::Watch(WatchRecord::Events { watch, header, fragment: false, events }))
     }
 
-    pub fn progress(&mut self, watch: u64, revision: i64) -> usize {
+    pub(crate) fn progress(&mut self, watch: u64, revision: i64) -> usize {
         let header = self.header(revision);
         let notice = WatchRecord::Progress { stream: watch, watch: Some(watch), header };
         self.add(99, What::Watch(notice))
     }
 
-    pub fn cancel(&mut self, watch: u64, compact_revision: i64) -> usize {
+    pub(crate) fn cancel(&mut self, watch: u64, compact_revision: i64) -> usize {
         let (header, reason) = (self.header(0), String::new());
         self.add(99, What::Watch(WatchRecord::Canceled { watch, header, compact_revision, reason }))
     }
 
     /// Returns what really happened.
-    pub fn truth(&self) -> GroundTruth {
+    pub(crate) fn truth(&self) -> GroundTruth {
         let timeline = self.store.timeline();
         let revisions = (2..=timeline.revision()).map(|at| (at, timeline.at(at).to_vec()));
         GroundTruth { revisions: revisions.collect() }
     }
 
-    pub fn verdict(&self) -> Verdict {
+    pub(crate) fn verdict(&self) -> Verdict {
         check(&self.records, &self.options)
     }
 
     /// The checkers must accept the history, with and without ground truth.
     #[track_caller]
-    pub fn assert_right(&self) {
+    pub(crate) fn assert_right(&self) {
         let verdict = self.verdict();
         assert!(verdict.is_ok(), "{verdict}");
         let verdict = check_with_truth(&self.records, &self.options, Some(&self.truth()));
@@ -139,14 +139,14 @@ impl HistoryBuilder {
 
     /// The named check must reject the history.
     #[track_caller]
-    pub fn assert_found(&self, checker: &str) {
+    pub(crate) fn assert_found(&self, checker: &str) {
         let verdict = self.verdict();
         assert!(verdict.found(checker), "`{checker}` found nothing\n{verdict}");
     }
 
     /// The named check must reject the history, and no other check may.
     #[track_caller]
-    pub fn assert_only(&self, checker: &str) {
+    pub(crate) fn assert_only(&self, checker: &str) {
         let verdict = self.verdict();
         let all = verdict.violations.iter().all(|violation| violation.checker == checker);
         assert!(all && verdict.found(checker), "`{checker}` alone was expected\n{verdict}");

@@ -16,7 +16,7 @@ use prost::Message;
 use super::attack::{Attack, Calls, Port, Reader};
 
 /// The prefix of all keys that the abusers may use.
-pub const PREFIX: &str = "abuse/";
+pub(crate) const PREFIX: &str = "abuse/";
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -27,14 +27,14 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const FLOOD: u32 = 200_000;
 
 /// An abusive client. It runs all its attacks at once, disconnects after `round`, and begins again.
-pub struct Abuser {
+pub(crate) struct Abuser {
     pub name: &'static str,
     pub round: Duration,
     pub attacks: Vec<Attack>,
 }
 
 /// Returns the requests that write the abusers' data: 30 values of 1 MB, and 20,000 small ones.
-pub fn data() -> impl Iterator<Item = pb::TxnRequest> {
+pub(crate) fn data() -> impl Iterator<Item = pb::TxnRequest> {
     let write = |key: String, bytes| Request::RequestPut(put(&key, bytes));
     let large = (0..30).map(move |number| txn([write(format!("large/{number}"), 1_000_000)]));
     let small = (0..200).map(move |hundred| {
@@ -44,7 +44,7 @@ pub fn data() -> impl Iterator<Item = pb::TxnRequest> {
 }
 
 /// Returns all abusers.
-pub fn all() -> Vec<Abuser> {
+pub(crate) fn all() -> Vec<Abuser> {
     let abuser = |seconds, attacks| (Duration::from_secs(seconds), attacks);
     let calling = |seconds, calls: Vec<Calls>| {
         abuser(seconds, calls.into_iter().map(Attack::Calls).collect())

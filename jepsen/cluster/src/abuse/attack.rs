@@ -22,7 +22,7 @@ const WINDOW_MAX: u32 = (1 << 31) - 1;
 
 /// What an abuser does in one round.
 #[derive(Clone)]
-pub enum Attack {
+pub(crate) enum Attack {
     /// Makes gRPC calls on one connection.
     Calls(Calls),
     /// Sends prepared frames, which ignore the member's limits, and reads nothing.
@@ -35,14 +35,14 @@ pub enum Attack {
 
 /// A port of a member.
 #[derive(Clone, Copy)]
-pub enum Port {
+pub(crate) enum Port {
     Client,
     Metrics,
 }
 
 /// Equal gRPC calls.
 #[derive(Clone, Default)]
-pub struct Calls {
+pub(crate) struct Calls {
     pub method: &'static str,
     /// The messages, with their prefixes.
     pub body: Bytes,
@@ -59,7 +59,7 @@ pub struct Calls {
 
 /// How a client reads responses.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub enum Reader {
+pub(crate) enum Reader {
     /// At 32 MB/s on each stream.
     #[default]
     Fast,
@@ -73,7 +73,7 @@ pub enum Reader {
 
 /// The member under attack, and the identity of the abuser.
 #[derive(Clone)]
-pub struct Target {
+pub(crate) struct Target {
     pub client: String,
     pub metrics: String,
     pub token: Option<HeaderValue>,
@@ -82,7 +82,7 @@ pub struct Target {
 
 /// What one abuser has sent and seen.
 #[derive(Default)]
-pub struct Tally {
+pub(crate) struct Tally {
     pub sent: AtomicU64,
     pub statuses: Counts,
 }
@@ -109,7 +109,7 @@ fn describe(error: &anyhow::Error) -> String {
 
 impl Attack {
     /// Attacks a member until the future is dropped.
-    pub async fn run(self, target: Target) {
+    pub(crate) async fn run(self, target: Target) {
         let mut tasks = JoinSet::new();
         let tally = target.tally.clone();
         match self {

@@ -32,7 +32,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const TTL: u64 = 5;
 
 /// The client's state, which outlasts its connections.
-pub struct Bystander {
+pub(crate) struct Bystander {
     access: Arc<Access>,
     report: Arc<Report>,
     key: Bytes,
@@ -45,19 +45,19 @@ pub struct Bystander {
 }
 
 impl Bystander {
-    pub fn new(access: Arc<Access>, report: Arc<Report>) -> Arc<Self> {
+    pub(crate) fn new(access: Arc<Access>, report: Arc<Report>) -> Arc<Self> {
         let key = format!("bystander/{}", access.name).into();
         let (written, watched, lease) = Default::default();
         Arc::new(Self { access, report, key, written, watched, lease })
     }
 
     /// Returns whether the client has its lease, and has seen an event.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.lease.load(Relaxed) != 0 && self.watched.0.load(Relaxed) != 0
     }
 
     /// Uses the member until the future is dropped.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let sessions = async {
             loop {
                 let Err(error) = self.session().await;
@@ -76,7 +76,7 @@ impl Bystander {
 
     /// Waits until the watch has reported all puts so far, and until open requests and the lease
     /// would have timed out.
-    pub async fn finish(&self) {
+    pub(crate) async fn finish(&self) {
         let written = self.written.load(Relaxed);
         sleep(DEADLINE).await;
         if self.watched.0.load(Relaxed) < written {

@@ -8,14 +8,14 @@ use anyhow::{Context, Result};
 const ROOT: &str = "/sys/fs/cgroup";
 
 /// A cgroup without swap. Drop it after its processes have ended.
-pub struct Cgroup {
+pub(crate) struct Cgroup {
     path: PathBuf,
     is_v2: bool,
 }
 
 impl Cgroup {
     /// Creates a cgroup with a limit in bytes.
-    pub fn new(name: &str, limit: u64) -> Result<Self> {
+    pub(crate) fn new(name: &str, limit: u64) -> Result<Self> {
         let is_v2 = Path::new(ROOT).join("cgroup.controllers").exists();
         let name = format!("jepsen-{}-{name}", std::process::id());
         let path = Path::new(ROOT).join(if is_v2 { "" } else { "memory" }).join(name);
@@ -37,18 +37,18 @@ impl Cgroup {
     }
 
     /// Returns the words that run a program in the cgroup, from its first instruction on.
-    pub fn launcher(&self) -> [String; 4] {
+    pub(crate) fn launcher(&self) -> [String; 4] {
         let members = self.path.join("cgroup.procs").display().to_string();
         ["sh", "-c", r#"echo $$ >"$0" && exec "$@""#, &members].map(str::to_owned)
     }
 
     /// Returns the bytes in use, including the page cache.
-    pub fn used(&self) -> u64 {
+    pub(crate) fn used(&self) -> u64 {
         self.number(if self.is_v2 { "memory.current" } else { "memory.usage_in_bytes" }, "")
     }
 
     /// Returns the bytes in the buffers of sockets. Only version 2 counts them towards the limit.
-    pub fn sockets(&self) -> u64 {
+    pub(crate) fn sockets(&self) -> u64 {
         if self.is_v2 {
             self.number("memory.stat", "sock ")
         } else {
@@ -57,7 +57,7 @@ impl Cgroup {
     }
 
     /// Returns how many processes the kernel has killed for lack of memory.
-    pub fn kills(&self) -> u64 {
+    pub(crate) fn kills(&self) -> u64 {
         self.number(if self.is_v2 { "memory.events" } else { "memory.oom_control" }, "oom_kill ")
     }
 

@@ -45,7 +45,7 @@ const PASSWORD: &str = "secret";
 
 /// The options of `jepsen abuse`.
 #[derive(clap::Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// The server under test.
     #[arg(long, default_value = "target/release/mainstay")]
     server: PathBuf,
@@ -91,7 +91,7 @@ pub struct Options {
 }
 
 /// Runs the test. Returns whether the server has passed.
-pub async fn run(options: Options) -> Result<bool> {
+pub(crate) async fn run(options: Options) -> Result<bool> {
     let mut abusers = abusers::all();
     let names: Vec<_> = abusers.iter().map(|abuser| abuser.name).collect();
     if let Some(name) =

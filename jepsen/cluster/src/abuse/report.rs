@@ -12,7 +12,7 @@ use super::lock;
 
 /// The kinds of the well-behaved client's requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub(crate) enum Kind {
     Put,
     Get,
     Renewal,
@@ -20,21 +20,21 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         ["put", "get", "lease renewal", "/health"][self as usize]
     }
 }
 
 /// The most bytes that a member has used.
 #[derive(Default)]
-pub struct Peaks {
+pub(crate) struct Peaks {
     pub cgroup: u64,
     pub anonymous: u64,
     pub sockets: u64,
 }
 
 /// All that the clients and the supervisor have seen.
-pub struct Report {
+pub(crate) struct Report {
     begun: Instant,
     /// The ends of members, by their cause.
     pub kills: Counts,
@@ -52,7 +52,7 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (
             kills,
             lost_leases,
@@ -79,15 +79,15 @@ impl Report {
     }
 
     /// Prints something at once, with its time.
-    pub fn event(&self, text: &str) {
+    pub(crate) fn event(&self, text: &str) {
         println!("{:6.1} s  {text}", self.begun.elapsed().as_secs_f64());
     }
 
-    pub fn note_latency(&self, kind: Kind, latency: Duration) {
+    pub(crate) fn note_latency(&self, kind: Kind, latency: Duration) {
         lock(&self.latencies).entry(kind).or_default().push(latency);
     }
 
-    pub fn saw_term(&self, term: u64) {
+    pub(crate) fn saw_term(&self, term: u64) {
         let mut terms = lock(&self.terms);
         let (_, highest) = terms.get_or_insert((term, term));
         if term > *highest {
@@ -102,12 +102,12 @@ impl Report {
 
     /// Returns whether all members lived and gave right results. This does not depend on the
     /// machine's speed.
-    pub fn has_survived(&self) -> bool {
+    pub(crate) fn has_survived(&self) -> bool {
         self.kills.total() + self.wrong_results.total() == 0
     }
 
     /// Returns whether the well-behaved clients noticed nothing but latency.
-    pub fn is_undisturbed(&self) -> bool {
+    pub(crate) fn is_undisturbed(&self) -> bool {
         self.elections() + self.lost_leases.load(Relaxed) + self.errors.total() == 0
     }
 }
@@ -152,11 +152,11 @@ impl fmt::Display for Report {
 /// How often each message has occurred. Messages that differ only in numbers count as one, except
 /// for HTTP statuses.
 #[derive(Default)]
-pub struct Counts(Mutex<BTreeMap<String, (u64, String)>>);
+pub(crate) struct Counts(Mutex<BTreeMap<String, (u64, String)>>);
 
 impl Counts {
     /// Counts a message, and returns how often it has occurred.
-    pub fn add(&self, message: &str) -> u64 {
+    pub(crate) fn add(&self, message: &str) -> u64 {
         let is_kept = |letter: &char| !letter.is_ascii_digit() || message.starts_with("HTTP");
         let class = message.chars().filter(is_kept).take(100).collect();
         let mut all = lock(&self.0);

@@ -15,7 +15,7 @@ use mainstay_proto::mvccpb::{Event, KeyValue};
 use super::request::{Request, Response};
 
 /// A difference that is there on purpose, or that comes from the age of the reference.
-pub struct Known {
+pub(crate) struct Known {
     /// Only references older than this version have it.
     pub before: (u32, u32, u32),
     /// Why.
@@ -28,7 +28,7 @@ pub struct Known {
 const EVER: (u32, u32, u32) = (u32::MAX, 0, 0);
 
 /// Every allowed difference.
-pub const KNOWN: &[Known] = &[
+pub(crate) const KNOWN: &[Known] = &[
     Known {
         before: EVER,
         reason: "3.7 leaves the lease out of a response with keys_only (etcd#22209)",
@@ -154,7 +154,7 @@ pub const KNOWN: &[Known] = &[
 ];
 
 /// The result of a comparison.
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// The responses are equal, apart from these allowed differences (their places in [`KNOWN`]).
     Equal(Vec<usize>),
     /// The lines that differ.
@@ -162,7 +162,7 @@ pub enum Verdict {
 }
 
 /// Compares the responses to one request.
-pub fn compare(
+pub(crate) fn compare(
     request: &Request,
     mut ours: Response,
     mut theirs: Response,
@@ -346,7 +346,7 @@ fn difference(ours: &Response, theirs: &Response) -> String {
 
 /// Returns the string without fields that have their default value. Long runs of one character are
 /// shortened.
-pub fn terse(text: &str) -> String {
+pub(crate) fn terse(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
@@ -377,7 +377,7 @@ pub fn terse(text: &str) -> String {
 }
 
 /// Returns the string, or its beginning and its length if it is long.
-pub fn shorten(text: &str, limit: usize) -> String {
+pub(crate) fn shorten(text: &str, limit: usize) -> String {
     if text.chars().count() <= limit {
         return text.to_owned();
     }

@@ -19,10 +19,10 @@ use super::request::{Request, Response};
 const TXN_OPERATIONS_MAX: usize = 128;
 /// The last stream is for watchers that begin in the future. On another stream, they would delay
 /// its progress notices.
-pub const STREAMS: usize = 4;
+pub(crate) const STREAMS: usize = 4;
 
 /// The source of requests.
-pub struct Generator {
+pub(crate) struct Generator {
     random: StdRng,
     /// The store's revision, from the reference's responses.
     pub revision: i64,
@@ -36,7 +36,7 @@ pub struct Generator {
 
 /// The requests that both servers understand. If a request changes the store of an older reference
 /// and a newer server rejects it, the two stores would differ from then on.
-pub struct Abilities {
+pub(crate) struct Abilities {
     /// `RangeStream`; since 3.7.
     pub stream_ranges: bool,
     /// How deep txns may be nested.
@@ -49,7 +49,7 @@ pub struct Abilities {
 
 impl Generator {
     /// Begins a stream.
-    pub fn new(seed: u64, abilities: Abilities) -> Self {
+    pub(crate) fn new(seed: u64, abilities: Abilities) -> Self {
         Self {
             random: StdRng::seed_from_u64(seed),
             revision: 1,
@@ -62,7 +62,7 @@ impl Generator {
     }
 
     /// The next request.
-    pub fn request(&mut self) -> Request {
+    pub(crate) fn request(&mut self) -> Request {
         match self.random.random_range(0..1000) {
             0..290 => Request::Put(self.put()),
             290..370 => Request::DeleteRange(self.delete_range()),
@@ -87,7 +87,7 @@ impl Generator {
     }
 
     /// Learns from the reference's response.
-    pub fn learn(&mut self, request: &Request, response: &Response) {
+    pub(crate) fn learn(&mut self, request: &Request, response: &Response) {
         self.revision = self.revision.max(response.revision());
         match (request, response) {
             (Request::LeaseGrant(grant), Response::LeaseGrant(_)) => {
@@ -114,7 +114,7 @@ impl Generator {
     }
 
     /// The servers were killed, so their watchers are gone.
-    pub fn crashed(&mut self) {
+    pub(crate) fn crashed(&mut self) {
         self.watches.clear();
     }
 

@@ -42,7 +42,7 @@ use tally::Tally;
 
 /// The flags of `jepsen differential`.
 #[derive(clap::Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// The server under test.
     #[arg(long, default_value = "target/release/mainstay")]
     server: PathBuf,
@@ -76,7 +76,7 @@ pub struct Options {
 }
 
 /// Runs the test. Returns true if there was no difference.
-pub async fn run(options: Options) -> Result<bool> {
+pub(crate) async fn run(options: Options) -> Result<bool> {
     let temporary = tempfile::tempdir()?;
     let directory = options.keep.clone().unwrap_or_else(|| temporary.path().to_owned());
     let wrong = {

@@ -36,7 +36,7 @@ struct Case {
 }
 
 /// Asks both servers, which must be fresh. Returns how many cases failed.
-pub async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
+pub(crate) async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
     for request in set_up() {
         for side in [&mut *ours, &mut *theirs] {
             let response = side.ask(&request).await;

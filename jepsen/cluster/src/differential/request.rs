@@ -8,7 +8,7 @@ use mainstay_proto::etcdserverpb as pb;
 /// streams.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
-pub enum Request {
+pub(crate) enum Request {
     Put(pb::PutRequest),
     Range(pb::RangeRequest),
     RangeStream(pb::RangeRequest),
@@ -44,7 +44,7 @@ pub enum Request {
 /// The response to a request. The parts of a streamed response are put together.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
-pub enum Response {
+pub(crate) enum Response {
     Put(pb::PutResponse),
     Range(pb::RangeResponse),
     DeleteRange(pb::DeleteRangeResponse),
@@ -66,7 +66,7 @@ pub enum Response {
 
 /// The messages of a stream's watchers since the last request for them.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Synced {
+pub(crate) struct Synced {
     /// The events of each watcher.
     pub events: std::collections::BTreeMap<i64, Vec<mainstay_proto::mvccpb::Event>>,
     /// Broken promises of the protocol. None of them depends on timing.
@@ -77,7 +77,7 @@ pub struct Synced {
 
 /// A rejection, from the view of the client.
 #[derive(Clone, PartialEq)]
-pub struct Error {
+pub(crate) struct Error {
     /// gRPC's code.
     pub code: tonic::Code,
     /// The server's message.
@@ -98,7 +98,7 @@ impl From<tonic::Status> for Error {
 
 impl Request {
     /// Returns a word for the statistics.
-    pub fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> &'static str {
         match self {
             Request::Put(_) => "put",
             Request::Range(_) => "range",
@@ -122,7 +122,7 @@ impl Request {
 
 impl Response {
     /// Returns the response's header, if it has one.
-    pub fn header_mut(&mut self) -> Option<&mut pb::ResponseHeader> {
+    pub(crate) fn header_mut(&mut self) -> Option<&mut pb::ResponseHeader> {
         match self {
             Response::Put(response) => response.header.as_mut(),
             Response::Range(response) => response.header.as_mut(),
@@ -141,7 +141,7 @@ impl Response {
     }
 
     /// Returns the revision in the response's header; 0 without a header.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         // The copy is cheap enough, because this runs only once for each request.
         self.clone().header_mut().map_or(0, |header| header.revision)
     }

@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const SENTINEL: i64 = 1 << 50;
 
 /// One server and everything that is connected to it.
-pub struct Side {
+pub(crate) struct Side {
     /// The name of the server in messages.
     pub name: String,
     /// Its version, as `Status` tells.
@@ -56,7 +56,7 @@ struct Connected {
 
 impl Side {
     /// Starts the server with its data in `directory` and opens `streams` watch streams.
-    pub async fn start(
+    pub(crate) async fn start(
         role: &str,
         binary: &Path,
         directory: &Path,
@@ -115,14 +115,14 @@ impl Side {
     }
 
     /// Kills the server and starts it again on the same data, with new streams.
-    pub async fn crash(&mut self) -> Result<()> {
+    pub(crate) async fn crash(&mut self) -> Result<()> {
         self.connected = None;
         self.process = None;
         self.connect().await.with_context(|| format!("{} after kill -9", self.name))
     }
 
     /// Sends a request. An error of the connection counts as a response as well.
-    pub async fn ask(&mut self, request: &Request) -> Response {
+    pub(crate) async fn ask(&mut self, request: &Request) -> Response {
         let connected = self.connected.as_mut().expect("connected between crashes");
         match timeout(TIMEOUT, connected.ask(request)).await {
             Ok(Ok(response)) => response,
@@ -135,7 +135,7 @@ impl Side {
     }
 
     /// The last lines of the server's log.
-    pub fn log_tail(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         self.process.as_ref().map(Process::log_tail).unwrap_or_default()
     }
 }

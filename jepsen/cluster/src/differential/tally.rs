@@ -10,7 +10,7 @@ use super::request::{Request, Response};
 
 /// Counts by kind, by feature, by rejection.
 #[derive(Default)]
-pub struct Tally {
+pub(crate) struct Tally {
     /// All requests.
     pub requests: u64,
     /// Rejections.
@@ -26,7 +26,7 @@ pub struct Tally {
 
 impl Tally {
     /// Counts a request and the reference's response to it.
-    pub fn note(&mut self, request: &Request, response: &Response) {
+    pub(crate) fn note(&mut self, request: &Request, response: &Response) {
         self.requests += 1;
         *self.kinds.entry(request.kind()).or_default() += 1;
         self.note_request(request);
@@ -139,7 +139,7 @@ impl Tally {
     }
 
     /// Prints all of it.
-    pub fn print(&self) {
+    pub(crate) fn print(&self) {
         println!("\nrequests by kind:");
         self.kinds.iter().for_each(|(kind, count)| println!("  {count:>8} {kind}"));
         println!("of what they asked for and were told, those inside txns included:");

@@ -8,7 +8,7 @@ use anyhow::Result;
 
 /// A clock that either jumps or drifts. It cannot do both, because a drift includes the monotonic
 /// clock, which never jumps.
-pub struct Clock {
+pub(crate) struct Clock {
     /// libfaketime reads the offset from this file once per second.
     file: PathBuf,
     /// The speed of all clocks in percent, for the next process on the host.
@@ -17,10 +17,10 @@ pub struct Clock {
 
 impl Clock {
     /// The largest drift in percent.
-    pub const DRIFT_MAX: u64 = 10;
+    pub(crate) const DRIFT_MAX: u64 = 10;
 
     /// Returns the path of libfaketime, if it is installed.
-    pub fn library() -> Option<String> {
+    pub(crate) fn library() -> Option<String> {
         let debian = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
         let paths =
             [&debian, "lib64", "lib"].map(|lib| format!("/usr/{lib}/faketime/libfaketimeMT.so.1"));
@@ -34,7 +34,7 @@ impl Clock {
     }
 
     /// Lets the wall clock differ from the true time.
-    pub fn set_offset(&self, seconds: i64) -> Result<()> {
+    pub(crate) fn set_offset(&self, seconds: i64) -> Result<()> {
         let next = self.file.with_extension("next");
         std::fs::write(&next, format!("{seconds:+}\n"))?;
         Ok(std::fs::rename(next, &self.file)?)

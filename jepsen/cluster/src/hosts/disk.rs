@@ -18,7 +18,7 @@ use super::run;
 const BYTES: u64 = 400 << 20;
 
 /// A mounted file system.
-pub struct Disk {
+pub(crate) struct Disk {
     root: String,
     /// The process that has frozen the file system. It thaws the file system when its input closes.
     freezer: Option<Child>,
@@ -35,12 +35,12 @@ impl Disk {
     }
 
     /// Returns the path of a file on this disk.
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         Path::new(&self.root).join(name)
     }
 
     /// Takes all free space.
-    pub fn fill(&self) -> Result<()> {
+    pub(crate) fn fill(&self) -> Result<()> {
         let ballast = File::create(self.path("ballast"))?;
         let (mut length, mut step) = (0, 64 << 20);
         while step >= 4096 {
@@ -55,12 +55,12 @@ impl Disk {
     }
 
     /// Blocks all writes.
-    pub fn hang(&mut self) -> Result<()> {
+    pub(crate) fn hang(&mut self) -> Result<()> {
         self.freeze("read")
     }
 
     /// Blocks writes for 200 ms at a time, with 20 ms in between.
-    pub fn slow_down(&mut self) -> Result<()> {
+    pub(crate) fn slow_down(&mut self) -> Result<()> {
         self.freeze(
             "while read -t 0.2; (($? > 128)); do fsfreeze -u $0; read -t 0.02; fsfreeze -f $0; \
              done",
@@ -93,7 +93,7 @@ impl Disk {
     }
 
     /// Makes the disk fast again, and frees the space that [`Self::fill`] took.
-    pub fn heal(&mut self) -> Result<()> {
+    pub(crate) fn heal(&mut self) -> Result<()> {
         self.thaw()?;
         if self.path("ballast").exists() {
             fs::remove_file(self.path("ballast"))?;
@@ -103,7 +103,7 @@ impl Disk {
 
     /// Stops the file system without writing its dirty pages or its journal. So data that nobody
     /// has synced is lost.
-    pub fn power_off(&mut self) -> Result<()> {
+    pub(crate) fn power_off(&mut self) -> Result<()> {
         const EXT4_IOC_SHUTDOWN: libc::Ioctl = libc::_IOR::<u32>(b'X' as u32, 125);
         const NO_LOG_FLUSH: u32 = 2;
         self.thaw()?;
@@ -115,7 +115,7 @@ impl Disk {
     }
 
     /// Mounts the file system again. The processes that used it must have ended.
-    pub fn power_on(&self) -> Result<()> {
+    pub(crate) fn power_on(&self) -> Result<()> {
         run(&format!("umount {}", self.root))?;
         self.mount()
     }

@@ -12,15 +12,15 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-pub use clock::Clock;
-pub use disk::Disk;
-pub use network::{Link, Network, address};
+pub(crate) use clock::Clock;
+pub(crate) use disk::Disk;
+pub(crate) use network::{Link, Network, address};
 
 /// Runs the rest of the command line in a new sandbox.
-pub const SANDBOX: [&str; 4] = ["unshare", "--net", "--mount", "--propagation=private"];
+pub(crate) const SANDBOX: [&str; 4] = ["unshare", "--net", "--mount", "--propagation=private"];
 
 /// The hosts of one cluster, numbered from 0.
-pub struct Hosts {
+pub(crate) struct Hosts {
     pub network: Network,
     pub disks: Vec<Disk>,
     pub clocks: Vec<Clock>,
@@ -28,7 +28,7 @@ pub struct Hosts {
 
 impl Hosts {
     /// Creates the hosts. Fails outside a sandbox.
-    pub fn create(count: usize) -> Result<Self> {
+    pub(crate) fn create(count: usize) -> Result<Self> {
         let parent = std::os::unix::process::parent_id();
         for kind in ["mnt", "net"] {
             let of = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/{kind}"));
@@ -46,7 +46,7 @@ impl Hosts {
     }
 
     /// Returns the words that run the rest of a command line on a host.
-    pub fn launcher(&self, host: usize) -> Vec<String> {
+    pub(crate) fn launcher(&self, host: usize) -> Vec<String> {
         let enter = ["nsenter".into(), format!("--net=/run/netns/host{host}"), "env".into()];
         enter.into_iter().chain(self.clocks[host].environment()).collect()
     }

@@ -20,7 +20,7 @@ use super::run;
 
 /// The faults of one direction between two hosts.
 #[derive(Clone, Copy, Default)]
-pub struct Link {
+pub(crate) struct Link {
     /// The probability that a packet is lost.
     pub loss: f64,
     /// The mean delay. Each packet has its own delay, so packets overtake each other.
@@ -29,12 +29,12 @@ pub struct Link {
 
 impl Link {
     /// A link that loses every packet.
-    pub const CUT: Self = Self { loss: 1.0, delay: Duration::ZERO };
+    pub(crate) const CUT: Self = Self { loss: 1.0, delay: Duration::ZERO };
 }
 
 /// A handle to the network. Its threads run until the process ends.
 #[derive(Clone)]
-pub struct Network {
+pub(crate) struct Network {
     /// The device of each host, and then that of the clients.
     devices: Arc<[File]>,
     faulty: Arc<Mutex<BTreeMap<(usize, usize), Link>>>,
@@ -42,7 +42,7 @@ pub struct Network {
 }
 
 /// Returns the address of a host.
-pub fn address(host: usize) -> Ipv4Addr {
+pub(crate) fn address(host: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, u8::try_from(host + 1).expect("there are few hosts"))
 }
 
@@ -71,17 +71,17 @@ impl Network {
     }
 
     /// Gives the faults of `link` to these directions. All other directions become healthy.
-    pub fn set(&self, directions: &[(usize, usize)], link: Link) {
+    pub(crate) fn set(&self, directions: &[(usize, usize)], link: Link) {
         *self.faulty() = directions.iter().map(|direction| (*direction, link)).collect();
     }
 
     /// Ends all faults.
-    pub fn heal(&self) {
+    pub(crate) fn heal(&self) {
         self.faulty().clear();
     }
 
     /// Returns how many packets were dropped or delayed so far.
-    pub fn disturbed(&self) -> u64 {
+    pub(crate) fn disturbed(&self) -> u64 {
         self.disturbed.load(Ordering::Relaxed)
     }
 

@@ -23,7 +23,7 @@ use super::members::{Members, name};
 use super::outcome::Broken;
 
 /// The source of one cluster's faults.
-pub struct Nemesis<'a> {
+pub(crate) struct Nemesis<'a> {
     members: &'a mut Members,
     abilities: Abilities,
     /// The server under test. The members may begin with an older one.
@@ -37,7 +37,7 @@ pub struct Nemesis<'a> {
 
 impl<'a> Nemesis<'a> {
     /// Creates a nemesis for a running cluster.
-    pub fn new(
+    pub(crate) fn new(
         members: &'a mut Members,
         abilities: Abilities,
         server: &'a Path,
@@ -55,7 +55,7 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Runs one episode.
-    pub async fn episode(&mut self, fault: Fault) -> Result<()> {
+    pub(crate) async fn episode(&mut self, fault: Fault) -> Result<()> {
         let places = self.victims(fault).await;
         self.inject(fault, &places).await?;
         // Most faults last longer than an election and a lease.

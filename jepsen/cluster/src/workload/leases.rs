@@ -15,7 +15,7 @@ use crate::client::Client;
 const TTL: i64 = 2;
 
 /// Attaches keys to a lease and renews it. Then it revokes the lease or lets it expire.
-pub async fn round(client: &mut Client) -> Option<()> {
+pub(crate) async fn round(client: &mut Client) -> Option<()> {
     let id = grant(client).await?;
     // The shared key moves from one lease to the next.
     for key in [format!("session/{id}"), "session/shared".to_owned()] {
@@ -38,7 +38,7 @@ pub async fn round(client: &mut Client) -> Option<()> {
 ///
 /// Some holders sleep until their lease has expired. The checker replays each comparison, so it
 /// finds both a second holder and an accepted write with an old token.
-pub async fn lock_round(client: &mut Client) -> Option<()> {
+pub(crate) async fn lock_round(client: &mut Client) -> Option<()> {
     let (id, lock) = (grant(client).await?, Blob::from("session/lock"));
     let held_since = |revision| vec![equal(&lock, op::Target::Mod(revision))];
     let token = loop {

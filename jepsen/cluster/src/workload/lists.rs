@@ -19,7 +19,7 @@ use crate::client::Client;
 const PREFIX: &str = "/list/";
 
 /// Appends to two lists and reads a third one, in one transaction.
-pub async fn round(client: &mut Client) -> Option<()> {
+pub(crate) async fn round(client: &mut Client) -> Option<()> {
     let [first, second, third, ..] = keys(client);
     let read = client.paced(txn(Vec::new(), vec![get(&first), get(&second)])).await?;
     let (mut compare, mut success) = (Vec::new(), vec![get(&third)]);
@@ -58,7 +58,7 @@ fn find(reply: &Reply, key: &Blob) -> op::KeyValue {
 
 /// Searches the transactions on lists for cycles, for lists that contradict each other, and for
 /// numbers that nobody appended.
-pub fn check(records: &[Record]) -> Vec<Violation> {
+pub(crate) fn check(records: &[Record]) -> Vec<Violation> {
     let (mut open, mut transactions) = (BTreeMap::new(), Vec::new());
     for (number, record) in records.iter().enumerate() {
         let reply = match &record.what {

@@ -5,7 +5,7 @@
 //! nothing about it.
 
 mod leases;
-pub mod lists;
+pub(crate) mod lists;
 mod registers;
 mod users;
 
@@ -21,7 +21,7 @@ use super::outcome::Finding;
 
 /// The work of one client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Workload {
+pub(crate) enum Workload {
     Registers,
     /// The same registers, through the JSON gateway.
     Gateway,
@@ -36,7 +36,7 @@ pub enum Workload {
 
 impl Workload {
     /// Returns one workload for each client.
-    pub fn all(places: usize) -> Vec<Self> {
+    pub(crate) fn all(places: usize) -> Vec<Self> {
         use Workload::*;
         let general = [Registers, Registers, Lists, Lists, Locks, Locks, Leases].into_iter();
         general.chain((0..places).map(Probe)).chain([Gateway, Users]).collect()
@@ -44,7 +44,7 @@ impl Workload {
 
     /// Runs rounds until the client must stop. Returns the broken promises that the history does
     /// not show.
-    pub async fn run(self, mut client: Client) -> Vec<Finding> {
+    pub(crate) async fn run(self, mut client: Client) -> Vec<Finding> {
         client.gateway = self == Self::Gateway;
         if let Self::Probe(place) = self {
             client.pin(place);
@@ -74,14 +74,14 @@ async fn probe(client: &mut Client, place: usize) -> Option<()> {
 }
 
 /// Returns a read of all keys that begin with this name and a slash.
-pub fn prefix(name: &str) -> Operation {
+pub(crate) fn prefix(name: &str) -> Operation {
     let (key, range_end) = (format!("{name}/").into(), format!("{name}0").into());
     Operation::Range(op::Range { key, range_end, ..Default::default() })
 }
 
 /// Returns a write of a key that must still have this mod revision, in the form that Kubernetes
 /// uses.
-pub fn update(key: &Blob, revision: i64, value: Blob) -> Operation {
+pub(crate) fn update(key: &Blob, revision: i64, value: Blob) -> Operation {
     Operation::Txn(op::Txn {
         compare: vec![equal(key, op::Target::Mod(revision))],
         success: vec![put(key.clone(), value)],

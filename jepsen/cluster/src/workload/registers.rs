@@ -13,7 +13,7 @@ use super::{equal, prefix, put};
 use crate::client::Client;
 
 /// Sends a series of operations. Later ones compare with the replies to earlier ones.
-pub async fn round(client: &mut Client) -> Option<()> {
+pub(crate) async fn round(client: &mut Client) -> Option<()> {
     let mut registers = Registers { client, seen: None, seen_plain: None, newest: 0 };
     for _ in 0..100 {
         let operation = registers.operation();

@@ -17,7 +17,7 @@ use crate::outcome::Finding;
 const KEY: &str = "guarded";
 
 /// Creates a user, takes its access away in two ways, and deletes it.
-pub async fn round(client: &mut Client) -> Option<()> {
+pub(crate) async fn round(client: &mut Client) -> Option<()> {
     client.move_on();
     let user = format!("user{}", client.unique());
     let name = || user.clone();

@@ -23,7 +23,7 @@ use crate::server::stream_waker::{StreamWaker, wake_round_robin};
 use crate::server::worker_pool::WorkerPool;
 
 /// All checks with their names.
-pub const ALL: [(&str, fn()); 5] = [
+pub(crate) const ALL: [(&str, fn()); 5] = [
     ("worker_pool", every_job_runs_once),
     ("ids", no_two_requests_share_an_id),
     ("latest", a_receiver_sees_the_last_state),

@@ -7,6 +7,8 @@
 //!
 //! A failure prints the command that repeats it.
 
+#![allow(unreachable_pub, reason = "some modules are public in the crates that they come from")]
+
 extern crate interleaved_std as std;
 
 mod checks;

@@ -6,11 +6,11 @@ use std::sync::{Mutex, MutexGuard};
 use shuttle::thread;
 
 #[path = "../../../../src/net/src/http2/stream_executor.rs"]
-pub mod stream_executor;
+pub(crate) mod stream_executor;
 
 /// A held lock. After its release, another thread may go on. By itself, shuttle only changes
 /// threads when one takes a lock.
-pub struct Held<'a, T>(Option<MutexGuard<'a, T>>);
+pub(crate) struct Held<'a, T>(Option<MutexGuard<'a, T>>);
 
 impl<T> Deref for Held<'_, T> {
     type Target = T;
@@ -33,6 +33,6 @@ impl<T> Drop for Held<'_, T> {
     }
 }
 
-pub fn lock<T>(content: &Mutex<T>) -> Held<'_, T> {
+pub(crate) fn lock<T>(content: &Mutex<T>) -> Held<'_, T> {
     Held(Some(content.lock().expect("nobody panicked")))
 }

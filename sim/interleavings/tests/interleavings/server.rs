@@ -3,16 +3,16 @@
 #[path = "../../../../src/server/src/common/fair_queue.rs"]
 mod fair_queue;
 #[path = "../../../../src/server/src/common/request_ids.rs"]
-pub mod request_ids;
+pub(crate) mod request_ids;
 #[path = "../../../../src/server/src/frontend/stream_waker.rs"]
-pub mod stream_waker;
+pub(crate) mod stream_waker;
 #[path = "../../../../src/server/src/common/worker_pool.rs"]
-pub mod worker_pool;
+pub(crate) mod worker_pool;
 
 mod error {
     /// The only error that these structures know.
     #[derive(Debug)]
-    pub enum ServeError {
+    pub(crate) enum ServeError {
         /// The member stops.
         Stopped,
     }

@@ -20,7 +20,7 @@ use crate::invariants::Violation;
 
 /// A member's state at an entry.
 #[derive(Clone, Debug)]
-pub struct Replica {
+pub(crate) struct Replica {
     name: String,
     cluster: u64,
     at: LogPosition,
@@ -28,7 +28,7 @@ pub struct Replica {
 }
 
 /// Applies each member's log, as far as its entries are known to be committed.
-pub fn replay(opened: &mut [Opened]) -> Vec<Replica> {
+pub(crate) fn replay(opened: &mut [Opened]) -> Vec<Replica> {
     // The committed entries of each cluster, from one member's log.
     let mut committed: BTreeMap<(u64, Index), Term> = BTreeMap::new();
     for one in opened.iter() {
@@ -113,7 +113,7 @@ impl<'a> ReplicatedData<'a> {
 }
 
 /// Compares the members of a run.
-pub fn check(replicas: &[Replica]) -> Option<Violation> {
+pub(crate) fn check(replicas: &[Replica]) -> Option<Violation> {
     let mut first: BTreeMap<(u64, LogPosition), &Replica> = BTreeMap::new();
     for replica in replicas {
         let other = first.entry((replica.cluster, replica.at)).or_insert(replica);

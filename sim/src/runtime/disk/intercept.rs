@@ -64,7 +64,12 @@ fn status(result: io::Result<()>) -> c_int {
 /// # Safety
 /// As `pwrite(2)`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn pwrite(fd: c_int, buf: *const c_void, n: size_t, at: off_t) -> ssize_t {
+pub(crate) unsafe extern "C" fn pwrite(
+    fd: c_int,
+    buf: *const c_void,
+    n: size_t,
+    at: off_t,
+) -> ssize_t {
     // SAFETY: the caller promises `n` readable bytes at `buf`, as pwrite(2) requires.
     let data = unsafe { std::slice::from_raw_parts(buf.cast::<u8>(), n) };
     match caught_write(fd, data, u64::try_from(at).unwrap_or(0)) {
@@ -90,7 +95,12 @@ unsafe fn gather(iov: *const iovec, count: c_int) -> Vec<u8> {
 /// # Safety
 /// As `pwritev(2)`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn pwritev(fd: c_int, iov: *const iovec, n: c_int, at: off_t) -> ssize_t {
+pub(crate) unsafe extern "C" fn pwritev(
+    fd: c_int,
+    iov: *const iovec,
+    n: c_int,
+    at: off_t,
+) -> ssize_t {
     // SAFETY: the caller's promise for pwritev(2).
     let data = unsafe { gather(iov, n) };
     match caught_write(fd, &data, u64::try_from(at).unwrap_or(0)) {
@@ -115,7 +125,7 @@ fn cursor(fd: c_int, n: usize) -> Option<u64> {
 /// # Safety
 /// As `write(2)`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn write(fd: c_int, buf: *const c_void, n: size_t) -> ssize_t {
+pub(crate) unsafe extern "C" fn write(fd: c_int, buf: *const c_void, n: size_t) -> ssize_t {
     // SAFETY: the very call that was made; LMDB uses write(2) only to copy an environment, and
     // everything else in this process (pipes, sockets, terminals) must not be touched.
     unsafe { libc::syscall(libc::SYS_write, fd, buf, n) as ssize_t }
@@ -124,7 +134,7 @@ pub unsafe extern "C" fn write(fd: c_int, buf: *const c_void, n: size_t) -> ssiz
 /// # Safety
 /// As `writev(2)`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn writev(fd: c_int, iov: *const iovec, n: c_int) -> ssize_t {
+pub(crate) unsafe extern "C" fn writev(fd: c_int, iov: *const iovec, n: c_int) -> ssize_t {
     if fd >= 3 {
         // SAFETY: the caller's promise for writev(2).
         let data = unsafe { gather(iov, n) };
@@ -144,7 +154,7 @@ pub unsafe extern "C" fn writev(fd: c_int, iov: *const iovec, n: c_int) -> ssize
 /// # Safety
 /// As `fdatasync(2)`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
+pub(crate) unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
     match caught_sync(fd) {
         Caught::Done(result) => status(result),
         // SAFETY: the very call that was made.
@@ -155,7 +165,7 @@ pub unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
 /// # Safety
 /// As `fsync(2)`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn fsync(fd: c_int) -> c_int {
+pub(crate) unsafe extern "C" fn fsync(fd: c_int) -> c_int {
     match caught_sync(fd) {
         Caught::Done(result) => status(result),
         // SAFETY: the very call that was made.
@@ -166,7 +176,7 @@ pub unsafe extern "C" fn fsync(fd: c_int) -> c_int {
 /// # Safety
 /// As `ftruncate(2)`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn ftruncate(fd: c_int, len: off_t) -> c_int {
+pub(crate) unsafe extern "C" fn ftruncate(fd: c_int, len: off_t) -> c_int {
     match caught_resize(fd, u64::try_from(len).unwrap_or(0)) {
         Caught::Done(result) => status(result),
         // SAFETY: the very call that was made.

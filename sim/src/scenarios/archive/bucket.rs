@@ -33,19 +33,19 @@ pub(super) struct Content {
 }
 
 impl SimBucket {
-    pub fn new(rng: Rng, clock: Runtime) -> Self {
+    pub(crate) fn new(rng: Rng, clock: Runtime) -> Self {
         let content = Content { objects: BTreeMap::new(), faults: 0, is_frozen: false, rng, clock };
         Self(Arc::new(Mutex::new(content)))
     }
 
     /// Returns a copy that responds at once and never fails. So a status and a restore see the same
     /// objects.
-    pub fn frozen(&self) -> Self {
+    pub(crate) fn frozen(&self) -> Self {
         Self(Arc::new(Mutex::new(Content { is_frozen: true, ..lock(&self.0).clone() })))
     }
 
     /// Returns the names in a folder, in order, with the times at which they were stored.
-    pub fn stored(&self, folder: &str) -> Vec<(String, u64)> {
+    pub(crate) fn stored(&self, folder: &str) -> Vec<(String, u64)> {
         let objects = &lock(&self.0).objects;
         let found = objects.iter().filter(|(name, _)| name.starts_with(folder));
         found.map(|(name, (_, stored_ms))| (name.clone(), *stored_ms)).collect()

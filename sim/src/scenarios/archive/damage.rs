@@ -36,7 +36,7 @@ pub(super) struct Lost {
 }
 
 impl Lost {
-    pub fn is_open(&self, bucket: &SimBucket) -> bool {
+    pub(crate) fn is_open(&self, bucket: &SimBucket) -> bool {
         self.name.as_ref().is_none_or(|name| bucket.stored(name).is_empty())
             && newest_waiver(bucket) <= self.waiver
     }

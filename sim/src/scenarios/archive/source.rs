@@ -59,22 +59,22 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub async fn new(scene: &Scene, rng: Rng, compacts: bool) -> Result<Self, Violation> {
+    pub(crate) async fn new(scene: &Scene, rng: Rng, compacts: bool) -> Result<Self, Violation> {
         let (client, notes, now) =
             (client(scene, "writer", Default::default()), Vec::new(), Note::default());
         let mut source = Self { client, compacts, changes_users: false, notes, now, rng };
         source.note(0).await.map(|()| source)
     }
 
-    pub fn reconnect(&mut self, scene: &Scene) {
+    pub(crate) fn reconnect(&mut self, scene: &Scene) {
         self.client = client(scene, "writer", Default::default());
     }
 
-    pub fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         millis(self.client.runtime().wall())
     }
 
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.now.revision
     }
 
@@ -96,7 +96,7 @@ impl Source {
     }
 
     /// Changes something.
-    pub async fn write(&mut self) -> Act {
+    pub(crate) async fn write(&mut self) -> Act {
         let (sent_ms, first) = (self.now_ms(), self.rng.below(20));
         let key = |number: u64| format!("k{number:02}");
         match self.rng.below(20) {
@@ -134,7 +134,7 @@ impl Source {
         self.note(sent_ms).await
     }
 
-    pub async fn grant(&mut self) -> Act {
+    pub(crate) async fn grant(&mut self) -> Act {
         let (sent_ms, id) =
             (self.now_ms(), i64::try_from(self.rng.below(1 << 30)).expect("it fits") + 1);
         self.now.leases.insert(id);
@@ -144,7 +144,7 @@ impl Source {
     }
 
     /// Puts a value that is the same each time.
-    pub async fn put(&mut self, key: &str) -> Act {
+    pub(crate) async fn put(&mut self, key: &str) -> Act {
         let (sent_ms, key) = (self.now_ms(), key.to_owned().into());
         let request = pb::PutRequest { key, value: MARK.into(), ..Default::default() };
         self.client.put(request, LIMIT).await.map_err(broken)?;
@@ -158,7 +158,7 @@ impl Source {
         self.note(sent_ms).await
     }
 
-    pub async fn compact(&mut self, revision: i64) -> Act {
+    pub(crate) async fn compact(&mut self, revision: i64) -> Act {
         let sent_ms = self.now_ms();
         let request = pb::CompactionRequest { revision: revision.max(2), physical: false };
         // The revision may be compacted already.

@@ -93,7 +93,12 @@ pub(super) struct Collected {
 }
 
 impl Collected {
-    pub fn new(head: Head, probe: Probe, checkpoint: Option<Checkpoint>, upkeep: Upkeep) -> Self {
+    pub(crate) fn new(
+        head: Head,
+        probe: Probe,
+        checkpoint: Option<Checkpoint>,
+        upkeep: Upkeep,
+    ) -> Self {
         let end = head.position.clone();
         let mut collected = Self {
             head,
@@ -113,7 +118,7 @@ impl Collected {
     }
 
     /// Tells whether the cluster has shown that it continues the log.
-    pub fn is_verified(&self) -> bool {
+    pub(crate) fn is_verified(&self) -> bool {
         self.has_repeated && self.has_equal_hash
     }
 

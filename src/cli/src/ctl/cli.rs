@@ -3,13 +3,13 @@
 use std::ffi::OsString;
 
 use clap::{ArgMatches, ColorChoice, Command};
-pub use mainstay_config::cli::*;
+pub(crate) use mainstay_config::cli::*;
 use mainstay_config::goflag;
 
 use super::{NAME, commands, globals, help};
 
 /// The whole program.
-pub fn root() -> Command {
+pub(crate) fn root() -> Command {
     let root = Command::new(NAME)
         .about("A command line client for Mainstay and etcd 3.")
         .after_help(OPTIONS_HINT)
@@ -25,11 +25,11 @@ pub fn root() -> Command {
 }
 
 /// The last line of every help text.
-pub const OPTIONS_HINT: &str = "Use \"mainstayctl options\" for a list of global command-line \
-                                options (applies to all commands).";
+pub(crate) const OPTIONS_HINT: &str = "Use \"mainstayctl options\" for a list of global \
+    command-line options (applies to all commands).";
 
 /// Reads a command line.
-pub fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
+pub(crate) fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
     let mut root = root();
     let ordered = command_first(&root, args);
     let matches = root.try_get_matches_from_mut(ordered).map_err(|error| stop(&error, args))?;
@@ -64,12 +64,12 @@ pub fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
 }
 
 /// Makes a command.
-pub fn command(name: &'static str, about: &'static str) -> Command {
+pub(crate) fn command(name: &'static str, about: &'static str) -> Command {
     Command::new(name).about(about).after_help(OPTIONS_HINT)
 }
 
 /// Makes a command that only has subcommands.
-pub fn group(name: &'static str, about: &'static str) -> Command {
+pub(crate) fn group(name: &'static str, about: &'static str) -> Command {
     command(name, about).allow_external_subcommands(true)
 }
 

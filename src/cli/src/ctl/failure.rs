@@ -20,42 +20,42 @@ pub(crate) struct Failure {
 /// The exit codes.
 pub(crate) mod exit {
     /// Any error without its own code.
-    pub const ERROR: u8 = 1;
+    pub(crate) const ERROR: u8 = 1;
     /// The client could not be made.
-    pub const BAD_CONNECTION: u8 = 2;
+    pub(crate) const BAD_CONNECTION: u8 = 2;
     /// The input from the terminal is invalid.
-    pub const INVALID_INPUT: u8 = 3;
+    pub(crate) const INVALID_INPUT: u8 = 3;
     /// The format or the value of an option does not exist.
-    pub const BAD_FEATURE: u8 = 4;
+    pub(crate) const BAD_FEATURE: u8 = 4;
     /// The server ended the command.
-    pub const INTERRUPTED: u8 = 5;
+    pub(crate) const INTERRUPTED: u8 = 5;
     /// There are too few, too many or invalid arguments.
-    pub const BAD_ARGS: u8 = 128;
+    pub(crate) const BAD_ARGS: u8 = 128;
 }
 
 impl Failure {
     /// Makes an error with any code.
-    pub fn new(code: u8, text: impl Into<String>) -> Self {
+    pub(crate) fn new(code: u8, text: impl Into<String>) -> Self {
         Self { code, text: text.into(), detail: None, rejection: None }
     }
 
     /// Makes an error for an invalid argument.
-    pub fn bad_args(text: impl Into<String>) -> Self {
+    pub(crate) fn bad_args(text: impl Into<String>) -> Self {
         Self::new(exit::BAD_ARGS, text)
     }
 
     /// Makes an error for a revision that a compaction has removed.
-    pub fn compacted(text: impl Into<String>) -> Self {
+    pub(crate) fn compacted(text: impl Into<String>) -> Self {
         Self { rejection: Some(Rejection::Compacted), ..Self::new(exit::ERROR, text) }
     }
 
     /// Tells whether a compaction caused the failure.
-    pub fn is_compacted(&self) -> bool {
+    pub(crate) fn is_compacted(&self) -> bool {
         self.rejection == Some(Rejection::Compacted)
     }
 
     /// Adds a prefix and a suffix to the message.
-    pub fn with_context(mut self, before: &str, after: &str) -> Self {
+    pub(crate) fn with_context(mut self, before: &str, after: &str) -> Self {
         self.text = format!("{before}{}{after}", self.text);
         self
     }

@@ -13,12 +13,12 @@ pub(crate) struct KeepOwner(Option<([PathBuf; 2], Uid, Gid)>);
 
 impl KeepOwner {
     /// Notes the owner. Call it before anything is written.
-    pub fn of(paths: &DataDirPaths) -> Self {
+    pub(crate) fn of(paths: &DataDirPaths) -> Self {
         Self::nearest(paths, &paths.member)
     }
 
     /// Like [`KeepOwner::of`], but a missing data directory gets the owner of its parent.
-    pub fn or_parent(paths: &DataDirPaths) -> Self {
+    pub(crate) fn or_parent(paths: &DataDirPaths) -> Self {
         Self::nearest(
             paths,
             paths.member.parent().filter(|dir| !dir.exists()).unwrap_or(&paths.member),

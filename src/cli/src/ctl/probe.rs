@@ -69,7 +69,7 @@ pub(super) struct Reading {
 
 impl Seen {
     /// Returns the name, or the id if the member has no name yet.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         match self.member.name.as_str() {
             "" => self.id(),
             name => units::printable(name),
@@ -77,52 +77,52 @@ impl Seen {
     }
 
     /// Returns the id as commands and metrics write it.
-    pub fn id(&self) -> String {
+    pub(crate) fn id(&self) -> String {
         format!("{:x}", self.member.id)
     }
 
-    pub fn scrape(&self) -> Option<&Scrape> {
+    pub(crate) fn scrape(&self) -> Option<&Scrape> {
         self.metrics.as_ref().map(|reading| &reading.scrape)
     }
 
-    pub fn metric(&self, name: &str) -> Option<f64> {
+    pub(crate) fn metric(&self, name: &str) -> Option<f64> {
         self.scrape()?.value(name)
     }
 
     /// Returns the value of a flag, if the member reports it.
-    pub fn flag(&self, name: &str) -> Option<&str> {
+    pub(crate) fn flag(&self, name: &str) -> Option<&str> {
         self.scrape()?.label("mainstay_flag_info", Some(("flag", &[name])), "value")
     }
 
     /// Tells whether the member is a learner that is meant to stay one.
-    pub fn is_read_replica(&self) -> bool {
+    pub(crate) fn is_read_replica(&self) -> bool {
         self.member.is_learner && self.flag("read-replica").is_some()
     }
 
     /// Tells whether the metrics show a member without a leader. Nobody can authenticate there, so
     /// it may not report its status.
-    pub fn runs_without_leader(&self) -> bool {
+    pub(crate) fn runs_without_leader(&self) -> bool {
         self.metric("etcd_server_has_leader") == Some(0.0)
     }
 
     /// Returns the repair that runs or waits.
-    pub fn repair(&self) -> Option<Repair> {
+    pub(crate) fn repair(&self) -> Option<Repair> {
         Repair::of(self.scrape()?)
     }
 
     /// Returns `converting`, `waiting` or `joining` for a member that replaces etcd.
-    pub fn import_stage(&self) -> Option<&str> {
+    pub(crate) fn import_stage(&self) -> Option<&str> {
         import_stage(self.scrape()?)
     }
 
     /// Tells whether the member serves no clients because of its repair or its import.
-    pub fn is_away_for_repair(&self) -> bool {
+    pub(crate) fn is_away_for_repair(&self) -> bool {
         self.status.is_err() && (self.repair().is_some() || self.import_stage().is_some())
     }
 
     /// Returns the member's stats since the oldest of these probes that has reached the same
     /// process.
-    pub fn stats<'s>(&self, earlier: impl IntoIterator<Item = &'s Probe>) -> Stats {
+    pub(crate) fn stats<'s>(&self, earlier: impl IntoIterator<Item = &'s Probe>) -> Stats {
         let Some(now) = &self.metrics else { return Stats::default() };
         let started = |seen: &Seen| seen.metric("process_start_time_seconds");
         let earlier = earlier
@@ -136,7 +136,7 @@ impl Seen {
     }
 
     /// Returns the server and its version, as far as the member reports them.
-    pub fn version(&self) -> Option<String> {
+    pub(crate) fn version(&self) -> Option<String> {
         let (api, scrape) = (&self.status.as_ref().ok()?.version, self.scrape()?);
         Some(units::printable(&match scrape.by_label("mainstay_version", "version").pop_first() {
             Some((version, _)) => format!("Mainstay {version}"),
@@ -147,22 +147,22 @@ impl Seen {
 }
 
 impl Probe {
-    pub fn member(&self, id: u64) -> Option<&Seen> {
+    pub(crate) fn member(&self, id: u64) -> Option<&Seen> {
         self.members.iter().find(|seen| seen.member.id == id)
     }
 
     /// Returns the name of a member, or its id if it is not listed.
-    pub fn name_of(&self, id: u64) -> String {
+    pub(crate) fn name_of(&self, id: u64) -> String {
         self.member(id).map_or_else(|| format!("{id:x}"), Seen::name)
     }
 
     /// Returns the members that have reported their status.
-    pub fn responding(&self) -> impl Iterator<Item = (&Seen, &StatusResponse)> {
+    pub(crate) fn responding(&self) -> impl Iterator<Item = (&Seen, &StatusResponse)> {
         self.members.iter().filter_map(|seen| Some((seen, seen.status.as_ref().ok()?)))
     }
 
     /// Returns the member with the newest knowledge. One that has a leader comes first.
-    pub fn newest(&self) -> Option<(&Seen, &StatusResponse)> {
+    pub(crate) fn newest(&self) -> Option<(&Seen, &StatusResponse)> {
         self.responding().max_by_key(|(seen, it)| {
             (
                 it.leader != 0,
@@ -174,20 +174,20 @@ impl Probe {
         })
     }
 
-    pub fn leader(&self) -> Option<&Seen> {
+    pub(crate) fn leader(&self) -> Option<&Seen> {
         self.member(Some(self.newest()?.1.leader).filter(|id| *id != 0)?)
     }
 
-    pub fn has_leader(&self) -> bool {
+    pub(crate) fn has_leader(&self) -> bool {
         self.responding().any(|(_, status)| status.leader != 0)
     }
 
-    pub fn revision(&self) -> Option<i64> {
+    pub(crate) fn revision(&self) -> Option<i64> {
         Some(self.newest()?.1.header.as_ref()?.revision)
     }
 
     /// Returns the alarms, each with its kind and the name of its member.
-    pub fn alarms(&self) -> Vec<(String, String)> {
+    pub(crate) fn alarms(&self) -> Vec<(String, String)> {
         let alarm = |text: &String| {
             let field = |name| text.split_whitespace().find_map(|word| word.strip_prefix(name));
             let id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
@@ -264,7 +264,7 @@ impl Responses {
 
 impl<'s> Prober<'s> {
     /// Prepares the connections. `matches` has [`metrics_flag`].
-    pub fn new(shell: &'s Shell, matches: &ArgMatches, limit: Duration) -> Outcome<Self> {
+    pub(crate) fn new(shell: &'s Shell, matches: &ArgMatches, limit: Duration) -> Outcome<Self> {
         let client = |url: &String| shell.client_of(vec![url.clone()]);
         let clients = shell.globals.endpoints.iter().map(|url| Ok((url.clone(), client(url)?)));
         let for_metrics = matches.get_many::<String>("metrics-endpoints").unwrap_or_default();
@@ -279,11 +279,11 @@ impl<'s> Prober<'s> {
     }
 
     /// Returns the client for a URL of the last probe.
-    pub fn client(&self, endpoint: &str) -> Option<&Client> {
+    pub(crate) fn client(&self, endpoint: &str) -> Option<&Client> {
         self.clients.iter().find(|(url, _)| url == endpoint).map(|(_, client)| client)
     }
 
-    pub async fn probe(&mut self) -> Probe {
+    pub(crate) async fn probe(&mut self) -> Probe {
         let for_metrics =
             join_all(self.metrics_clients.iter().map(|client| read(client, self.limit)));
         let (mut all, readings) = tokio::join!(biased; self.ask(0), for_metrics);

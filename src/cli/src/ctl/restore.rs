@@ -101,7 +101,11 @@ pub(crate) struct Restore {
 
 impl Restore {
     /// Checks the flags of [`with_flags`]. It changes nothing.
-    pub fn plan(runtime: &Runtime, matches: &ArgMatches, overrides: &Overrides) -> Outcome<Self> {
+    pub(crate) fn plan(
+        runtime: &Runtime,
+        matches: &ArgMatches,
+        overrides: &Overrides,
+    ) -> Outcome<Self> {
         let is_configured = matches.contains_id("config-file");
         let is_default = is_configured && !is_given(matches, "bump-revision");
         let bump = if is_default { DEFAULT_BUMP } else { matches.number("bump-revision") };
@@ -128,20 +132,20 @@ impl Restore {
 
     /// Derives the cluster's token from a digest of the data. Then neither an old member nor one
     /// with other data can join the new cluster.
-    pub fn tied_to(mut self, digest: &str) -> Outcome<Self> {
+    pub(crate) fn tied_to(mut self, digest: &str) -> Outcome<Self> {
         self.config.initial_cluster_token += &format!("-{digest}-{}", self.bump_revision);
         self.member = new_member(&self.config, self.member.level)?;
         Ok(self)
     }
 
     /// Tells whether the new cluster has only this member.
-    pub fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         self.config.initial_cluster.len() == 1
     }
 
     /// Makes the data directory, and reports the steps on standard error. The directory stays
     /// locked as long as `unfinished` exists.
-    pub fn run(
+    pub(crate) fn run(
         self,
         runtime: &Runtime,
         image: &Image,

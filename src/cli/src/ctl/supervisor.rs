@@ -56,7 +56,7 @@ pub(super) enum Action<'a> {
 
 impl Action<'_> {
     /// Tells whether the action stops a member that runs.
-    pub fn interrupts(self) -> bool {
+    pub(crate) fn interrupts(self) -> bool {
         !matches!(
             self,
             Self::ReadLog
@@ -77,14 +77,14 @@ impl Supervisor {
     const ALL: [Self; 2] = [Self::Systemd, Self::StaticPod];
 
     /// Returns the flag that overrides the detection.
-    pub fn flag() -> Arg {
+    pub(crate) fn flag() -> Arg {
         text("supervisor", "what runs the members, for the printed commands; detected by default")
             .value_parser(["systemd", "static-pod", "helm"])
     }
 
     /// Returns the supervisor that the flag or the variable names, or else the one that the keys of
     /// a member show.
-    pub async fn find(
+    pub(crate) async fn find(
         matches: &ArgMatches,
         variable: Option<&String>,
         client: Option<&Client>,
@@ -119,7 +119,7 @@ impl Supervisor {
 
     /// Returns the supervisors that need advice. Each comes with the words that tell it from the
     /// other one, if there are two.
-    pub fn candidates(found: Option<Self>) -> Vec<(Self, &'static str)> {
+    pub(crate) fn candidates(found: Option<Self>) -> Vec<(Self, &'static str)> {
         let label = |it| match it {
             Self::Systemd => (it, " (with systemd)"),
             Self::StaticPod => (it, " (with a static pod)"),
@@ -129,7 +129,7 @@ impl Supervisor {
     }
 
     /// Returns the command for an action. `service` is the name of the unit and of its program.
-    pub fn command(self, action: Action, service: &str) -> String {
+    pub(crate) fn command(self, action: Action, service: &str) -> String {
         const LOGS: &str = "/var/log/pods/kube-system_etcd-*/etcd/*.log";
         let also = |action| self.command(action, service);
         let file_limit = |unit: &str, files| {

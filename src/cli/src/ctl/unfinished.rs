@@ -31,7 +31,7 @@ pub(crate) struct Removals {
 impl Unfinished {
     /// Begins to wait for a signal. Call it early, because the first process of a container ignores
     /// signals until then.
-    pub fn new(runtime: &Runtime) -> Outcome<Self> {
+    pub(crate) fn new(runtime: &Runtime) -> Outcome<Self> {
         let (signal, hangup) = stop_signal()
             .and_then(|stop| Ok((stop, hangup_signal()?)))
             .map_err(|error| failed(format!("signals cannot be received: {error}")))?;
@@ -59,12 +59,12 @@ impl Unfinished {
 
     /// Makes a signal wait until the result is dropped. Create a file and add its removal in that
     /// time.
-    pub fn hold(&self) -> MutexGuard<'_, Removals> {
+    pub(crate) fn hold(&self) -> MutexGuard<'_, Removals> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Declares all files complete.
-    pub fn keep(self) {
+    pub(crate) fn keep(self) {
         *self.hold() = Removals { steps: Vec::new(), is_over: true };
     }
 }
@@ -77,7 +77,7 @@ impl Drop for Unfinished {
 
 impl Removals {
     /// Adds a step. Its errors are ignored, because its files may be gone already.
-    pub fn add<E>(&mut self, remove: impl Fn() -> Result<(), E> + Send + 'static) {
+    pub(crate) fn add<E>(&mut self, remove: impl Fn() -> Result<(), E> + Send + 'static) {
         self.steps.push(Box::new(move || remove().is_ok()));
     }
 

@@ -20,7 +20,7 @@ const MESSAGES_MAX: usize = 4096;
 
 /// Counts the lines of each message.
 #[derive(Default)]
-pub struct Sampler(Mutex<BTreeMap<String, Count>>);
+pub(crate) struct Sampler(Mutex<BTreeMap<String, Count>>);
 
 struct Count {
     since: Duration,
@@ -29,7 +29,7 @@ struct Count {
 
 impl Sampler {
     /// Tells whether to print a line with this message. `now` is the time since the Unix epoch.
-    pub fn lets_pass(&self, message: &str, now: Duration) -> bool {
+    pub(crate) fn lets_pass(&self, message: &str, now: Duration) -> bool {
         let mut messages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(count) = messages.get_mut(message) else {
             if messages.len() >= MESSAGES_MAX {

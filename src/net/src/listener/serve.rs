@@ -87,7 +87,7 @@ where
 
 /// The counters of a listener.
 #[derive(Debug, Default)]
-pub struct Stats {
+pub(crate) struct Stats {
     open: AtomicUsize,
     accepted: AtomicU64,
     pub(crate) rejected: AtomicU64,
@@ -96,20 +96,20 @@ pub struct Stats {
 impl Stats {
     /// Returns the number of open connections.
     #[cfg(test)]
-    pub fn open(&self) -> usize {
+    pub(crate) fn open(&self) -> usize {
         self.open.load(Ordering::Relaxed)
     }
 
     /// Returns the number of accepted connections.
     #[cfg(test)]
-    pub fn accepted(&self) -> u64 {
+    pub(crate) fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
     }
 
     /// Returns the number of connections that failed in the TLS handshake or were rejected because
     /// of their certificate.
     #[cfg(test)]
-    pub fn rejected(&self) -> u64 {
+    pub(crate) fn rejected(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }
 }
@@ -140,7 +140,7 @@ impl Serving {
 
     /// Returns the counters of the listener.
     #[cfg(test)]
-    pub fn stats(&self) -> &Arc<Stats> {
+    pub(crate) fn stats(&self) -> &Arc<Stats> {
         &self.stats
     }
 

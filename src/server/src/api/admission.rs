@@ -50,7 +50,7 @@ fn expansion(path: &str) -> usize {
 
 impl Api {
     /// Returns the choice of accounts for a client port.
-    pub fn payers(&self) -> Payers {
+    pub(crate) fn payers(&self) -> Payers {
         let api = self.clone();
         Arc::new(move |head, connection| {
             let account = api.account(&head.headers, connection);
@@ -60,7 +60,7 @@ impl Api {
     }
 
     /// Returns the choice of accounts for a metrics port.
-    pub fn payers_for_metrics() -> Payers {
+    pub(crate) fn payers_for_metrics() -> Payers {
         Arc::new(|head, ConnectionInfo { memory, .. }| {
             (memory.account(Pool::Unauthenticated), kind(head.uri.path()))
         })
@@ -96,7 +96,7 @@ impl Api {
     }
 
     /// Returns the rules for the messages of a client's request.
-    pub fn intake(&self, head: &Parts, bytes_max: usize) -> Intake {
+    pub(crate) fn intake(&self, head: &Parts, bytes_max: usize) -> Intake {
         let is_known =
             head.extensions.get::<Claim>().and_then(Claim::pool) != Some(Pool::Unauthenticated);
         let authenticate = (!is_known).then(|| {

@@ -14,7 +14,7 @@ use super::{Api, ServedBy, fail};
 use crate::common::ServeError;
 
 /// The version of etcd that this server reports to clients.
-pub const SERVER_VERSION: &str = mainstay_config::ETCD_VERSION;
+pub(crate) const SERVER_VERSION: &str = mainstay_config::ETCD_VERSION;
 
 /// The quota that etcd reports when none is configured.
 const DEFAULT_QUOTA_BYTES: i64 = 2_147_483_648;

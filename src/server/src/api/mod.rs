@@ -11,28 +11,28 @@
 //! Left out: server reflection, as in etcd.
 
 mod admission;
-pub mod auth;
+pub(crate) mod auth;
 mod backup;
-pub mod cluster;
+pub(crate) mod cluster;
 mod concurrency;
 pub mod convert;
-pub mod election;
+pub(crate) mod election;
 pub(crate) mod forward;
-pub mod health;
-pub mod kv;
+pub(crate) mod health;
+pub(crate) mod kv;
 mod large_response;
-pub mod lease;
-pub mod lock;
-pub mod maintenance;
+pub(crate) mod lease;
+pub(crate) mod lock;
+pub(crate) mod maintenance;
 pub(crate) mod peer;
 mod rejoin;
 mod send_timeout;
 mod snapshot;
 mod state_copy;
-pub mod status;
-pub mod txn;
-pub mod upgrade;
-pub mod watch;
+pub(crate) mod status;
+pub(crate) mod txn;
+pub(crate) mod upgrade;
+pub(crate) mod watch;
 
 use std::future::Future;
 
@@ -51,7 +51,7 @@ use crate::common::{Credentials, ServeError};
 use crate::frontend::{Admin, Admission, Caller, Handle};
 
 /// Every method of the client port, for the metrics.
-pub const METHODS: &[(&str, &str, Streams)] = &[
+pub(crate) const METHODS: &[(&str, &str, Streams)] = &[
     ("etcdserverpb.KV", "Range", Streams::Unary),
     ("etcdserverpb.KV", "RangeStream", Streams::Server),
     ("etcdserverpb.KV", "Put", Streams::Unary),
@@ -110,7 +110,7 @@ pub const METHODS: &[(&str, &str, Streams)] = &[
 
 /// The part that all services share.
 #[derive(Clone)]
-pub struct Api {
+pub(crate) struct Api {
     handle: Handle,
     /// Whether the common name in a client's certificate is the name of its user.
     certificates_authenticate: bool,
@@ -128,7 +128,7 @@ enum ServedBy {
 impl Api {
     /// Makes the part that all services share. If `certificates_authenticate` is true, the common
     /// name in a client's certificate is the name of its user.
-    pub fn new(handle: Handle, certificates_authenticate: bool) -> Self {
+    pub(crate) fn new(handle: Handle, certificates_authenticate: bool) -> Self {
         Self { handle, certificates_authenticate }
     }
 

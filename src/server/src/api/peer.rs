@@ -38,7 +38,7 @@ use crate::transport::{
 const RENEWALS_MAX: usize = 1024;
 
 /// The service.
-pub struct PeerApi {
+pub(crate) struct PeerApi {
     local: LocalMember,
     transport: Transport,
     arrivals: Arrivals,

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 use crate::common::ServeError;
 
 /// Makes the status of a failed request.
-pub fn status(error: &ServeError) -> Status {
+pub(crate) fn status(error: &ServeError) -> Status {
     let (code, text) = match error {
         ServeError::Rejected(rejection, _) => return rejected(rejection),
         ServeError::NoSpaceForCopy(..)
@@ -112,13 +112,13 @@ pub fn status(error: &ServeError) -> Status {
 }
 
 /// The error message of a fenced cluster.
-pub const FENCED: &str = "mainstay: the cluster is fenced; see mainstayctl return-to-etcd";
+pub(crate) const FENCED: &str = "mainstay: the cluster is fenced; see mainstayctl return-to-etcd";
 
 const LEARNER_NOT_READY: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
 /// Makes the status of a rejection by the state machine.
-pub fn rejected(rejection: &Rejection) -> Status {
+pub(crate) fn rejected(rejection: &Rejection) -> Status {
     use Code::{
         DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied,
         ResourceExhausted, Unavailable, Unknown,
@@ -201,11 +201,11 @@ pub fn rejected(rejection: &Rejection) -> Status {
 
 /// The error message for a read or a watch below the compact revision. Watchers get the message
 /// without a status.
-pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
 /// Converts a status back into our own error. The status comes from a peer that served a request in
 /// place of this member.
-pub fn read_back(status: &Status) -> Option<ServeError> {
+pub(crate) fn read_back(status: &Status) -> Option<ServeError> {
     let zero = mainstay_types::Revision(0);
     let rejections = [
         Rejection::MemberNotFound,
@@ -224,19 +224,19 @@ pub fn read_back(status: &Status) -> Option<ServeError> {
 }
 
 /// Makes the status of a request with a malformed list of URLs.
-pub fn bad_member_urls() -> Status {
+pub(crate) fn bad_member_urls() -> Status {
     Status::invalid_argument("etcdserver: given member URLs are invalid")
 }
 
 /// Makes the status of a new user or role whose name no backup could hold.
-pub fn name_too_long() -> Status {
+pub(crate) fn name_too_long() -> Status {
     Status::invalid_argument(format!(
         "mainstay: the name of a user or role must not exceed {NAME_BYTES_MAX} bytes"
     ))
 }
 
 /// Makes the status of a new password for a user who was added without one.
-pub fn user_has_no_password() -> Status {
+pub(crate) fn user_has_no_password() -> Status {
     Status::failed_precondition(
         "mainstay: this user was added with --no-password and cannot have a password; delete the \
          user and add it again",
@@ -244,7 +244,7 @@ pub fn user_has_no_password() -> Status {
 }
 
 /// Formats a status as Go prints it. Watchers get errors in this form.
-pub fn as_message(status: &Status) -> String {
+pub(crate) fn as_message(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 

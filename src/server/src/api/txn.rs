@@ -73,7 +73,7 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
 /// The service `etcdserverpb.KV`. Unlike the generated one, it does not decode transactions before
 /// their handler runs.
 #[derive(Clone)]
-pub struct KvService {
+pub(crate) struct KvService {
     /// The generated service.
     pub others: KvServer<Api>,
     /// The handler of transactions.

@@ -32,7 +32,7 @@ const TOKEN_LENGTH: usize = 16;
 
 /// The credentials of a request's sender.
 #[derive(Clone, Debug, Default)]
-pub enum Credentials {
+pub(crate) enum Credentials {
     /// No credentials.
     #[default]
     Nothing,

@@ -71,7 +71,7 @@ use tokio::sync::Notify;
 /// On a disk of 1 GiB or more, log segments have 64 MiB, as in etcd, and the reserve is 96 MiB. On
 /// a smaller disk, the segments are shorter, because the log frees space only in whole segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shares {
+pub(crate) struct Shares {
     /// The length of a log segment.
     pub segment_bytes: u64,
     /// If less than this is free, the disk is short. It is enough for one segment, and for the
@@ -83,7 +83,7 @@ pub struct Shares {
 
 impl Shares {
     /// Divides the smaller one of the disks that contain the log and the store.
-    pub fn of(disk: &dyn Disk, paths: &DataDirPaths) -> Self {
+    pub(crate) fn of(disk: &dyn Disk, paths: &DataDirPaths) -> Self {
         let size = |dir| disk.size_bytes(dir).unwrap_or(u64::MAX);
         Self::by_size(size(&paths.log).min(size(&paths.stores)))
     }

@@ -13,12 +13,12 @@ pub(crate) mod store_cleanup;
 pub(crate) mod timeout_cause;
 pub(crate) mod worker_pool;
 
-pub use authentication::Credentials;
+pub(crate) use authentication::Credentials;
 pub(crate) use authentication::{Authentication, TokenKind};
-pub use disk_space::{DiskSpace, Shares};
+pub(crate) use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
 pub(crate) use repairs::{ImportStage, Repairs};
-pub use status::NodeStatus;
+pub(crate) use status::NodeStatus;
 
 /// How to replace a member that must not vote again.
 pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member replace ID`, and \

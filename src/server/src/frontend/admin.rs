@@ -21,7 +21,7 @@ use super::upgrade::UpgradeStatus;
 use crate::common::error::ServeError;
 
 /// The operations for one request of an administrator.
-pub struct Admin<'a> {
+pub(crate) struct Admin<'a> {
     handle: &'a Handle,
     local: &'a LocalMember,
     caller: &'a Caller,
@@ -40,7 +40,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// When the store rejects the revision.
-    pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, ServeError> {
+    pub(crate) async fn hash_kv(&self, revision: i64) -> Result<HashKv, ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
         let store = self.local.reader().store();
         let rejected = |rejection| ServeError::Rejected(rejection, store.revision());
@@ -52,7 +52,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// When the store is damaged.
-    pub async fn hash(&self) -> Result<u32, ServeError> {
+    pub(crate) async fn hash(&self) -> Result<u32, ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
         let local = self.local;
         let reader = local.reader().clone();
@@ -73,7 +73,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// When the disk has no space for the copy, a disk error occurs, or the member stops.
-    pub async fn defragment(&self) -> Result<(), ServeError> {
+    pub(crate) async fn defragment(&self) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
         // Operators compact and then defragment to erase a value. On a full disk, a compaction
         // cannot go on, and the defragmentation reports that.
@@ -102,7 +102,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// When this member does not lead, or when the other member does not take over in time.
-    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
+    pub(crate) async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
         self.local.driver().transfer_leader(to).await
     }
@@ -111,7 +111,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// When the change would endanger the quorum, or when it fails.
-    pub async fn member_add(
+    pub(crate) async fn member_add(
         &self,
         peer_urls: Vec<String>,
         learner: bool,
@@ -132,7 +132,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// As for [`Admin::member_add`].
-    pub async fn member_remove(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
+    pub(crate) async fn member_remove(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
         let local = self.local;
         let check =
             |members: &Membership| cluster::may_remove(members, id, &local.cluster().reachable());
@@ -143,7 +143,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// As for [`Admin::member_add`].
-    pub async fn member_update(
+    pub(crate) async fn member_update(
         &self,
         id: NodeId,
         peer_urls: Vec<String>,
@@ -158,7 +158,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// As for [`Admin::member_add`], and when the learner is not in sync with the leader.
-    pub async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
+    pub(crate) async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
         self.local.cluster().promote(id, &self.by).await?;
         // The response lists the members that this member knows. The barrier makes sure that it
         // knows the change.
@@ -171,7 +171,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// When the target is wrong, a downgrade was already started, or no leader responds in time.
-    pub async fn downgrade(&self, target: &str, start: bool) -> Result<Version, ServeError> {
+    pub(crate) async fn downgrade(&self, target: &str, start: bool) -> Result<Version, ServeError> {
         let target = cluster::downgrade_target(target).map_err(ServeError::DowngradeError)?;
         self.handle.auth(self.caller, Auth::permits_admin).await?;
         let members = self.local.reader().members();
@@ -189,7 +189,7 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// When a member does not respond or does not support that level, or no leader responds in
     /// time.
-    pub async fn finalize_upgrade(&self) -> Result<(FormatLevel, FormatLevel), ServeError> {
+    pub(crate) async fn finalize_upgrade(&self) -> Result<(FormatLevel, FormatLevel), ServeError> {
         // A member that lags may not know all members.
         self.local.read_barrier().await?;
         self.handle.auth(self.caller, Auth::permits_admin).await?;
@@ -205,7 +205,10 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// When the cluster's format level has no fences, or no leader responds in time.
-    pub async fn change_fence(&self, change: FenceChange) -> Result<Option<Fence>, ServeError> {
+    pub(crate) async fn change_fence(
+        &self,
+        change: FenceChange,
+    ) -> Result<Option<Fence>, ServeError> {
         self.handle.auth(self.caller, Auth::permits_admin).await?;
         if change.new != change.expected {
             if self.local.reader().members().level() < cluster::level::SELF_HEALING {
@@ -220,7 +223,7 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// When there is no downgrade, or no leader responds in time.
-    pub async fn cancel_downgrade(&self) -> Result<Option<Version>, ServeError> {
+    pub(crate) async fn cancel_downgrade(&self) -> Result<Option<Version>, ServeError> {
         self.handle.auth(self.caller, Auth::permits_admin).await?;
         let members = self.local.reader().members();
         if members.downgrade_target().is_none() {

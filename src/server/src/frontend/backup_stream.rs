@@ -16,7 +16,7 @@ use crate::common::error::ServeError;
 ///
 /// NB: While this value exists, the store keeps rows that compaction would delete. Drop it if the
 /// client is too slow.
-pub struct BackupStream {
+pub(crate) struct BackupStream {
     local: LocalMember,
     backup: Chunked<Backup>,
     revision: Revision,
@@ -54,7 +54,7 @@ impl BackupStream {
     ///
     /// # Errors
     /// When the store is damaged, or the member stops.
-    pub async fn next(&mut self) -> Result<Piece, ServeError> {
+    pub(crate) async fn next(&mut self) -> Result<Piece, ServeError> {
         let piece = self.backup.next(Backup::step).await?;
         let piece = piece.map_err(|why| failed(&self.local, &why))?;
         if let Piece::Hash(_) = piece {
@@ -70,30 +70,30 @@ impl BackupStream {
     }
 
     /// Returns a check for a client that reads nothing.
-    pub fn stall_check(&self) -> StallCheck {
+    pub(crate) fn stall_check(&self) -> StallCheck {
         StallCheck(self.local.clone())
     }
 
     /// Returns the version of the cluster, or an empty string if the cluster has not decided on
     /// one.
-    pub fn version(&self) -> String {
+    pub(crate) fn version(&self) -> String {
         let version = self.local.reader().members().backup_version();
         version.map(|version| version.to_string()).unwrap_or_default()
     }
 
     /// Returns the length of the file without its hash. The length is known before the first piece.
-    pub fn file_bytes(&self) -> Option<u64> {
+    pub(crate) fn file_bytes(&self) -> Option<u64> {
         self.backup.task().and_then(Backup::file_bytes)
     }
 }
 
 /// Decides how long the store waits for the client of a backup.
-pub struct StallCheck(LocalMember);
+pub(crate) struct StallCheck(LocalMember);
 
 impl StallCheck {
     /// Completes if the client has read nothing for a while, and the store cannot wait for it any
     /// longer. Begin this anew with each message.
-    pub async fn must_end(&self) {
+    pub(crate) async fn must_end(&self) {
         loop {
             self.0.runtime().sleep(PAUSE_MAX).await;
             if is_in_the_way(&self.0) {

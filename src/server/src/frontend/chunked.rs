@@ -6,7 +6,7 @@ use super::local_member::LocalMember;
 use crate::common::error::ServeError;
 
 /// A task in progress. Other long work can run between two chunks (`background.rs`).
-pub struct Chunked<T> {
+pub(crate) struct Chunked<T> {
     local: LocalMember,
     /// The connection of the client.
     of: Origin,
@@ -24,7 +24,7 @@ impl<T: Send + 'static> Chunked<T> {
     ///
     /// # Errors
     /// When the member stops, or the work failed.
-    pub async fn next<R: Send + 'static>(
+    pub(crate) async fn next<R: Send + 'static>(
         &mut self,
         chunk: impl FnOnce(&mut T) -> R + Send + 'static,
     ) -> Result<R, ServeError> {

@@ -48,7 +48,7 @@ pub struct PeerHash {
 
 /// The format levels of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Levels {
+pub(crate) struct Levels {
     /// The highest level that it supports.
     pub supported: FormatLevel,
     /// The level of its store.
@@ -58,10 +58,10 @@ pub struct Levels {
 }
 
 /// A lease, and the channel for its new TTL in seconds, which is 0 if there is no such lease.
-pub type Renewal = (LeaseId, oneshot::Sender<Result<i64, ServeError>>);
+pub(crate) type Renewal = (LeaseId, oneshot::Sender<Result<i64, ServeError>>);
 
 /// The calls that a member makes to other members.
-pub trait PeerCalls: Send + Sync {
+pub(crate) trait PeerCalls: Send + Sync {
     /// Renews leases at the leader, with one call in a task. `via` is this member, and a term that
     /// it had after all renewals had arrived.
     fn renew_leases(&self, leader: NodeId, via: (NodeId, Term), renewals: Vec<Renewal>);

@@ -61,7 +61,7 @@ type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Rej
 /// A caller has credentials instead of an identity. A stream may stay open for a long time, so each
 /// of its requests is checked against the user's current permissions.
 #[derive(Clone, Debug)]
-pub struct Caller {
+pub(crate) struct Caller {
     credentials: Credentials,
     /// Where requests have to wait, their origins are served round-robin.
     pub(super) origin: Origin,
@@ -71,7 +71,7 @@ pub struct Caller {
 
 /// The properties of a request that are checked before its content.
 #[derive(Clone, Debug)]
-pub struct Admission {
+pub(crate) struct Admission {
     /// Learners reject the method, unless they are read replicas.
     pub voters_only: bool,
     /// The client version in the request's header is not readable text.
@@ -88,7 +88,7 @@ pub struct Admission {
 
 /// The interface for the services that clients call. See the module docs.
 #[derive(Clone)]
-pub struct Handle {
+pub(crate) struct Handle {
     pub(super) local: LocalMember,
 }
 
@@ -102,7 +102,7 @@ impl Handle {
     ///
     /// # Errors
     /// The first check that fails.
-    pub async fn admit(&self, request: Admission) -> Result<Caller, ServeError> {
+    pub(crate) async fn admit(&self, request: Admission) -> Result<Caller, ServeError> {
         let Availability { stopped, is_learner, has_leader } = self.local.facts().availability();
         if stopped {
             return Err(ServeError::Stopped);
@@ -167,7 +167,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the caller's token is not valid, or the caller may not read the range.
-    pub fn lasting(&self, caller: &Caller, range: &KeyRange) -> Result<Caller, ServeError> {
+    pub(crate) fn lasting(&self, caller: &Caller, range: &KeyRange) -> Result<Caller, ServeError> {
         let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
         let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
@@ -209,7 +209,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the alarm CORRUPT names this member, or the cluster is fenced.
-    pub fn check_serves_keys(&self) -> Result<(), ServeError> {
+    pub(crate) fn check_serves_keys(&self) -> Result<(), ServeError> {
         self.check_not_fenced()?;
         self.check_not_corrupt()
     }
@@ -233,7 +233,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the caller is not an administrator.
-    pub fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, ServeError> {
+    pub(crate) fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, ServeError> {
         let by = self.principal(caller, Auth::permits_admin)?;
         Ok(Admin::new(self, caller, by))
     }
@@ -275,18 +275,18 @@ impl Handle {
     ///
     /// # Errors
     /// When the caller's token is not valid.
-    pub fn stream_guard(&self, caller: &Caller) -> Result<StreamGuard, ServeError> {
+    pub(crate) fn stream_guard(&self, caller: &Caller) -> Result<StreamGuard, ServeError> {
         let user = self.principal(caller, |_, _| Ok(()))?;
         Ok(StreamGuard { handle: self.clone(), caller: caller.clone(), user })
     }
 
     /// Tells whether this member knows that authentication is on.
-    pub fn is_auth_enabled(&self) -> bool {
+    pub(crate) fn is_auth_enabled(&self) -> bool {
         self.local.reader().is_auth_enabled()
     }
 
     /// Returns the user of credentials, as far as this member knows. Use it only for accounting.
-    pub fn user(&self, credentials: &Credentials) -> Option<String> {
+    pub(crate) fn user(&self, credentials: &Credentials) -> Option<String> {
         let (auth, authentication) =
             (self.local.reader().auth(), self.local.resources().authentication());
         let who = authentication.identify(credentials, &auth, self.local.runtime()).ok()?;
@@ -298,7 +298,7 @@ impl Handle {
     ///
     /// # Errors
     /// When authentication is on and the caller has not authenticated.
-    pub async fn authenticated(&self, caller: &Caller) -> Result<(), ServeError> {
+    pub(crate) async fn authenticated(&self, caller: &Caller) -> Result<(), ServeError> {
         if self.anybody(caller).is_ok() {
             return Ok(());
         }
@@ -316,48 +316,48 @@ impl Handle {
     }
 
     /// Returns this member's id.
-    pub fn id(&self) -> NodeId {
+    pub(crate) fn id(&self) -> NodeId {
         self.local.id()
     }
 
     /// Returns the cluster's id.
-    pub fn cluster_id(&self) -> ClusterId {
+    pub(crate) fn cluster_id(&self) -> ClusterId {
         self.local.cluster_id()
     }
 
     /// Returns the store's revision.
-    pub fn revision(&self) -> Revision {
+    pub(crate) fn revision(&self) -> Revision {
         self.local.reader().revision()
     }
 
     /// Returns the term of the last applied entry. Response headers carry this term.
-    pub fn applied_term(&self) -> Term {
+    pub(crate) fn applied_term(&self) -> Term {
         self.local.facts().status.borrow().applied.term
     }
 
     /// Returns the limits for requests.
-    pub fn limits(&self) -> &Limits {
+    pub(crate) fn limits(&self) -> &Limits {
         self.local.limits()
     }
 
     /// Returns the counters of this member.
-    pub fn metrics(&self) -> &Arc<Metrics> {
+    pub(crate) fn metrics(&self) -> &Arc<Metrics> {
         self.local.metrics()
     }
 
     /// Returns the runtime of this member.
-    pub fn runtime(&self) -> &Runtime {
+    pub(crate) fn runtime(&self) -> &Runtime {
         self.local.runtime()
     }
 
     /// Returns a receiver that is notified of another leader, another role, and the end of this
     /// member.
-    pub fn watch_status(&self) -> latest::Receiver<NodeStatus> {
+    pub(crate) fn watch_status(&self) -> latest::Receiver<NodeStatus> {
         self.local.watch_status()
     }
 
     /// See [`NodeStatus::is_ending`].
-    pub fn is_ending(&self) -> bool {
+    pub(crate) fn is_ending(&self) -> bool {
         self.local.facts().status.borrow().is_ending()
     }
 
@@ -365,7 +365,10 @@ impl Handle {
     ///
     /// # Errors
     /// When authentication is on and the caller has not authenticated.
-    pub async fn upgrade_status(&self, caller: &Caller) -> Result<UpgradeStatus, ServeError> {
+    pub(crate) async fn upgrade_status(
+        &self,
+        caller: &Caller,
+    ) -> Result<UpgradeStatus, ServeError> {
         self.anybody(caller)?;
         Ok(UpgradeStatus::ask(&self.local).await)
     }
@@ -374,7 +377,7 @@ impl Handle {
     ///
     /// # Errors
     /// When authentication is on and the caller has not authenticated.
-    pub fn status(&self, caller: &Caller) -> Result<Status, ServeError> {
+    pub(crate) fn status(&self, caller: &Caller) -> Result<Status, ServeError> {
         self.anybody(caller)?;
         let reader = self.local.reader();
         let store = reader.store();
@@ -400,7 +403,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the store rejects the range, or when the wait fails.
-    pub async fn range(
+    pub(crate) async fn range(
         &self,
         caller: &Caller,
         range: &Range,
@@ -465,7 +468,11 @@ impl Handle {
     ///
     /// # Errors
     /// When the store rejects the range, or the caller may not read it.
-    pub async fn page(&self, caller: &Caller, range: &Range) -> Result<RangeOutcome, ServeError> {
+    pub(crate) async fn page(
+        &self,
+        caller: &Caller,
+        range: &Range,
+    ) -> Result<RangeOutcome, ServeError> {
         self.check_serves_keys()?;
         let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
         let auth = self.permit(caller, check)?;
@@ -489,7 +496,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the member stops, or the work failed.
-    pub async fn chunk<T: Send + 'static>(
+    pub(crate) async fn chunk<T: Send + 'static>(
         &self,
         caller: &Caller,
         work: impl FnOnce() -> T + Send + 'static,
@@ -498,7 +505,7 @@ impl Handle {
     }
 
     /// Prepares a long task that a background thread does in chunks.
-    pub fn chunked<T: Send + 'static>(&self, caller: &Caller, task: T) -> Chunked<T> {
+    pub(crate) fn chunked<T: Send + 'static>(&self, caller: &Caller, task: T) -> Chunked<T> {
         Chunked::new(&self.local, caller.origin, task)
     }
 
@@ -506,7 +513,11 @@ impl Handle {
     ///
     /// # Errors
     /// When the request gets no memory.
-    pub async fn reserve(&self, caller: &Caller, bytes: usize) -> Result<Charge, ServeError> {
+    pub(crate) async fn reserve(
+        &self,
+        caller: &Caller,
+        bytes: usize,
+    ) -> Result<Charge, ServeError> {
         Ok(caller.claim.reserve(bytes).await?)
     }
 
@@ -514,7 +525,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the member stops, or the work failed.
-    pub async fn job<T: Send + 'static>(
+    pub(crate) async fn job<T: Send + 'static>(
         &self,
         caller: &Caller,
         work: impl FnOnce() -> T + Send + 'static,
@@ -527,7 +538,7 @@ impl Handle {
     ///
     /// # Errors
     /// As for [`Handle::propose`] and [`Handle::range`].
-    pub async fn txn(
+    pub(crate) async fn txn(
         &self,
         caller: &Caller,
         txn: Txn,
@@ -600,7 +611,7 @@ impl Handle {
     ///
     /// # Errors
     /// As for [`LocalMember::propose`], and when the caller has no permission.
-    pub async fn propose(&self, caller: &Caller, mut op: Op) -> Result<Outcome, ServeError> {
+    pub(crate) async fn propose(&self, caller: &Caller, mut op: Op) -> Result<Outcome, ServeError> {
         let identify = |auth: &Auth| -> Result<_, ServeError> {
             let who = self.identify(caller, auth)?;
             Ok((auth.credential(&who.user), who))
@@ -640,7 +651,11 @@ impl Handle {
     ///
     /// # Errors
     /// As for [`Handle::propose`], and when there are too many alarms.
-    pub async fn raise_alarm(&self, caller: &Caller, alarm: Alarm) -> Result<Outcome, ServeError> {
+    pub(crate) async fn raise_alarm(
+        &self,
+        caller: &Caller,
+        alarm: Alarm,
+    ) -> Result<Outcome, ServeError> {
         // Otherwise, many requests would pass the check together.
         let _turn = self.local.resources().raising_alarms().lock().await;
         let reader = self.local.reader();
@@ -659,7 +674,7 @@ impl Handle {
     /// # Errors
     /// When authentication is off, when user or password is wrong, or when no leader responds in
     /// time.
-    pub async fn authenticate(
+    pub(crate) async fn authenticate(
         &self,
         caller: &Caller,
         user: String,
@@ -706,7 +721,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the password is too long, or authentication is on and the caller has not authenticated.
-    pub async fn hash_password(
+    pub(crate) async fn hash_password(
         &self,
         caller: &Caller,
         password: Secret,
@@ -720,7 +735,7 @@ impl Handle {
     ///
     /// # Errors
     /// When `check` rejects the caller, or no leader responds in time.
-    pub async fn auth(
+    pub(crate) async fn auth(
         &self,
         caller: &Caller,
         check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
@@ -733,7 +748,7 @@ impl Handle {
     ///
     /// # Errors
     /// When no leader confirms it in time.
-    pub async fn read_barrier(&self, _caller: &Caller) -> Result<(), ServeError> {
+    pub(crate) async fn read_barrier(&self, _caller: &Caller) -> Result<(), ServeError> {
         self.local.driver().read_barrier_for_client().await
     }
 
@@ -741,7 +756,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the member stops.
-    pub async fn wait_for_compaction(&self, _caller: &Caller) -> Result<(), ServeError> {
+    pub(crate) async fn wait_for_compaction(&self, _caller: &Caller) -> Result<(), ServeError> {
         self.local.wait_for_compaction().await
     }
 
@@ -750,7 +765,7 @@ impl Handle {
     /// # Errors
     /// When the store is damaged, when the member stops, or when the caller is not an
     /// administrator.
-    pub async fn backup(&self, caller: &Caller) -> Result<BackupStream, ServeError> {
+    pub(crate) async fn backup(&self, caller: &Caller) -> Result<BackupStream, ServeError> {
         self.check_not_corrupt()?;
         let auth = self.permit_local_admin(caller).await?;
         let backup = BackupStream::open(self.local.clone(), caller.origin).await?;
@@ -759,7 +774,7 @@ impl Handle {
     }
 
     /// Opens a stream of watchers. `due` is notified when the stream has something to deliver.
-    pub fn open_watch(&self, caller: Caller, due: Arc<Notify>) -> WatchStream {
+    pub(crate) fn open_watch(&self, caller: Caller, due: Arc<Notify>) -> WatchStream {
         WatchStream::open(self.clone(), caller, due)
     }
 
@@ -770,7 +785,11 @@ impl Handle {
     ///
     /// # Errors
     /// As for [`Handle::propose`].
-    pub async fn lease_revoke(&self, caller: &Caller, id: LeaseId) -> Result<Outcome, ServeError> {
+    pub(crate) async fn lease_revoke(
+        &self,
+        caller: &Caller,
+        id: LeaseId,
+    ) -> Result<Outcome, ServeError> {
         let leases = [id];
         let permit = || self.permit_leases(caller, &leases, Auth::permits_lease_end);
         if let Err(ServeError::Rejected(..)) = permit().await {
@@ -786,7 +805,11 @@ impl Handle {
     ///
     /// # Errors
     /// When no leader responds in time, or the caller may not write the lease's keys.
-    pub async fn lease_renew(&self, caller: &Caller, id: LeaseId) -> Result<i64, ServeError> {
+    pub(crate) async fn lease_renew(
+        &self,
+        caller: &Caller,
+        id: LeaseId,
+    ) -> Result<i64, ServeError> {
         self.permit_leases(caller, &[id], Auth::permits_lease_end).await?;
         self.local.cluster().lease_renew(id).await
     }
@@ -830,7 +853,7 @@ impl Handle {
     ///
     /// # Errors
     /// When no leader responds in time, or the caller has not authenticated.
-    pub async fn lease(
+    pub(crate) async fn lease(
         &self,
         caller: &Caller,
         id: LeaseId,
@@ -850,7 +873,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the caller may not read them, or gets no memory for them.
-    pub async fn lease_keys(
+    pub(crate) async fn lease_keys(
         &self,
         caller: &Caller,
         lease: &LeaseInfo,
@@ -891,7 +914,7 @@ impl Handle {
     /// # Errors
     /// When no leader responds in time, or the caller may not read all keys that are attached to
     /// leases.
-    pub async fn leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, ServeError> {
+    pub(crate) async fn leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, ServeError> {
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
         self.check_not_fenced()?;
@@ -907,7 +930,7 @@ impl Handle {
     ///
     /// # Errors
     /// When authentication is on and the caller has not authenticated.
-    pub fn members(&self, caller: &Caller) -> Result<Vec<Member>, ServeError> {
+    pub(crate) fn members(&self, caller: &Caller) -> Result<Vec<Member>, ServeError> {
         self.anybody(caller)?;
         Ok(self.local.reader().members().members().cloned().collect())
     }
@@ -917,7 +940,7 @@ impl Handle {
 ///
 /// The response outlives the expiry of its token and changes to other users. It ends when its user
 /// is deleted, gets another password, or loses the permission.
-pub struct StreamGuard {
+pub(crate) struct StreamGuard {
     handle: Handle,
     caller: Caller,
     user: Principal,
@@ -928,7 +951,7 @@ impl StreamGuard {
     ///
     /// # Errors
     /// When the response must end.
-    pub fn check(
+    pub(crate) fn check(
         &self,
         check: impl Fn(&Auth, &Identity) -> Result<(), Rejection>,
     ) -> Result<(), ServeError> {
@@ -949,7 +972,7 @@ fn is_about_identity(rejection: &Rejection) -> bool {
 
 /// The state of a member, as the Status method reports it.
 #[derive(Debug)]
-pub struct Status {
+pub(crate) struct Status {
     /// Role, term and positions.
     pub node: NodeStatus,
     /// All alarms that are on.

@@ -14,7 +14,7 @@ use super::local_member::LocalMember;
 use crate::common::ServeError;
 
 /// The format levels in a cluster.
-pub struct UpgradeStatus {
+pub(crate) struct UpgradeStatus {
     /// The level of the cluster.
     pub level: FormatLevel,
     /// All members, including learners.
@@ -22,7 +22,7 @@ pub struct UpgradeStatus {
 }
 
 /// The response of one member.
-pub struct MemberLevels {
+pub(crate) struct MemberLevels {
     /// Its id.
     pub id: NodeId,
     /// Its name. It is empty before the first start.

@@ -19,7 +19,7 @@ const READ_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The reason for not adding a watcher.
 #[derive(Debug)]
-pub enum WatchError {
+pub(crate) enum WatchError {
     /// The user may not read that range, the caller cannot be identified, or there is no memory.
     Denied(ServeError),
     /// The request is invalid.
@@ -33,7 +33,7 @@ pub enum WatchError {
 /// after it has taken events, and drops the events of a watcher that has lost its permission.
 ///
 /// The stream holds no lock between two calls.
-pub struct WatchStream {
+pub(crate) struct WatchStream {
     handle: Handle,
     /// The caller that opened the stream.
     caller: Caller,
@@ -111,7 +111,7 @@ impl WatchStream {
     }
 
     /// Adds a watcher. Also returns the member's revision.
-    pub fn register(&self, spec: WatchSpec) -> (Result<Registered, WatchError>, Revision) {
+    pub(crate) fn register(&self, spec: WatchSpec) -> (Result<Registered, WatchError>, Revision) {
         let permitted = if spec.start < 0 { Ok(()) } else { self.may_watch(&spec) };
         let mut hub = self.hub_for_request();
         let registered = match permitted {
@@ -137,7 +137,7 @@ impl WatchStream {
 
     /// Fails if the stream's user has a new password. The whole stream must then end, because
     /// clients log in again for a new stream, but give up on a cancelled watcher.
-    pub fn check_password(&self) -> Result<(), ServeError> {
+    pub(crate) fn check_password(&self) -> Result<(), ServeError> {
         match self.auth_state().user.as_ref() {
             Some(user) if self.handle.local.reader().auth().has_new_password(user) => {
                 Err(ServeError::PasswordChanged)
@@ -152,13 +152,13 @@ impl WatchStream {
 
     /// Ends a watcher, and returns the member's revision. Returns `None` if there is no such
     /// watcher.
-    pub fn cancel(&self, watch_id: i64) -> Option<Revision> {
+    pub(crate) fn cancel(&self, watch_id: i64) -> Option<Revision> {
         let mut hub = self.hub_for_request();
         hub.cancel(self.id, watch_id).then(|| hub.newest())
     }
 
     /// Returns the claim that pays for the stream.
-    pub fn claim(&self) -> &Claim {
+    pub(crate) fn claim(&self) -> &Claim {
         &self.caller.claim
     }
 
@@ -166,7 +166,7 @@ impl WatchStream {
     ///
     /// # Errors
     /// If the bytes can never fit.
-    pub async fn reserve_rest(&self, bytes: usize) -> Result<Charge, Shortage> {
+    pub(crate) async fn reserve_rest(&self, bytes: usize) -> Result<Charge, Shortage> {
         reserve_patiently(self.handle.runtime(), self.claim(), bytes).await
     }
 
@@ -176,7 +176,7 @@ impl WatchStream {
     ///
     /// If memory is short, the stream is woken when there is some. It loses events if this future
     /// is dropped.
-    pub async fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, ServeError)>) {
+    pub(crate) async fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, ServeError)>) {
         let (mut taken, too_large, unreadable) = self.take_with_memory(bytes_max);
         let mut ended = self.recheck_permissions().await;
         if let Some((id, shortage)) = too_large
@@ -277,7 +277,7 @@ impl WatchStream {
     }
 
     /// Makes progress reports due for the watchers that requested them at regular intervals.
-    pub async fn progress_tick(&self) {
+    pub(crate) async fn progress_tick(&self) {
         let mut next = Some(i64::MIN);
         while let Some(from) = next {
             next = self.hub().progress_tick(self.id, from);
@@ -286,7 +286,7 @@ impl WatchStream {
     }
 
     /// Makes a progress report for the whole stream due.
-    pub fn request_progress(&self) {
+    pub(crate) fn request_progress(&self) {
         self.hub_for_request().request_progress(self.id);
     }
 
@@ -294,7 +294,7 @@ impl WatchStream {
     ///
     /// # Errors
     /// If the pair is damaged.
-    pub fn previous(&self, event: &Event) -> Result<Option<KeyValue>, ServeError> {
+    pub(crate) fn previous(&self, event: &Event) -> Result<Option<KeyValue>, ServeError> {
         let previous = self.handle.local.reader().store().previous(event);
         previous.map_err(|rejection| ServeError::Rejected(rejection, Revision(0)))
     }

@@ -34,7 +34,11 @@ struct Access {
 }
 
 /// Restricts routes to web pages from these origins, and to requests for these host names.
-pub fn restrict(routes: Router, origins: &BTreeSet<String>, hosts: &BTreeSet<String>) -> Router {
+pub(crate) fn restrict(
+    routes: Router,
+    origins: &BTreeSet<String>,
+    hosts: &BTreeSet<String>,
+) -> Router {
     let access = Arc::new(Access { origins: origins.clone(), hosts: hosts.clone() });
     routes.layer(from_fn(move |request: Request, next: Next| {
         let access = access.clone();
@@ -47,7 +51,7 @@ const GATEWAY: [&str; 2] = ["/v3/", "/v3beta/"];
 
 /// Rejects calls of the JSON gateway with a certificate that has a common name, while
 /// authentication is on. The gateway does not use that name, so the call would have no user.
-pub fn reject_names(routes: Router, local: LocalMember) -> Router {
+pub(crate) fn reject_names(routes: Router, local: LocalMember) -> Router {
     routes.layer(from_fn(move |request: Request, next: Next| {
         let named = request.extensions().get::<PeerIdentity>();
         let named = named.is_some_and(|identity| !identity.common_name().is_empty());

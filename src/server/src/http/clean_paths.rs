@@ -13,7 +13,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 
 /// Adds the redirection to all paths.
-pub fn redirect(routes: Router) -> Router {
+pub(crate) fn redirect(routes: Router) -> Router {
     routes.layer(from_fn(|request: Request, next: Next| async move {
         let path = request.uri().path();
         let mut right = clean(path);

@@ -29,7 +29,7 @@ use crate::frontend::LocalMember;
 const SECONDS_MAX: u64 = 60;
 
 /// Builds the routes. `profiles` and `requests` tell whether those pages exist.
-pub fn routes(local: LocalMember, profiles: bool, requests: bool) -> Router {
+pub(crate) fn routes(local: LocalMember, profiles: bool, requests: bool) -> Router {
     let mut routes = Router::new().route("/debug/vars", any(vars));
     if requests {
         routes = routes.route("/debug/requests", any(calls));

@@ -10,14 +10,14 @@
 //! Invariant: a probe runs the same code as a client's request, with a real range and a real read
 //! barrier. So a member that cannot serve clients never reports that it is healthy.
 
-pub mod access;
-pub mod clean_paths;
-pub mod debug;
-pub mod gateway;
+pub(crate) mod access;
+pub(crate) mod clean_paths;
+pub(crate) mod debug;
+pub(crate) mod gateway;
 mod health;
-pub mod metrics;
-pub mod short_bodies;
-pub mod status;
+pub(crate) mod metrics;
+pub(crate) mod short_bodies;
+pub(crate) mod status;
 mod stranded_etcd;
 
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use crate::common::Repairs;
 use crate::frontend::LocalMember;
 
 /// Builds the routes of a metrics port. A client port has these routes, too.
-pub fn routes(local: LocalMember) -> Router {
+pub(crate) fn routes(local: LocalMember) -> Router {
     Router::new()
         .route("/health", any(health::health))
         .route("/livez", any(health::livez))
@@ -64,7 +64,7 @@ pub(crate) fn repair_routes(repairs: Arc<Repairs>) -> Router {
 }
 
 /// Builds the HTTP routes of a peer port, which also serves the peer protocol.
-pub fn peer_routes(local: LocalMember) -> Router {
+pub(crate) fn peer_routes(local: LocalMember) -> Router {
     Router::new()
         .route("/version", any(version))
         .route("/members", any(members))

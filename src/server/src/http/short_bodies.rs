@@ -17,7 +17,7 @@ use mainstay_budget::Claim;
 const SHORT_BYTES: usize = 64 << 10;
 
 /// Lets these routes respond to a request only after its body has arrived, if that is short.
-pub fn read_first(routes: Router) -> Router {
+pub(crate) fn read_first(routes: Router) -> Router {
     routes.layer(from_fn(respond))
 }
 

@@ -306,7 +306,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Transport {
     /// Makes a transport without peers.
-    pub fn new(
+    pub(crate) fn new(
         runtime: Runtime,
         own: Hello,
         tls: Option<Arc<ClientTls>>,
@@ -485,7 +485,7 @@ fn limited(client: Client) -> Client {
 }
 
 /// Asks the member at a URL for the members of its cluster, and what has become of `subject`.
-pub async fn describe(
+pub(crate) async fn describe(
     runtime: &Runtime,
     url: &str,
     tls: Option<&Arc<ClientTls>>,

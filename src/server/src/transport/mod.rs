@@ -20,7 +20,7 @@
 //! While a connection exists, its messages arrive in the order in which they were sent. There is no
 //! guarantee that they arrive.
 
-pub mod grpc;
+pub(crate) mod grpc;
 mod protocol;
 mod queue;
 pub(crate) mod snapshot;
@@ -70,14 +70,14 @@ pub(crate) const IMPORT_HEADER: &str = "mainstay-import";
 
 /// The address of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerAddress {
+pub(crate) struct PeerAddress {
     /// The URLs of the peer. They are tried one after the other.
     pub urls: Vec<String>,
 }
 
 /// Identifies the sender of a stream and its intended receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hello {
+pub(crate) struct Hello {
     /// The cluster of the sender.
     pub cluster_id: ClusterId,
     /// The id of the sender.
@@ -99,7 +99,7 @@ pub struct Hello {
 }
 
 /// The receiver of messages and events from a transport.
-pub trait Inbox: Send + Sync + 'static {
+pub(crate) trait Inbox: Send + Sync + 'static {
     /// Decides whether a peer may send messages to this member.
     ///
     /// # Errors

@@ -23,7 +23,7 @@ use crate::command::{Access, AuthOp, KeyRange, Permission, Rejection, Secret};
 use crate::storage::{Table, Write};
 
 /// The name of the user and of the role with all permissions.
-pub const ROOT: &str = "root";
+pub(crate) const ROOT: &str = "root";
 
 /// The auth revision of a table without any change.
 const FIRST_REVISION: u64 = 1;

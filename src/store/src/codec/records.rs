@@ -18,6 +18,7 @@ pub fn entry(record: WalRecord) -> Result<Entry, messages::CodecError> {
     Ok(Entry { term: record.term, index: record.index, payload })
 }
 
+/// Converts Raft's term, vote and commit index to the form that the WAL stores.
 pub fn stored(state: HardState) -> wal::HardState {
     wal::HardState { term: state.term, vote: state.vote, commit: state.commit }
 }

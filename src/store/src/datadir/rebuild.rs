@@ -30,7 +30,9 @@ use crate::wal::{Wal, WalOptions};
 /// The identity of a member whose state is replaced, according to its log.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
+    /// The id that the member keeps.
     pub id: NodeId,
+    /// The cluster from which the new state must come.
     pub cluster_id: ClusterId,
     /// The index before the first entry of the log.
     pub base: Index,

@@ -56,7 +56,7 @@ pub(super) struct Header {
 }
 
 impl Header {
-    pub fn new(id: u64, kind: Kind, count: usize, overflow: u64) -> Self {
+    pub(crate) fn new(id: u64, kind: Kind, count: usize, overflow: u64) -> Self {
         Self {
             id,
             flags: kind as u16,
@@ -65,7 +65,7 @@ impl Header {
         }
     }
 
-    pub fn encode(self) -> [u8; HEADER_BYTES] {
+    pub(crate) fn encode(self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(&self.id.to_le_bytes());
         bytes[8..10].copy_from_slice(&self.flags.to_le_bytes());
@@ -74,7 +74,7 @@ impl Header {
         bytes
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let count = bytes.get(10..12)?.try_into().ok()?;
         Some(Self {
             id: u64_at(bytes, 0)?,
@@ -98,7 +98,7 @@ pub(super) struct Meta {
 }
 
 impl Meta {
-    pub fn encode(self) -> [u8; META_BYTES] {
+    pub(crate) fn encode(self) -> [u8; META_BYTES] {
         let mut bytes = [0; META_BYTES];
         bytes[..4].copy_from_slice(&MAGIC.to_le_bytes());
         bytes[4..8].copy_from_slice(&VERSION.to_le_bytes());
@@ -113,7 +113,7 @@ impl Meta {
     }
 
     /// Reads the content of a meta page. Returns `None` if the bytes are not a valid meta page.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let sound = u32_at(bytes, 0)? == MAGIC
             && u32_at(bytes, 4)? == VERSION
             && u64_at(bytes, 56)? == fnv1a(bytes.get(..56)?);
@@ -127,7 +127,7 @@ impl Meta {
     }
 
     /// Tells whether these bytes are a meta page from a big-endian machine.
-    pub fn is_big_endian(bytes: &[u8]) -> bool {
+    pub(crate) fn is_big_endian(bytes: &[u8]) -> bool {
         bytes.get(..4).is_some_and(|magic| magic == MAGIC.to_be_bytes())
     }
 }

@@ -47,20 +47,20 @@ pub(super) struct State {
 pub(super) struct LockedState(RwLock<State>);
 
 impl LockedState {
-    pub fn new(state: State) -> Self {
+    pub(crate) fn new(state: State) -> Self {
         Self(RwLock::new(state))
     }
 
-    pub fn read(&self) -> RwLockReadGuard<'_, State> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, State> {
         self.0.read().expect("no thread panicked while it changed the tables")
     }
 
-    pub fn write(&self) -> RwLockWriteGuard<'_, State> {
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, State> {
         self.0.write().expect("no thread panicked while it changed the tables")
     }
 
     /// Replaces the state. Returns the storage of the old one.
-    pub fn replace(&self, state: State) -> Storage {
+    pub(crate) fn replace(&self, state: State) -> Storage {
         let old = std::mem::replace(&mut *self.write(), state);
         old.store.storage().clone()
     }
@@ -68,7 +68,7 @@ impl LockedState {
 
 impl State {
     /// Reads the small tables of a store.
-    pub fn load(storage: Storage) -> Result<Self, MachineError> {
+    pub(crate) fn load(storage: Storage) -> Result<Self, MachineError> {
         let store = Store::open(storage)?;
         let view = store.storage().view();
         let leases = Leases::load(view.read_table(Table::Leases)?.into_iter())
@@ -118,7 +118,7 @@ impl State {
 
     /// Compares the stored id of the cluster with the expected one. Returns whether the id still
     /// has to be stored.
-    pub fn name(&mut self, asked: ClusterId) -> Result<bool, MachineError> {
+    pub(crate) fn name(&mut self, asked: ClusterId) -> Result<bool, MachineError> {
         let stored = self.membership.cluster_id();
         if asked.0 == 0 || stored == asked {
             return Ok(false);
@@ -131,7 +131,7 @@ impl State {
     }
 
     /// Asserts the invariants. Also asserts that the stored tables contain the same data.
-    pub fn check(&self) {
+    pub(crate) fn check(&self) {
         self.leases.check();
         self.membership.check();
         self.auth.check();

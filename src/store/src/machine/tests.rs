@@ -35,43 +35,43 @@ pub(super) struct World {
 }
 
 impl World {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let dir = Arc::new(tempfile::tempdir().unwrap());
         let mut world = Self { machine: None, log: Vec::new(), term: Term(1), dir };
         world.open();
         world
     }
 
-    pub fn machine(&mut self) -> &mut Machine {
+    pub(crate) fn machine(&mut self) -> &mut Machine {
         self.machine.as_mut().expect("the machine is open")
     }
 
     /// Makes the next entry of the log.
-    pub fn entry(&self, payload: Payload) -> Entry {
+    pub(crate) fn entry(&self, payload: Payload) -> Entry {
         let index = Index(u64::try_from(self.log.len()).unwrap() + 1);
         Entry { term: self.term, index, payload }
     }
 
-    pub fn apply(&mut self, payload: Payload) -> Applied {
+    pub(crate) fn apply(&mut self, payload: Payload) -> Applied {
         let entry = self.entry(payload);
         self.log.push(entry.clone());
         self.machine().apply(&[entry])
     }
 
-    pub fn apply_op(&mut self, op: Op) -> Applied {
+    pub(crate) fn apply_op(&mut self, op: Op) -> Applied {
         let payload = self.command(op);
         self.apply(payload)
     }
 
-    pub fn apply_conf(&mut self, change: ConfChange) -> Applied {
+    pub(crate) fn apply_conf(&mut self, change: ConfChange) -> Applied {
         self.apply(Payload::ConfChange(change))
     }
 
-    pub fn command(&self, op: Op) -> Payload {
+    pub(crate) fn command(&self, op: Op) -> Payload {
         command(u64::try_from(self.log.len()).unwrap() + 1, op)
     }
 
-    pub fn open(&mut self) {
+    pub(crate) fn open(&mut self) {
         let storage = open_storage(self.dir.path());
         self.machine =
             Some(Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap());
@@ -79,14 +79,14 @@ impl World {
     }
 
     /// Crashes and opens the machine again. Data that was not durable is lost.
-    pub fn crash(&mut self) {
+    pub(crate) fn crash(&mut self) {
         let closing = self.machine().storage().close();
         self.machine = None;
         closing.wait();
         self.open();
     }
 
-    pub fn flush(&mut self) -> LogPosition {
+    pub(crate) fn flush(&mut self) -> LogPosition {
         let storage = self.machine().storage();
         match storage.begin_flush() {
             Some(job) => job.run().unwrap(),
@@ -95,7 +95,7 @@ impl World {
     }
 
     /// Applies the entries of the log that are not applied yet.
-    pub fn replay(&mut self) -> Applied {
+    pub(crate) fn replay(&mut self) -> Applied {
         let log = self.log.clone();
         self.machine().apply(&log)
     }

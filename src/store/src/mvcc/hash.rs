@@ -419,7 +419,7 @@ fn change_of(id: RowId, row: &codec::Row<'_>) -> Result<i64, Corruption> {
 
 /// Returns the key of a row as etcd stores it: main number, `_`, sub number, and `t` for a
 /// tombstone.
-pub fn etcd_row_key(id: RowId, tombstone: bool) -> [u8; 18] {
+pub(crate) fn etcd_row_key(id: RowId, tombstone: bool) -> [u8; 18] {
     let mut key = [0; 18];
     let main = u64::try_from(id.main.0).expect("revisions of rows are positive");
     key[..8].copy_from_slice(&main.to_be_bytes());

@@ -6,16 +6,16 @@ pub(super) struct BloomFilter(Vec<u64>);
 
 impl BloomFilter {
     /// Returns an empty filter with at least half of this size, and at least one word.
-    pub fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         Self(vec![0; 1 << (bytes_max / size_of::<u64>()).max(1).ilog2()])
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         size_of_val(&self.0[..])
     }
 
     #[inline]
-    pub fn hash(key: &[u8]) -> u32 {
+    pub(crate) fn hash(key: &[u8]) -> u32 {
         crc32c::crc32c(key)
     }
 
@@ -28,13 +28,13 @@ impl BloomFilter {
     /// # Panics
     /// If the filter has no room.
     #[inline]
-    pub fn insert(&mut self, hash: u32) {
+    pub(crate) fn insert(&mut self, hash: u32) {
         let (word, bit) = self.bit(hash);
         self.0[word] |= bit;
     }
 
     #[inline]
-    pub fn may_contain(&self, key: &[u8]) -> bool {
+    pub(crate) fn may_contain(&self, key: &[u8]) -> bool {
         let (word, bit) = self.bit(Self::hash(key));
         self.0.get(word).is_some_and(|word| word & bit != 0)
     }

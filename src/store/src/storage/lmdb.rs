@@ -573,22 +573,22 @@ pub(super) struct RawTable<'t> {
 
 impl<'t> RawTable<'t> {
     #[inline]
-    pub fn get(self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
+    pub(crate) fn get(self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
         self.lmdb.lookup(self.table, self.txn, key)
     }
 
     /// Returns the first entry at or after a key. It verifies nothing.
     #[inline]
-    pub fn seek(self, key: &[u8]) -> Result<Option<Entry<'t>>, StorageError> {
+    pub(crate) fn seek(self, key: &[u8]) -> Result<Option<Entry<'t>>, StorageError> {
         Ok(self.lmdb.db(self.table).get_greater_than_or_equal_to(self.txn, key)?)
     }
 
     /// Verifies the entry of a key, or else those on both sides.
-    pub fn check_place(self, key: &[u8]) -> Result<(), StorageError> {
+    pub(crate) fn check_place(self, key: &[u8]) -> Result<(), StorageError> {
         self.lmdb.tree(Some(self.table), self.txn).check_place(key)
     }
 
-    pub fn cursor(
+    pub(crate) fn cursor(
         self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
@@ -598,7 +598,7 @@ impl<'t> RawTable<'t> {
     }
 
     #[inline]
-    pub fn read_ahead(self, value: &[u8]) {
+    pub(crate) fn read_ahead(self, value: &[u8]) {
         self.lmdb.read_ahead(value);
     }
 }

@@ -19,7 +19,7 @@ impl TxnOutcome {
 pub(super) struct Running(Arc<OnceLock<()>>);
 
 impl Running {
-    pub fn outcome(&self) -> TxnOutcome {
+    pub(crate) fn outcome(&self) -> TxnOutcome {
         TxnOutcome(Some(self.0.clone()))
     }
 }

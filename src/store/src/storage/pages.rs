@@ -147,13 +147,13 @@ pub(super) struct Trees {
 
 impl Trees {
     /// Reads the meta page of a commit, or of the newest one. Returns `None` for another format.
-    pub fn open(path: &Path, commit: Option<u64>) -> Result<Option<Self>, StorageError> {
+    pub(crate) fn open(path: &Path, commit: Option<u64>) -> Result<Option<Self>, StorageError> {
         let (file, path) = (File::open(path)?, path.to_owned());
         Ok(meta_of(&file, commit).map(|(meta, meta_page)| Self { path, file, meta, meta_page }))
     }
 
     /// Verifies them, and returns the use of each page.
-    pub fn check(self) -> Result<Vec<PageUse>, StorageError> {
+    pub(crate) fn check(self) -> Result<Vec<PageUse>, StorageError> {
         let Self { path, file, meta, meta_page } = self;
         // A file may lack free pages at its end, but each takes eight bytes in the free list.
         let pages = usize::try_from(meta.pages.min(file.metadata()?.len())).expect("64 bits");

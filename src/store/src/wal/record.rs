@@ -30,7 +30,7 @@ const SEGMENT_MAGIC: [u8; 8] = *b"MAINSLOG";
 pub(super) const BATCH_MAGIC: [u8; 4] = *b"MLB1";
 
 /// The format version that this program writes. It reads no other one.
-pub const LOG_VERSION: u32 = 1;
+pub(crate) const LOG_VERSION: u32 = 1;
 
 /// An entry as the log stores it. Only the caller knows what its data means.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -38,23 +38,23 @@ pub(super) struct Awaited {
 }
 
 impl Awaited {
-    pub fn add(&mut self, spec: &WatchSpec, key: WatcherKey) {
+    pub(crate) fn add(&mut self, spec: &WatchSpec, key: WatcherKey) {
         self.watchers.extend(prefix(spec).map(|prefix| (prefix, key)));
     }
 
-    pub fn remove(&mut self, spec: &WatchSpec, key: WatcherKey) {
+    pub(crate) fn remove(&mut self, spec: &WatchSpec, key: WatcherKey) {
         if let Some(prefix) = prefix(spec) {
             self.watchers.remove(&(prefix, key));
         }
     }
 
     /// Tells whether a report waits for this revision or an earlier one.
-    pub fn is_due(&self, published: Revision) -> bool {
+    pub(crate) fn is_due(&self, published: Revision) -> bool {
         self.reports.first().is_some_and(|(revision, _)| *revision <= published)
     }
 
     /// Asserts the invariant.
-    pub fn check<'a>(&self, watchers: impl Iterator<Item = (WatcherKey, &'a WatchSpec)>) {
+    pub(crate) fn check<'a>(&self, watchers: impl Iterator<Item = (WatcherKey, &'a WatchSpec)>) {
         let expected = watchers.filter_map(|(key, spec)| Some((prefix(spec)?, key)));
         assert_eq!(self.watchers, expected.collect());
     }

@@ -42,7 +42,7 @@ struct Entry {
 
 impl Bulk<BytesMut> {
     /// Appends the next event of the revision.
-    pub fn push(&mut self, event: &Event) {
+    pub(crate) fn push(&mut self, event: &Event) {
         let put = matches!(event, Event::Put { .. }).then(|| Arc::new(Encoded::new(event)));
         let (at, key) = (self.wire.len(), append(event, &mut self.wire));
         self.revision = event.revision();
@@ -58,7 +58,7 @@ impl Bulk<BytesMut> {
         self.entries.push(entry);
     }
 
-    pub fn finish(self) -> Arc<Bulk> {
+    pub(crate) fn finish(self) -> Arc<Bulk> {
         let Self { revision, wire, mut entries, is_mixed, puts_cost } = self;
         let mut wire = Vec::from(wire);
         wire.shrink_to_fit();
@@ -69,14 +69,14 @@ impl Bulk<BytesMut> {
 
 impl Bulk {
     /// Returns the memory in bytes.
-    pub fn cost(&self) -> usize {
+    pub(crate) fn cost(&self) -> usize {
         self.wire.len() + self.entries.len() * size_of::<Entry>() + self.puts_cost
     }
 
     /// Returns the events of a watcher, and adds the number of those that it has looked at to
     /// `steps`. Less than half of the events are copied, so that they do not keep the others in
     /// memory.
-    pub fn part(self: &Arc<Self>, spec: &WatchSpec, steps: &mut usize) -> Part {
+    pub(crate) fn part(self: &Arc<Self>, spec: &WatchSpec, steps: &mut usize) -> Part {
         let key = |entry: &Entry| &self.wire[entry.key.clone()];
         let is_wanted = |entry: &Entry| {
             let is_filtered = if entry.put.is_some() { spec.no_put } else { spec.no_delete };

@@ -55,7 +55,7 @@ pub(super) struct CatchUpQueue {
 
 impl CatchUpQueue {
     /// Adds or removes a stream, depending on whether it waits. Returns whether it was added.
-    pub fn file(&mut self, id: StreamId, stream: &mut Stream, is_fresh: bool) -> bool {
+    pub(crate) fn file(&mut self, id: StreamId, stream: &mut Stream, is_fresh: bool) -> bool {
         let lowest = stream.unsynced.first().filter(|_| stream.waits()).map(|(next, _)| *next);
         if let Some(old) = std::mem::replace(&mut stream.lowest, lowest) {
             self.by_revision.remove(&(old, id));
@@ -89,7 +89,7 @@ pub(super) struct Kept {
 }
 
 impl Kept {
-    pub fn cost(&self) -> usize {
+    pub(crate) fn cost(&self) -> usize {
         self.batch.cost
     }
 }

@@ -28,7 +28,7 @@ pub(super) struct Guards {
 }
 
 impl Guards {
-    pub fn acquire(&mut self, from: Revision) -> Option<GuardKey> {
+    pub(crate) fn acquire(&mut self, from: Revision) -> Option<GuardKey> {
         let key = (self.interval, from);
         match self.held.entry(key) {
             Entry::Occupied(held) => held.into_mut().1 += 1,
@@ -37,7 +37,7 @@ impl Guards {
         Some(key)
     }
 
-    pub fn release(&mut self, key: Option<GuardKey>) {
+    pub(crate) fn release(&mut self, key: Option<GuardKey>) {
         if let Some(Entry::Occupied(mut held)) = key.map(|key| self.held.entry(key)) {
             held.get_mut().1 -= 1;
             if held.get().1 == 0 {
@@ -47,17 +47,17 @@ impl Guards {
     }
 
     /// Tells whether a guard has not expired.
-    pub fn holds(&self, key: Option<GuardKey>) -> bool {
+    pub(crate) fn holds(&self, key: Option<GuardKey>) -> bool {
         key.is_some_and(|key| self.held.contains_key(&key))
     }
 
     /// Drops the guards that already existed at the previous call.
-    pub fn expire(&mut self) {
+    pub(crate) fn expire(&mut self) {
         self.held = self.held.split_off(&(self.interval, Revision(0)));
         self.interval += 1;
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.held.clear();
         self.interval += 1;
     }

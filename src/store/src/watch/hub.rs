@@ -93,7 +93,7 @@ pub(super) struct Watcher {
 impl Watcher {
     /// Returns the first revision for which a progress report is correct and useful, if the watcher
     /// is synced.
-    pub fn first_report(&self) -> Revision {
+    pub(crate) fn first_report(&self) -> Revision {
         Revision(self.spec.start.max(self.next.0 - 1))
     }
 }
@@ -108,18 +108,18 @@ pub(super) struct Watchers(
 
 impl Watchers {
     /// Returns the watchers from a key on, in the order of their keys.
-    pub fn from(&self, first: WatcherKey) -> impl Iterator<Item = (&WatcherKey, &Watcher)> {
+    pub(crate) fn from(&self, first: WatcherKey) -> impl Iterator<Item = (&WatcherKey, &Watcher)> {
         self.1.range(first..).map(|key| (key, &*self.0[key]))
     }
 
     /// Returns a watcher, unless it was cancelled.
-    pub fn find(&mut self, key: WatcherKey) -> Option<&mut Watcher> {
+    pub(crate) fn find(&mut self, key: WatcherKey) -> Option<&mut Watcher> {
         #[cfg(test)]
         LOOKUPS.set(LOOKUPS.get() + 1);
         self.0.get_mut(&key).map(Box::as_mut)
     }
 
-    pub fn get(&mut self, key: WatcherKey) -> &mut Watcher {
+    pub(crate) fn get(&mut self, key: WatcherKey) -> &mut Watcher {
         self.find(key).expect("the watcher exists")
     }
 }
@@ -167,12 +167,12 @@ pub(super) struct Stream {
 
 impl Stream {
     /// Appends an item to the queue and wakes the stream.
-    pub fn push(&mut self, item: Item, ring: &mut Ring) {
+    pub(crate) fn push(&mut self, item: Item, ring: &mut Ring) {
         self.queue.push(item, ring);
         self.wake();
     }
 
-    pub fn wake(&mut self) {
+    pub(crate) fn wake(&mut self) {
         if !self.woken || buggify!("hub_wakes_for_nothing") {
             self.woken = true;
             self.wake.wake();
@@ -180,7 +180,7 @@ impl Stream {
     }
 
     /// Tells whether the stream can get history now.
-    pub fn waits(&self) -> bool {
+    pub(crate) fn waits(&self) -> bool {
         !self.unsynced.is_empty()
             && !self.full
             && self.need.is_none()

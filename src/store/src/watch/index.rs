@@ -117,7 +117,7 @@ struct Node {
 
 impl Index {
     /// Adds a watcher.
-    pub fn insert(&mut self, range: &KeyRange, watcher: WatcherKey) {
+    pub(crate) fn insert(&mut self, range: &KeyRange, watcher: WatcherKey) {
         debug_assert!(!range.is_empty(), "an empty range is rejected before");
         let is_new = match range {
             KeyRange::One(key) => self.keys.entry(key.clone()).or_default().insert(watcher),
@@ -145,7 +145,7 @@ impl Index {
     }
 
     /// Removes a watcher, which must exist under this range.
-    pub fn remove(&mut self, range: &KeyRange, watcher: WatcherKey) {
+    pub(crate) fn remove(&mut self, range: &KeyRange, watcher: WatcherKey) {
         let watchers = match range {
             KeyRange::One(key) => self.keys.get_mut(key),
             KeyRange::Span { start, end } => self.find(start, end).map(|node| &mut node.watchers),
@@ -162,7 +162,7 @@ impl Index {
 
     /// Calls `found` with each watcher whose range contains `key`, until it breaks. The order only
     /// depends on the earlier calls to this index.
-    pub fn matching(
+    pub(crate) fn matching(
         &self,
         key: &[u8],
         found: &mut impl FnMut(WatcherKey) -> ControlFlow<()>,
@@ -174,7 +174,7 @@ impl Index {
     }
 
     /// Tells whether there is no watcher.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.root.is_none()
     }
 
@@ -190,7 +190,7 @@ impl Index {
     }
 
     /// Asserts the invariants and calls `each` with every range and watcher.
-    pub fn check(&self, each: &mut impl FnMut(KeyRange, WatcherKey)) {
+    pub(crate) fn check(&self, each: &mut impl FnMut(KeyRange, WatcherKey)) {
         for (key, watchers) in &self.keys {
             assert!(!watchers.is_empty(), "a key without watchers");
             watchers.iter().for_each(|w| each(KeyRange::One(key.clone()), *w));

@@ -62,7 +62,7 @@ pub(super) enum Events {
 }
 
 impl Item {
-    pub fn watcher(&self) -> Option<WatcherKey> {
+    pub(crate) fn watcher(&self) -> Option<WatcherKey> {
         match self {
             Self::Live { watcher, .. }
             | Self::History { watcher, .. }
@@ -73,7 +73,7 @@ impl Item {
     }
 
     /// Returns the revision of the first event.
-    pub fn revision(&self, ring: &Ring) -> Option<Revision> {
+    pub(crate) fn revision(&self, ring: &Ring) -> Option<Revision> {
         match self {
             Self::Live { place, .. } => Some(ring.revision(*place)),
             Self::History { portion, .. } => Some(portion.first),
@@ -133,12 +133,12 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub fn new(claim: &Claim) -> Self {
+    pub(crate) fn new(claim: &Claim) -> Self {
         Self { items: VecDeque::new(), sums: Sums::default(), epoch: 0, charge: claim.charge(0) }
     }
 
     /// Tries to charge `more` bytes than the items have now.
-    pub fn make_room(&mut self, more: usize) -> bool {
+    pub(crate) fn make_room(&mut self, more: usize) -> bool {
         let bytes = self.sums.bytes + more;
         bytes <= self.charge.bytes()
             || self.charge.try_cover(bytes + SLACK_BYTES.max(bytes / 8).min(64 * SLACK_BYTES))
@@ -146,7 +146,7 @@ impl Queue {
     }
 
     /// Frees the memory that the items do not need.
-    pub fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         self.charge.set(self.charge.bytes().min(self.sums.bytes + SLACK_BYTES));
         if self.items.capacity() * size_of::<Item>() > self.items.len() * ITEM_BYTES + SLACK_BYTES {
             self.items.shrink_to(self.items.len() / 2 * 3);
@@ -154,7 +154,7 @@ impl Queue {
     }
 
     /// Appends an item, for which the caller has made room.
-    pub fn push(&mut self, item: Item, ring: &mut Ring) {
+    pub(crate) fn push(&mut self, item: Item, ring: &mut Ring) {
         if let Item::Live { place, .. } = item {
             ring.refer(place);
         }
@@ -163,7 +163,7 @@ impl Queue {
     }
 
     /// Removes the first item. The ring keeps its event until [`Ring::forget_taken`].
-    pub fn pop(&mut self, ring: &mut Ring) -> Option<Item> {
+    pub(crate) fn pop(&mut self, ring: &mut Ring) -> Option<Item> {
         let item = self.items.pop_front()?;
         if let Item::Live { place, .. } = item {
             ring.release(place);
@@ -173,7 +173,7 @@ impl Queue {
     }
 
     /// Removes the items for which `keep` returns false.
-    pub fn retain(&mut self, ring: &mut Ring, mut keep: impl FnMut(&Item, &Ring) -> bool) {
+    pub(crate) fn retain(&mut self, ring: &mut Ring, mut keep: impl FnMut(&Item, &Ring) -> bool) {
         for _ in 0..self.items.len() {
             if let Some(item) = self.pop(ring).filter(|item| keep(item, ring)) {
                 self.push(item, ring);
@@ -182,13 +182,13 @@ impl Queue {
     }
 
     /// Makes the queued progress reports for the whole stream void. Returns their number.
-    pub fn void_reports(&mut self) -> usize {
+    pub(crate) fn void_reports(&mut self) -> usize {
         self.epoch += 1;
         std::mem::take(&mut self.sums.reports)
     }
 
     /// Returns the revision of the oldest ring event in this queue.
-    pub fn oldest_live(&self, ring: &Ring) -> Option<Revision> {
+    pub(crate) fn oldest_live(&self, ring: &Ring) -> Option<Revision> {
         if self.sums.live == 0 {
             return None;
         }
@@ -200,7 +200,7 @@ impl Queue {
 
     /// Returns the watchers with queued ring events up to `cut`, each with the revision of the
     /// first such event.
-    pub fn live_up_to(&self, cut: Revision, ring: &Ring) -> BTreeMap<WatcherKey, Revision> {
+    pub(crate) fn live_up_to(&self, cut: Revision, ring: &Ring) -> BTreeMap<WatcherKey, Revision> {
         let mut first = BTreeMap::new();
         for item in &self.items {
             if let Item::Live { watcher, place } = item {
@@ -216,7 +216,7 @@ impl Queue {
 
     /// Returns the number and the bytes of the ring events at the front that belong to one watcher
     /// and one revision.
-    pub fn weigh_first_live(&self, ring: &Ring, prev_kv: bool) -> (usize, usize) {
+    pub(crate) fn weigh_first_live(&self, ring: &Ring, prev_kv: bool) -> (usize, usize) {
         let Some(&Item::Live { watcher: own, place: first }) = self.items.front() else {
             return (0, 0);
         };
@@ -231,20 +231,20 @@ impl Queue {
         (count, bytes)
     }
 
-    pub fn items(&self) -> &VecDeque<Item> {
+    pub(crate) fn items(&self) -> &VecDeque<Item> {
         &self.items
     }
 
-    pub fn sums(&self) -> Sums {
+    pub(crate) fn sums(&self) -> Sums {
         self.sums
     }
 
-    pub fn epoch(&self) -> u64 {
+    pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
 
     /// Asserts the sums, and adds up the references to the ring.
-    pub fn check(&self, references: &mut BTreeMap<u64, u32>) {
+    pub(crate) fn check(&self, references: &mut BTreeMap<u64, u32>) {
         let mut sums = Sums::default();
         for item in &self.items {
             if let Item::Live { place, .. } = item {

@@ -36,12 +36,12 @@ struct Slot {
 
 impl Ring {
     /// Makes an empty ring with a size limit in bytes.
-    pub fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         Self { events: VecDeque::new(), base: 0, bytes: 0, bytes_max }
     }
 
     /// Appends an event without references. Returns its place.
-    pub fn push(&mut self, event: Encoded, revision: Revision) -> u64 {
+    pub(crate) fn push(&mut self, event: Encoded, revision: Revision) -> u64 {
         self.bytes += event.cost();
         self.events.push_back(Slot { event: Arc::new(event), revision, references: 0 });
         self.base + as_u64(self.events.len()) - 1
@@ -49,31 +49,31 @@ impl Ring {
 
     /// Adds a reference to a place.
     #[inline]
-    pub fn refer(&mut self, place: u64) {
+    pub(crate) fn refer(&mut self, place: u64) {
         self.slot(place).references += 1;
     }
 
     /// Removes a reference to a place.
     #[inline]
-    pub fn release(&mut self, place: u64) {
+    pub(crate) fn release(&mut self, place: u64) {
         let slot = self.slot(place);
         slot.references = slot.references.checked_sub(1).expect("each release had a reference");
     }
 
     /// Returns the event at a place.
     #[inline]
-    pub fn event(&self, place: u64) -> &Arc<Encoded> {
+    pub(crate) fn event(&self, place: u64) -> &Arc<Encoded> {
         &self.events[self.offset(place)].event
     }
 
     /// Returns the revision of the event at a place.
     #[inline]
-    pub fn revision(&self, place: u64) -> Revision {
+    pub(crate) fn revision(&self, place: u64) -> Revision {
         self.events[self.offset(place)].revision
     }
 
     /// Removes the events at the old end that have no references.
-    pub fn forget_taken(&mut self) {
+    pub(crate) fn forget_taken(&mut self) {
         while self.events.front().is_some_and(|slot| slot.references == 0) {
             self.pop();
         }
@@ -83,7 +83,7 @@ impl Ring {
     }
 
     /// If the ring exceeds its limit, returns the last revision that must be removed.
-    pub fn overfull(&self) -> Option<Revision> {
+    pub(crate) fn overfull(&self) -> Option<Revision> {
         let bytes_max = mainstay_runtime::buggify!("ring_is_small", 0, self.bytes_max);
         if self.bytes <= bytes_max {
             return None;
@@ -102,13 +102,13 @@ impl Ring {
     }
 
     /// Returns the size in bytes and the number of events.
-    pub fn size(&self) -> (usize, usize) {
+    pub(crate) fn size(&self) -> (usize, usize) {
         (self.bytes, self.events.len())
     }
 
     /// Asserts the invariants. `references` has the places that queues refer to, with the number of
     /// references.
-    pub fn check(&self, references: &std::collections::BTreeMap<u64, u32>) {
+    pub(crate) fn check(&self, references: &std::collections::BTreeMap<u64, u32>) {
         assert_eq!(self.bytes, self.events.iter().map(|s| s.event.cost()).sum::<usize>());
         assert!(self.events.iter().is_sorted_by_key(|s| s.revision), "the ring is out of order");
         for (place, slot) in (self.base..).zip(&self.events) {

@@ -37,19 +37,19 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { history: Vec::new(), compact: Revision(0) }
     }
 
-    pub fn revision(&self) -> Revision {
+    pub(crate) fn revision(&self) -> Revision {
         Revision(1 + i64::try_from(self.history.len()).expect("few"))
     }
 
-    pub fn events(&self, revision: Revision) -> &[Event] {
+    pub(crate) fn events(&self, revision: Revision) -> &[Event] {
         usize::try_from(revision.0 - 2).map_or(&[], |at| &self.history[at])
     }
 
-    pub fn commit(&mut self, changes: Vec<(Bytes, Option<Bytes>)>) {
+    pub(crate) fn commit(&mut self, changes: Vec<(Bytes, Option<Bytes>)>) {
         let revision = self.revision().next();
         let events = (0..).zip(changes).map(|(sub, (key, value))| match value {
             Some(value) => Event::Put {
@@ -69,7 +69,11 @@ impl Store {
         self.history.push(events.collect());
     }
 
-    pub fn read(&self, from: Revision, revisions_max: usize) -> Result<CatchUpBatch, Revision> {
+    pub(crate) fn read(
+        &self,
+        from: Revision,
+        revisions_max: usize,
+    ) -> Result<CatchUpBatch, Revision> {
         if from < self.compact {
             return Err(self.compact);
         }

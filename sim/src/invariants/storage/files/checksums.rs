@@ -6,7 +6,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let first = image.tables.unread.first()?;
     let (name, count) = (&image.name, image.tables.unread.len());
     Some(Violation::new(

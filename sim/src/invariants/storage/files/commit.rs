@@ -5,7 +5,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (commit, last) = (image.log.hard_state.commit, image.log.last());
     (commit > last.index).then(|| {
         let text =

@@ -5,7 +5,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let log = &image.log;
     let mut before = log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
     for entry in &log.entries {

@@ -5,7 +5,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let begin = image.log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
     let applied = image.applied;
     (begin.index > applied.index).then(|| {

@@ -76,7 +76,7 @@ impl Inventory {
 }
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let looks = [(false, &image.files), (true, &image.files_opened)];
     for (opened, files) in looks {
         let found = Inventory::of(files);

@@ -8,7 +8,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks the disks of a run.
-pub fn check(images: &[&DiskImage]) -> Option<Violation> {
+pub(crate) fn check(images: &[&DiskImage]) -> Option<Violation> {
     let mut known = BTreeMap::new();
     let mut committed = BTreeMap::new();
     for image in images {

@@ -9,7 +9,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (log, applied) = (&image.log, image.applied);
     if image.loaded == Some(applied) {
         return None;

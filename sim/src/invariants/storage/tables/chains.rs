@@ -9,7 +9,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let compact = image.tables.facts.compact.unwrap_or(Revision(0));
     let mut newest = BTreeMap::new();
     for row in &image.tables.rows {

@@ -8,7 +8,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let facts = &image.tables.facts;
     let revision = facts.revision.unwrap_or(Revision(1));
     let newest = facts.pending.iter().max().copied().max(facts.finished_compaction);

@@ -5,7 +5,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (name, tables) = (&image.name, &image.tables);
     let mut live = tables.keys.iter().filter(|key| !key.tombstone).peekable();
     let mut stretches = tables.counts.iter().peekable();

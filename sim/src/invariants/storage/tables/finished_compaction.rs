@@ -6,7 +6,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let tables = &image.tables;
     let finished_compaction = tables.facts.finished_compaction?;
     let mut stands: Vec<_> = Vec::new();

@@ -7,7 +7,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let tables = &image.tables;
     let broken = |text| Some(Violation::new("index-names-newest", text));
     let mut newest: BTreeMap<_, _> = tables.rows.iter().map(|row| (&row.key, row)).collect();

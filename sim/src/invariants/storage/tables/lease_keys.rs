@@ -8,7 +8,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let tables = &image.tables;
     let live = tables.keys.iter().filter(|key| !key.tombstone && key.lease.0 != 0);
     let mut hanging: Vec<_> = live.map(|key| (key.lease, key.key.clone())).collect();

@@ -5,7 +5,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let tables = &image.tables;
     let mut live = tables.keys.iter().filter(|key| !key.tombstone && key.lease.0 != 0);
     let orphan = live.find(|key| tables.leases.get(key.lease).is_none())?;

@@ -7,7 +7,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (conf, members) = (&image.conf, &image.tables.membership);
     let voters: BTreeSet<_> = members.voters().collect();
     let learners: BTreeSet<_> = members.learners().collect();

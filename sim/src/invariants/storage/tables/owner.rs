@@ -11,7 +11,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (name, owner) = (&image.name, image.log.metadata);
     let membership = &image.tables.membership;
     let cluster = membership.cluster_id().0;

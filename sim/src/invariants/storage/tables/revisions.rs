@@ -8,7 +8,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let tables = &image.tables;
     let current = tables.facts.revision.unwrap_or(Revision(1));
     // The first write makes revision 2.

@@ -8,7 +8,7 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(image: &DiskImage) -> Option<Violation> {
+pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let mut newest = BTreeMap::new();
     for row in &image.tables.rows {
         let before = newest.insert(&row.key, row);

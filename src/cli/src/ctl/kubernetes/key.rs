@@ -33,7 +33,7 @@ pub(in crate::ctl) fn root_of(key: &[u8]) -> Option<&str> {
 
 impl<'a> ObjectKey<'a> {
     /// Splits a key. Returns `None` if it has another shape.
-    pub fn parse(key: &'a [u8]) -> Option<Self> {
+    pub(crate) fn parse(key: &'a [u8]) -> Option<Self> {
         let root = root_of(key)?;
         let rest = std::str::from_utf8(&key[root.len()..]).ok()?;
         let renamed = RENAMED
@@ -57,12 +57,12 @@ impl<'a> ObjectKey<'a> {
     }
 
     /// Tells whether this is the key of a Namespace object.
-    pub fn is_namespace(&self) -> bool {
+    pub(crate) fn is_namespace(&self) -> bool {
         self.resource == "namespaces" && self.namespace.is_none()
     }
 
     /// Returns the namespace that contains the object. A Namespace object belongs to itself.
-    pub fn home(&self) -> Option<&'a str> {
+    pub(crate) fn home(&self) -> Option<&'a str> {
         if self.is_namespace() { Some(self.name) } else { self.namespace }
     }
 }

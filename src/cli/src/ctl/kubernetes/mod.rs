@@ -128,20 +128,20 @@ pub(super) fn string(value: &Value) -> &str {
 }
 
 impl Content {
-    pub fn object(&self) -> Option<&Object> {
+    pub(crate) fn object(&self) -> Option<&Object> {
         if let Self::Object(object) = self { Some(object) } else { None }
     }
 
     /// Tells whether the deletion of the object has begun. That is unknown for an encrypted one, so
     /// the result is `false`.
-    pub fn is_terminating(&self) -> bool {
+    pub(crate) fn is_terminating(&self) -> bool {
         self.object().is_some_and(|it| it.metadata()["deletionTimestamp"].is_string())
     }
 
     /// Returns the kind and the name with its namespace, such as `("Pod", "shop/db-0")`. If the
     /// value does not tell them, the result has the resource and the name from the key. For a value
     /// of another application, it is `None`.
-    pub fn title(&self, key: &[u8]) -> Option<(String, String)> {
+    pub(crate) fn title(&self, key: &[u8]) -> Option<(String, String)> {
         let qualified = |namespace: &str, name: &str| {
             if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
         };
@@ -158,15 +158,15 @@ impl Content {
 }
 
 impl Object {
-    pub fn kind(&self) -> &str {
+    pub(crate) fn kind(&self) -> &str {
         string(&self.tree["kind"])
     }
 
-    pub fn metadata(&self) -> &Value {
+    pub(crate) fn metadata(&self) -> &Value {
         &self.tree["metadata"]
     }
 
-    pub fn uid(&self) -> &str {
+    pub(crate) fn uid(&self) -> &str {
         string(&self.metadata()["uid"])
     }
 
@@ -181,7 +181,7 @@ impl Object {
     }
 
     /// Returns the tree, in which the values of a Secret are replaced by their sizes.
-    pub fn redacted(&self) -> Value {
+    pub(crate) fn redacted(&self) -> Value {
         self.redacted_at(&mut Vec::new(), &self.tree)
     }
 

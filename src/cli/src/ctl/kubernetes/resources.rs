@@ -33,7 +33,7 @@ pub(in crate::ctl) struct Resource {
 
 impl Resource {
     /// Finds a built-in resource by a name in lower case, such as `deploy` or `deployment.apps`.
-    pub fn built_in(name: &str) -> Option<Self> {
+    pub(crate) fn built_in(name: &str) -> Option<Self> {
         let (name, group) = name.split_once('.').unwrap_or((name, ""));
         if group.contains('.') && !group.ends_with(".k8s.io") {
             return None;
@@ -54,7 +54,7 @@ impl Resource {
     }
 
     /// Returns the resource of a CustomResourceDefinition's `spec`, if it has this name.
-    pub fn custom(name: &str, spec: &Value) -> Option<Self> {
+    pub(crate) fn custom(name: &str, spec: &Value) -> Option<Self> {
         let (names, group) = (&spec["names"], string(&spec["group"]));
         let name = name.strip_suffix(&format!(".{group}")).unwrap_or(name);
         let long = ["plural", "singular", "kind"].map(|field| &names[field]);
@@ -66,7 +66,7 @@ impl Resource {
     }
 
     /// Returns the key of an object. Like kubectl, it ignores the namespace of a cluster-wide one.
-    pub fn key(&self, namespace: &str, name: &str) -> String {
+    pub(crate) fn key(&self, namespace: &str, name: &str) -> String {
         match self.is_namespaced {
             true => format!("{DEFAULT_ROOT}{}/{namespace}/{name}", self.folder),
             false => format!("{DEFAULT_ROOT}{}/{name}", self.folder),

@@ -42,7 +42,7 @@ use crate::api::status::status;
 use crate::frontend::LocalMember;
 
 mod paths;
-pub mod plain;
+pub(crate) mod plain;
 mod reader;
 mod request;
 mod response;
@@ -72,7 +72,7 @@ struct JsonGateway<G> {
 
 /// Returns the routes of a gateway to these services. A gRPC message may have `message_bytes_max`
 /// bytes.
-pub fn routes<G, B>(grpc: G, local: &LocalMember, message_bytes_max: usize) -> Router
+pub(crate) fn routes<G, B>(grpc: G, local: &LocalMember, message_bytes_max: usize) -> Router
 where
     G: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
     G: Clone + Send + Sync + 'static,

@@ -38,7 +38,7 @@ const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 
 
 /// Starts the task that keeps the page current, and returns the routes that serve it. With
 /// `hides_keys`, the page never shows a prefix.
-pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
+pub(crate) fn routes(local: &LocalMember, hides_keys: bool) -> Router {
     let mut looks = Looks::default();
     let page = Arc::new(Mutex::new(looks.next_page(local, hides_keys, None)));
     let verdict = Arc::new(Mutex::new(None));

@@ -139,7 +139,7 @@ pub(super) struct SourceRow<'i> {
 }
 
 impl<'i> SourceRow<'i> {
-    pub fn new(image: &'i Image, found: (Bytes, Bytes, u64)) -> Result<Self, RestoreError> {
+    pub(crate) fn new(image: &'i Image, found: (Bytes, Bytes, u64)) -> Result<Self, RestoreError> {
         let (key, value, offset) = found;
         let unreadable = || image.damaged(offset, "an unreadable revision of a key");
         let RowKey { main, sub, tombstone } = RowKey::decode(&key).ok_or_else(unreadable)?;
@@ -148,12 +148,12 @@ impl<'i> SourceRow<'i> {
 
     /// Tells whether this is the empty row that `--bump-revision` of etcd's tool adds. A later one
     /// replaces it.
-    pub fn is_keyless(&self, compact: Option<Revision>) -> bool {
+    pub(crate) fn is_keyless(&self, compact: Option<Revision>) -> bool {
         self.value.is_empty() && !self.is_tombstone && Some(self.id.main) <= compact
     }
 
     /// Adds the row to the history, the index, and the keys of its lease.
-    pub fn add(
+    pub(crate) fn add(
         &self,
         importer: &mut RowImporter,
         loader: &mut BulkLoader,

@@ -28,7 +28,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         drop(Storage::create(dir.path(), options()).expect("a new store"));
         let mut member =
@@ -37,22 +37,22 @@ impl Member {
         member
     }
 
-    pub fn store(&self) -> &Store {
+    pub(crate) fn store(&self) -> &Store {
         self.store.as_ref().expect("the store is open")
     }
 
-    pub fn dir(&self) -> &std::path::Path {
+    pub(crate) fn dir(&self) -> &std::path::Path {
         self.dir.path()
     }
 
     /// Applies the next entry. Returns its outcome and the events for watchers.
-    pub fn apply(&mut self, op: Op) -> (Outcome, Vec<Event>) {
+    pub(crate) fn apply(&mut self, op: Op) -> (Outcome, Vec<Event>) {
         let (outcome, events) = self.apply_unsettled(op);
         (outcome.settled(), events)
     }
 
     /// Like [`Member::apply`], but does not read the keys that the outcome leaves for later.
-    pub fn apply_unsettled(&mut self, op: Op) -> (Outcome, Vec<Event>) {
+    pub(crate) fn apply_unsettled(&mut self, op: Op) -> (Outcome, Vec<Event>) {
         self.log.push(op.clone());
         let index = u64::try_from(self.log.len()).expect("few");
         self.apply_at(&op, index)
@@ -75,14 +75,14 @@ impl Member {
         (outcome, events)
     }
 
-    pub fn flush(&self) {
+    pub(crate) fn flush(&self) {
         if let Some(job) = self.store().storage().begin_flush() {
             job.run().expect("the flush succeeds");
         }
     }
 
     /// Runs some steps of physical compaction. Returns whether there is more to do.
-    pub fn physical_compaction(&self, rows: usize, steps: usize) -> CompactionProgress {
+    pub(crate) fn physical_compaction(&self, rows: usize, steps: usize) -> CompactionProgress {
         let mut progress = CompactionProgress::Idle;
         for _ in 0..steps {
             let step =
@@ -96,7 +96,7 @@ impl Member {
     }
 
     /// Crashes and starts again. The entries that were not durable are applied again.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         let store = self.store.take().expect("the store is open");
         let storage = store.storage().clone();
         drop(store);
@@ -109,12 +109,12 @@ impl Member {
     }
 
     /// Stops without starting again.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         let storage = self.store.take().expect("the store is open").storage().clone();
         storage.close().wait();
     }
 
-    pub fn open(&mut self) {
+    pub(crate) fn open(&mut self) {
         let storage = Storage::open(self.dir.path(), options()).expect("the store opens");
         self.store = Some(Store::open(storage).expect("the store is sound"));
     }

@@ -16,7 +16,7 @@ use crate::mvcc::HashKv;
 
 /// A row as etcd has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ModelRow {
+pub(crate) struct ModelRow {
     pub main: i64,
     pub sub: u32,
     pub tombstone: bool,
@@ -28,7 +28,7 @@ type Keys = BTreeMap<Bytes, KeyValue>;
 
 /// The complete state.
 #[derive(Clone, Debug)]
-pub struct Model {
+pub(crate) struct Model {
     pub revision: i64,
     /// The compact revision, or −1 if there was no compaction.
     pub compact: i64,
@@ -52,7 +52,7 @@ struct Run<'m> {
 
 impl Model {
     /// Applies a command that concerns keys.
-    pub fn apply(&mut self, op: &Op, leases: &BTreeSet<i64>) -> Outcome {
+    pub(crate) fn apply(&mut self, op: &Op, leases: &BTreeSet<i64>) -> Outcome {
         match op {
             Op::Compact { revision, .. } => return self.compact(*revision),
             Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) => {}
@@ -104,7 +104,7 @@ impl Model {
     }
 
     /// Returns the keys that exist at a revision.
-    pub fn at(&self, revision: i64) -> Keys {
+    pub(crate) fn at(&self, revision: i64) -> Keys {
         let mut keys = Keys::new();
         for row in self.rows.iter().take_while(|row| row.main <= revision) {
             if row.tombstone {
@@ -116,7 +116,7 @@ impl Model {
         keys
     }
 
-    pub fn range(&self, request: &Range) -> Result<RangeOutcome, Rejection> {
+    pub(crate) fn range(&self, request: &Range) -> Result<RangeOutcome, Rejection> {
         let at = self.readable(request.revision)?;
         Ok(select(&self.at(at), request, self.revision))
     }
@@ -134,13 +134,13 @@ impl Model {
         Ok(asked)
     }
 
-    pub fn txn_read_only(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
+    pub(crate) fn txn_read_only(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
         let mut run = Run { model: self, rows: vec![], live: self.live.clone() };
         run.outer(txn, &BTreeSet::new())
     }
 
     /// Returns all rows from a revision on.
-    pub fn history(&self, from: i64) -> Result<Vec<ModelRow>, Rejection> {
+    pub(crate) fn history(&self, from: i64) -> Result<Vec<ModelRow>, Rejection> {
         if from < self.compact {
             return Err(Rejection::Compacted(Revision(self.compact)));
         }
@@ -148,7 +148,7 @@ impl Model {
     }
 
     /// Returns the state of a key before the revision of the row's event.
-    pub fn previous(&self, row: &ModelRow) -> Option<KeyValue> {
+    pub(crate) fn previous(&self, row: &ModelRow) -> Option<KeyValue> {
         let creates = !row.tombstone && row.kv.create_revision.0 == row.main;
         if creates || row.main - 1 < self.compact {
             return None;
@@ -156,7 +156,7 @@ impl Model {
         self.at(row.main - 1).remove(&row.kv.key)
     }
 
-    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Rejection> {
+    pub(crate) fn hash_kv(&self, revision: i64) -> Result<HashKv, Rejection> {
         if let Some(hash) =
             self.hashes.iter().find(|hash| revision != 0 && hash.hash_revision == revision)
         {

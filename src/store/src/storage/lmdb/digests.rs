@@ -27,7 +27,7 @@ pub(super) struct Digests([u64; Table::COUNT]);
 
 impl Digests {
     /// Tells whether a row counts. The summary of a packed store does, as it names the journal.
-    pub fn covers(table: Table, key: &[u8]) -> bool {
+    pub(crate) fn covers(table: Table, key: &[u8]) -> bool {
         match table {
             Table::Rows => key == SUMMARY,
             Table::Keys => false,
@@ -36,7 +36,7 @@ impl Digests {
     }
 
     /// Returns the digests with which a write transaction begins.
-    pub fn begin(lmdb: &Lmdb, txn: &RwTxn<'_>) -> Result<Self, StorageError> {
+    pub(crate) fn begin(lmdb: &Lmdb, txn: &RwTxn<'_>) -> Result<Self, StorageError> {
         if let Some(stored) = Self::stored(lmdb, txn, txn.id() - 1)? {
             return Ok(stored);
         }
@@ -56,13 +56,19 @@ impl Digests {
     }
 
     /// Replaces the share of one row.
-    pub fn replace(&mut self, table: Table, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) {
+    pub(crate) fn replace(
+        &mut self,
+        table: Table,
+        key: &[u8],
+        old: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) {
         let digest = &mut self.0[table.slot()];
         *digest = digest.wrapping_sub(share(key, old)).wrapping_add(share(key, new));
     }
 
     /// Writes the record, as the last change of a transaction.
-    pub fn store(&self, lmdb: &Lmdb, txn: &mut RwTxn<'_>) -> Result<(), StorageError> {
+    pub(crate) fn store(&self, lmdb: &Lmdb, txn: &mut RwTxn<'_>) -> Result<(), StorageError> {
         let numbers = [txn.id() as u64].into_iter().chain(self.0);
         Ok(lmdb.main.put(txn, DIGESTS, &Vec::from_iter(numbers.flat_map(u64::to_le_bytes)))?)
     }

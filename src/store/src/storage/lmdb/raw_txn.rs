@@ -49,16 +49,16 @@ impl<'e> RawTxn<'e> {
     }
 
     /// Looks up a key. This includes the writes of this transaction.
-    pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
         self.keep(self.lmdb.lookup(table, &self.txn, key))?
     }
 
-    pub fn table(&self, table: Table) -> RawTable<'_> {
+    pub(crate) fn table(&self, table: Table) -> RawTable<'_> {
         RawTable { lmdb: self.lmdb, txn: &self.txn, table }
     }
 
     /// Scans a table. This includes the writes of this transaction.
-    pub fn cursor(
+    pub(crate) fn cursor(
         &self,
         table: Table,
         from: Bound<&[u8]>,
@@ -69,7 +69,7 @@ impl<'e> RawTxn<'e> {
     }
 
     /// Like [`Self::cursor`], but an error ends the scan and fails this transaction.
-    pub fn scan(
+    pub(crate) fn scan(
         &self,
         table: Table,
         from: Bound<&[u8]>,
@@ -81,7 +81,7 @@ impl<'e> RawTxn<'e> {
     }
 
     /// Returns the result, unless this transaction has failed.
-    pub fn keep<T>(&self, result: Result<T, StorageError>) -> Option<T> {
+    pub(crate) fn keep<T>(&self, result: Result<T, StorageError>) -> Option<T> {
         match result {
             Ok(value) if self.failed.get().is_none() => Some(value),
             Ok(_) => None,
@@ -93,13 +93,13 @@ impl<'e> RawTxn<'e> {
     }
 
     /// Writes a value.
-    pub fn put(&mut self, table: Table, key: &[u8], value: &[u8]) {
+    pub(crate) fn put(&mut self, table: Table, key: &[u8], value: &[u8]) {
         self.remember(table, key, Some(value));
         self.attempt(|txn| txn.set(table, key, Some(value)));
     }
 
     /// Removes a key. Returns whether it has existed.
-    pub fn delete(&mut self, table: Table, key: &[u8]) -> bool {
+    pub(crate) fn delete(&mut self, table: Table, key: &[u8]) -> bool {
         let exists = self.get(table, key).is_some();
         if exists {
             self.remember(table, key, None);
@@ -109,12 +109,12 @@ impl<'e> RawTxn<'e> {
     }
 
     /// Begins to remember all changes.
-    pub fn remember_changes(&mut self) {
+    pub(crate) fn remember_changes(&mut self) {
         self.changes = Some(Memtable::default());
     }
 
     /// Returns the changes that this transaction remembers.
-    pub fn changes(&mut self) -> Option<Arc<Memtable>> {
+    pub(crate) fn changes(&mut self) -> Option<Arc<Memtable>> {
         self.changes.take().map(Arc::new)
     }
 
@@ -132,7 +132,7 @@ impl<'e> RawTxn<'e> {
     }
 
     /// Writes many keys of one table. They must be in ascending order, which makes this fast.
-    pub fn write_sorted<'a>(
+    pub(crate) fn write_sorted<'a>(
         &mut self,
         table: Table,
         entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone,
@@ -144,7 +144,7 @@ impl<'e> RawTxn<'e> {
     }
 
     /// Stores and syncs everything. If this or any earlier step failed, it stores nothing.
-    pub fn commit(mut self) -> Result<(), StorageError> {
+    pub(crate) fn commit(mut self) -> Result<(), StorageError> {
         // LMDB skips a commit without changes, so the last digests stay valid then.
         if self.written_bytes > 0 {
             self.attempt(|txn| txn.digests.store(txn.lmdb, &mut txn.txn));

@@ -191,7 +191,7 @@ fn damaged() -> StorageError {
 }
 
 impl<'t> Block<'t> {
-    pub fn parse(stored: &'t [u8]) -> Result<Self, StorageError> {
+    pub(crate) fn parse(stored: &'t [u8]) -> Result<Self, StorageError> {
         let parse = || {
             let (&[a, b, c, d], rest) = stored.get(4..)?.split_first_chunk()?;
             let (row_bytes, rest) = rest.split_first_chunk()?;
@@ -212,7 +212,7 @@ impl<'t> Block<'t> {
         parse().ok_or_else(damaged)
     }
 
-    pub fn rows(&self) -> usize {
+    pub(crate) fn rows(&self) -> usize {
         self.rows
     }
 
@@ -231,7 +231,7 @@ impl<'t> Block<'t> {
     }
 
     #[inline]
-    pub fn key(&self, at: usize) -> RowKey {
+    pub(crate) fn key(&self, at: usize) -> RowKey {
         let ((main, sub), mut key) = (self.numbers(at), RowKey::default());
         key[..8].copy_from_slice(&main.to_be_bytes());
         key[8..].copy_from_slice(&sub.to_be_bytes());
@@ -239,12 +239,12 @@ impl<'t> Block<'t> {
     }
 
     /// Returns the block's name, which is the key of its last row.
-    pub fn name(&self) -> RowKey {
+    pub(crate) fn name(&self) -> RowKey {
         self.key(self.rows() - 1)
     }
 
     /// Returns the number of rows before a key. With `includes_key`, its own row counts too.
-    pub fn place(&self, key: &[u8], includes_key: bool) -> usize {
+    pub(crate) fn place(&self, key: &[u8], includes_key: bool) -> usize {
         let mut left = 0..self.rows();
         while !left.is_empty() {
             let at = left.start.midpoint(left.end);
@@ -259,7 +259,7 @@ impl<'t> Block<'t> {
 
     /// Returns the place of a row. The caller passes the block's `name`, which saves a cache miss.
     #[inline]
-    pub fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
+    pub(crate) fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
         // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a
         // binary search.
         let (wanted, first, end) = (numbers(key), self.first, numbers(name));
@@ -291,7 +291,7 @@ impl<'t> Block<'t> {
     }
 
     /// Returns the space that a row takes in the block, and its size without compression.
-    pub fn sizes(&self, at: usize) -> Result<(usize, u64), StorageError> {
+    pub(crate) fn sizes(&self, at: usize) -> Result<(usize, u64), StorageError> {
         let (payload, base) = self.entry(at)?;
         let bytes = match base {
             RAW => Some(payload.len() as u64),
@@ -303,12 +303,12 @@ impl<'t> Block<'t> {
         Ok((self.offsets[3] + payload.len(), bytes.ok_or_else(damaged)?))
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         HEADER_BYTES + self.entries.len() + self.payloads.len()
     }
 
     /// Tells whether two such blocks would fit into one.
-    pub fn is_small(&self, block_bytes: usize) -> bool {
+    pub(crate) fn is_small(&self, block_bytes: usize) -> bool {
         let small = block_bytes * 3 / 8;
         self.bytes() < small
             && self.row_bytes < (small * GROWTH_MAX) as u64
@@ -420,7 +420,7 @@ pub(super) struct Builder {
 }
 
 impl Builder {
-    pub fn new(block_bytes: usize, user_key: Option<UserKey>) -> Self {
+    pub(crate) fn new(block_bytes: usize, user_key: Option<UserKey>) -> Self {
         Self { block_bytes, user_key, ..Self::default() }
     }
 
@@ -484,7 +484,7 @@ impl Builder {
         base
     }
 
-    pub fn add(&mut self, key: &RowKey, row: Bytes) {
+    pub(crate) fn add(&mut self, key: &RowKey, row: Bytes) {
         let user_key = self.user_key(&row);
         let is_tried = row.len() >= COMPRESSED_BYTES_MIN;
         let place = u16::try_from(self.rows.len()).expect("a block has few rows");
@@ -563,7 +563,7 @@ impl Builder {
     }
 
     /// Returns the keys and values of all blocks.
-    pub fn finish(mut self) -> Vec<(Vec<u8>, Vec<u8>)> {
+    pub(crate) fn finish(mut self) -> Vec<(Vec<u8>, Vec<u8>)> {
         self.close();
         self.blocks
     }

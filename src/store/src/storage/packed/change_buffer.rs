@@ -95,15 +95,15 @@ fn offset(len: usize) -> u32 {
 }
 
 impl ChangeBuffer {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    pub fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.bytes.capacity() + size_of_val(&self.slots[..]) + self.filter.bytes()
     }
 
@@ -124,7 +124,7 @@ impl ChangeBuffer {
 
     /// Returns the change of a key. `Some(None)` means that it was deleted.
     #[inline]
-    pub fn get(&self, table: Table, key: &[u8]) -> Option<Option<&[u8]>> {
+    pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<Option<&[u8]>> {
         if !self.filter.may_contain(key) {
             return None;
         }
@@ -134,7 +134,7 @@ impl ChangeBuffer {
     }
 
     /// Returns the changes of a table between two bounds.
-    pub fn range(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Changes<'_> {
+    pub(crate) fn range(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Changes<'_> {
         let all = self.slots.len();
         let first = match from {
             Bound::Included(key) => self.place(0..all, table, key, false),
@@ -229,7 +229,7 @@ pub(in crate::storage) struct Changes<'b> {
 
 impl<'b> Changes<'b> {
     #[inline]
-    pub fn next(&mut self, order: Order) -> Option<Change<'b>> {
+    pub(crate) fn next(&mut self, order: Order) -> Option<Change<'b>> {
         let at = if order == Order::Ascending { self.left.next() } else { self.left.next_back() };
         Some(self.buffer.change(&self.buffer.slots[at?]))
     }
@@ -268,7 +268,7 @@ fn piece_key(position: u64) -> Vec<u8> {
 
 impl Journal {
     /// Reads the pieces between two positions.
-    pub fn load(
+    pub(crate) fn load(
         physical: PhysicalRows<'_>,
         positions: Range<u64>,
     ) -> Result<(Self, ChangeBuffer), StorageError> {
@@ -309,13 +309,13 @@ impl Journal {
 
     /// Tells whether the sweep needs a commit of its own, before one with this many bytes of
     /// changes.
-    pub fn is_behind(&self, buffer: &ChangeBuffer, bytes: usize, pace: Pace) -> bool {
+    pub(crate) fn is_behind(&self, buffer: &ChangeBuffer, bytes: usize, pace: Pace) -> bool {
         buffer.len() > pace.swept_max && (pace.is_direct(bytes) || self.rounds(pace) > ROUNDS_MAX)
     }
 
     /// Commits ascending changes, and returns the new buffer. Without changes, it sweeps as much as
     /// it may.
-    pub fn commit(
+    pub(crate) fn commit(
         &mut self,
         txn: &mut WriteTxn<'_>,
         old: &ChangeBuffer,

@@ -187,7 +187,7 @@ pub(in crate::storage) struct KeyScan<'t> {
 
 impl<'t> KeyScan<'t> {
     #[inline]
-    pub fn next(&mut self) -> Result<Option<(Vec<u8>, &'t [u8])>, StorageError> {
+    pub(crate) fn next(&mut self) -> Result<Option<(Vec<u8>, &'t [u8])>, StorageError> {
         while self.left.is_empty() {
             let block = self.blocks.as_mut().map(Cursor::next).transpose()?;
             let Some((name, stored)) = block.flatten() else { return Ok(None) };

@@ -151,12 +151,12 @@ pub(super) struct Packed {
 
 impl Packed {
     /// Returns the state of a plain store that its next commit makes a packed one.
-    pub fn wanted() -> Self {
+    pub(crate) fn wanted() -> Self {
         Self { has_plain_rows: true, plain_keys_from: Some(Vec::new()), ..Self::default() }
     }
 
     /// Tells whether further rows or keys wait to be packed.
-    pub fn is_converting(&self) -> bool {
+    pub(crate) fn is_converting(&self) -> bool {
         self.has_plain_rows || self.plain_keys_from.is_some()
     }
 
@@ -178,7 +178,7 @@ impl Packed {
     }
 
     /// Tells whether [`WriteTxn::sweep`] must come before a commit of these memtables.
-    pub fn is_behind(&self, layers: &[&Memtable], sizes: Sizes) -> bool {
+    pub(crate) fn is_behind(&self, layers: &[&Memtable], sizes: Sizes) -> bool {
         let changes = BUFFERED.into_iter().flat_map(|table| {
             let entries = layers.iter().flat_map(move |layer| layer.table(table));
             entries.map(move |(key, value)| weight(&(table, &key[..], value.as_deref())))
@@ -187,7 +187,7 @@ impl Packed {
     }
 
     /// Reads the summary and the journal.
-    pub fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
+    pub(crate) fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.tree.get(SUMMARY)?.ok_or_else(damaged)?)?;
         let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));

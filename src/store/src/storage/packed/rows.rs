@@ -46,13 +46,13 @@ impl Default for RowCache {
 }
 
 impl RowCache {
-    pub fn resize(&self, bytes: usize) {
+    pub(crate) fn resize(&self, bytes: usize) {
         if self.0.capacity().abs_diff(bytes as u64) > 1024 {
             self.0.set_capacity(bytes as u64);
         }
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.0.weight()
     }
 
@@ -206,11 +206,14 @@ pub(super) struct OpenBlock<'t> {
 pub(in crate::storage) type Row<'t> = (Data<'t>, Data<'t>);
 
 impl<'t> OpenBlock<'t> {
-    pub fn new(block: Block<'t>, deleted: &'t [u8]) -> Self {
+    pub(crate) fn new(block: Block<'t>, deleted: &'t [u8]) -> Self {
         Self { block, deleted, left: 0..block.rows(), memo: Vec::new() }
     }
 
-    pub fn next(&mut self, order: Order) -> Result<Option<(RowKey, Data<'t>)>, StorageError> {
+    pub(crate) fn next(
+        &mut self,
+        order: Order,
+    ) -> Result<Option<(RowKey, Data<'t>)>, StorageError> {
         let is_present = |at: &usize| !is_marked(self.deleted, *at);
         let at = match order {
             Order::Ascending => self.left.find(is_present),
@@ -232,7 +235,7 @@ pub(in crate::storage) struct RowScan<'t> {
 }
 
 impl<'t> RowScan<'t> {
-    pub fn next(&mut self) -> Result<Option<Row<'t>>, StorageError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Row<'t>>, StorageError> {
         if self.order == Order::Ascending
             && let Some(row) = self.next_packed()?
         {

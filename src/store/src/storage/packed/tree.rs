@@ -30,7 +30,7 @@ pub(in crate::storage) struct PhysicalRows<'t> {
 
 impl<'t> PhysicalRows<'t> {
     #[inline]
-    pub fn new(lmdb: &'t Lmdb, txn: &'t ReadTxn) -> Self {
+    pub(crate) fn new(lmdb: &'t Lmdb, txn: &'t ReadTxn) -> Self {
         let memo = txn.memo.get_or_init(|| Box::new(KnownBlocks::default()));
         let blocks = memo.downcast_ref().expect("nothing else uses the memo");
         Self { tree: lmdb.table(txn, Table::Rows), blocks: Some(blocks) }

@@ -114,7 +114,7 @@ fn seconds_without_backup(facts: &Facts, seen: &Seen) -> f64 {
 
 impl Backups {
     /// Examines the backups at a path or a URL. `client` belongs to a member of the probe.
-    pub async fn examine(
+    pub(crate) async fn examine(
         shell: &Shell,
         place: &str,
         age_max: Duration,

@@ -66,7 +66,7 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    pub async fn collect(
+    pub(crate) async fn collect(
         shell: &Shell,
         matches: &ArgMatches,
         environment: &BTreeMap<String, String>,
@@ -138,12 +138,12 @@ impl Facts {
     }
 
     /// Returns a gap unless the probe has all members.
-    pub fn listed(&self) -> Result<(), Gap> {
+    pub(crate) fn listed(&self) -> Result<(), Gap> {
         if self.now.is_listed { Ok(()) } else { Err(Gap::unknown("No member lists the members.")) }
     }
 
     /// Returns the metrics of a member.
-    pub fn scrape(seen: &Seen) -> Result<&Scrape, Gap> {
+    pub(crate) fn scrape(seen: &Seen) -> Result<&Scrape, Gap> {
         seen.scrape().filter(|_| !seen.is_away_for_repair()).ok_or_else(|| match seen.status {
             Ok(_) => Gap::unknown(format!("{} serves no metrics.", seen.name())),
             Err(_) => Self::silent(seen),
@@ -151,40 +151,40 @@ impl Facts {
     }
 
     /// Returns one metric of a member. `meaning` is for the gap.
-    pub fn metric(seen: &Seen, name: &str, meaning: &str) -> Result<f64, Gap> {
+    pub(crate) fn metric(seen: &Seen, name: &str, meaning: &str) -> Result<f64, Gap> {
         Self::scrape(seen)?.value(name).ok_or_else(|| Self::unreported(seen, meaning))
     }
 
-    pub fn silent(seen: &Seen) -> Gap {
+    pub(crate) fn silent(seen: &Seen) -> Gap {
         Gap::unknown(format!("{} does not respond.", seen.name()))
     }
 
     /// Returns the gap for a fact that this kind of server does not have.
-    pub fn unreported(seen: &Seen, fact: &str) -> Gap {
+    pub(crate) fn unreported(seen: &Seen, fact: &str) -> Gap {
         Gap::skipped(format!("{} does not report {fact}.", seen.name()))
     }
 
     /// Returns the shell's word for a flag of a member. If the member does not report it, that is
     /// the flag's variable.
-    pub fn flag(seen: &Seen, name: &str) -> String {
+    pub(crate) fn flag(seen: &Seen, name: &str) -> String {
         seen.flag(name).map_or_else(|| variable(&variable_of(name)), quoted)
     }
 
     /// Returns the shell's word for a file of this client.
-    pub fn own_file(&self, flag: &str) -> String {
+    pub(crate) fn own_file(&self, flag: &str) -> String {
         let path = self.own_files.get(flag);
         path.map_or_else(|| variable(&flag.to_uppercase()), |it| quoted(&it.to_string_lossy()))
     }
 
     /// Tells whether a member is known to have wrong keys.
-    pub fn is_wrong(&self, seen: &Seen) -> bool {
+    pub(crate) fn is_wrong(&self, seen: &Seen) -> bool {
         let verdict = self.comparison.as_ref().map(|it| &it.verdict);
         matches!(verdict, Some(Verdict::Wrong(ids)) if ids.contains(&NodeId(seen.member.id)))
             || self.now.alarms().contains(&("CORRUPT".to_owned(), seen.name()))
     }
 
     /// Returns the member that is best suited for requests.
-    pub fn sound_voter(&self) -> Option<&Seen> {
+    pub(crate) fn sound_voter(&self) -> Option<&Seen> {
         let newest = self.now.newest()?.0;
         let working = self.now.responding().filter(|(_, it)| it.leader != 0 && !it.is_learner);
         let mut candidates = [newest].into_iter().chain(working.map(|(seen, _)| seen));
@@ -193,7 +193,7 @@ impl Facts {
 
     /// Tells whether a member may be working while the cluster has no voter to spare, because
     /// others are missing.
-    pub fn depends_on(&self, seen: &Seen) -> bool {
+    pub(crate) fn depends_on(&self, seen: &Seen) -> bool {
         let others = || {
             self.now
                 .members
@@ -207,29 +207,29 @@ impl Facts {
     }
 
     /// Returns what a member has done between the two probes.
-    pub fn stats(&self, seen: &Seen) -> Stats {
+    pub(crate) fn stats(&self, seen: &Seen) -> Stats {
         seen.stats([&self.before])
     }
 
     /// Returns a member's election timeout in seconds.
-    pub fn election_seconds(&self, seen: &Seen) -> f64 {
+    pub(crate) fn election_seconds(&self, seen: &Seen) -> f64 {
         seen.metric("mainstay_election_timeout_seconds")
             .unwrap_or(self.election_timeout.as_secs_f64())
     }
 
     /// Returns a command line for one endpoint that works in the user's shell.
-    pub fn command_at(&self, endpoint: &str, command: &str) -> String {
+    pub(crate) fn command_at(&self, endpoint: &str, command: &str) -> String {
         self.command_line.at(endpoint, command)
     }
 
     /// Returns a command line for any member that works.
-    pub fn command(&self, command: &str) -> String {
+    pub(crate) fn command(&self, command: &str) -> String {
         let seen = self.sound_voter().or(self.now.members.first());
         self.command_at(seen.map_or("", |seen| &seen.endpoint), command)
     }
 
     /// Returns the usual name of the members' service, which is also the name of their program.
-    pub fn service(&self) -> &'static str {
+    pub(crate) fn service(&self) -> &'static str {
         let mut scrapes = self.now.members.iter().filter_map(Seen::scrape);
         if scrapes.any(|scrape| !scrape.is_mainstay()) { "etcd" } else { "mainstay" }
     }
@@ -245,13 +245,13 @@ pub(crate) struct CommandLine {
 }
 
 impl CommandLine {
-    pub fn new(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Self {
+    pub(crate) fn new(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Self {
         let endpoints = environment.get("ETCDCTL_ENDPOINTS").filter(|it| !it.is_empty());
         Self { access_flags: access_flags(matches), endpoints_in_environment: endpoints.is_some() }
     }
 
     /// Returns a command for these endpoints.
-    pub fn at(&self, endpoints: &str, command: &str) -> String {
+    pub(crate) fn at(&self, endpoints: &str, command: &str) -> String {
         let (endpoints, flags) = (quoted(endpoints), &self.access_flags);
         match self.endpoints_in_environment {
             true => format!("ETCDCTL_ENDPOINTS={endpoints} {NAME}{flags} {command}"),

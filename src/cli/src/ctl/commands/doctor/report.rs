@@ -23,7 +23,7 @@ pub(super) enum Severity {
 }
 
 impl Severity {
-    pub fn error_if(is_error: bool) -> Self {
+    pub(crate) fn error_if(is_error: bool) -> Self {
         if is_error { Self::Error } else { Self::Warning }
     }
 
@@ -74,12 +74,12 @@ pub(super) struct Gap {
 
 impl Gap {
     /// See [`Status::Unknown`].
-    pub fn unknown(reason: impl AsRef<str>) -> Self {
+    pub(crate) fn unknown(reason: impl AsRef<str>) -> Self {
         Self { status: Status::Unknown, reason: printable(reason.as_ref()) }
     }
 
     /// See [`Status::Skipped`].
-    pub fn skipped(reason: impl AsRef<str>) -> Self {
+    pub(crate) fn skipped(reason: impl AsRef<str>) -> Self {
         Self { status: Status::Skipped, reason: printable(reason.as_ref()) }
     }
 }
@@ -102,18 +102,22 @@ pub(super) struct Step {
 }
 
 impl Finding {
-    pub fn why(&mut self, why: &'static str) -> &mut Self {
+    pub(crate) fn why(&mut self, why: &'static str) -> &mut Self {
         self.why = why;
         self
     }
 
     /// Adds a step for this machine.
-    pub fn step(&mut self, instruction: impl AsRef<str>, command: impl AsRef<str>) -> &mut Self {
+    pub(crate) fn step(
+        &mut self,
+        instruction: impl AsRef<str>,
+        command: impl AsRef<str>,
+    ) -> &mut Self {
         self.step_at(None, instruction, command)
     }
 
     /// Adds a step for the machine of a member.
-    pub fn step_at<'s>(
+    pub(crate) fn step_at<'s>(
         &mut self,
         seen: impl Into<Option<&'s Seen>>,
         instruction: impl AsRef<str>,
@@ -129,7 +133,7 @@ impl Finding {
 
     /// Adds a step whose command depends on the members' supervisor. It withholds a command that
     /// could cost the quorum.
-    pub fn act(
+    pub(crate) fn act(
         &mut self,
         facts: &Facts,
         seen: &Seen,
@@ -157,11 +161,11 @@ pub(super) struct Check {
 }
 
 impl Check {
-    pub fn new(name: &'static str) -> Self {
+    pub(crate) fn new(name: &'static str) -> Self {
         Self { name, findings: Vec::new(), gaps: Vec::new() }
     }
 
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         severity: Severity,
         runbook: Runbook,
@@ -173,7 +177,7 @@ impl Check {
     }
 
     /// Runs a part of the check, and notes its gap. The other parts go on.
-    pub fn attempt(&mut self, part: impl FnOnce(&mut Self) -> Result<(), Gap>) {
+    pub(crate) fn attempt(&mut self, part: impl FnOnce(&mut Self) -> Result<(), Gap>) {
         if let Err(gap) = part(self)
             && !self.gaps.contains(&gap)
         {
@@ -183,7 +187,7 @@ impl Check {
 
     /// Runs a part of the check for each member that has ever started. It is a gap if there may be
     /// more members.
-    pub fn each_member<'f>(
+    pub(crate) fn each_member<'f>(
         &mut self,
         facts: &'f Facts,
         mut part: impl FnMut(&mut Self, &'f Seen) -> Result<(), Gap>,
@@ -194,7 +198,7 @@ impl Check {
         facts.listed()
     }
 
-    pub fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         let found = self.findings.iter().map(|it| it.severity.status());
         found.chain(self.gaps.iter().map(|it| it.status)).max().unwrap_or(Status::Passed)
     }
@@ -210,7 +214,7 @@ impl Report {
     }
 
     /// Returns the exit code, as for plugins of Nagios.
-    pub fn exit_code(&self) -> u8 {
+    pub(crate) fn exit_code(&self) -> u8 {
         match self.status() {
             Status::Passed | Status::Skipped => 0,
             Status::Warning => 1,
@@ -230,7 +234,7 @@ impl Report {
         all
     }
 
-    pub fn text(&self, is_verbose: bool) -> String {
+    pub(crate) fn text(&self, is_verbose: bool) -> String {
         let (mut text, findings) = (String::new(), self.findings());
         if !is_verbose && self.exit_code() == 0 {
             return text;
@@ -281,7 +285,7 @@ impl Report {
         text + ".\n"
     }
 
-    pub fn json(&self) -> String {
+    pub(crate) fn json(&self) -> String {
         let findings = self.findings().into_iter().map(|(check, it)| {
             let steps = it.steps.iter().map(|Step { instruction, member, command }| {
                 json!({"instruction": instruction, "member": member, "command": command})

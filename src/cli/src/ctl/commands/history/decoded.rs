@@ -32,7 +32,7 @@ pub(in crate::ctl) struct Decoder {
 
 impl Decoder {
     /// Returns `None` without `--decode`.
-    pub fn of(matches: &ArgMatches) -> Outcome<Option<Self>> {
+    pub(crate) fn of(matches: &ArgMatches) -> Outcome<Option<Self>> {
         let shows_secrets = matches.flag("show-secrets");
         if shows_secrets && !matches.flag("decode") {
             return Err(Failure::bad_args("--show-secrets needs --decode"));
@@ -41,7 +41,7 @@ impl Decoder {
     }
 
     /// Prints the result of a `get`: as YAML documents, or as one list in JSON.
-    pub fn print_values(self, shell: &Shell, kvs: &[KeyValue]) -> Outcome {
+    pub(crate) fn print_values(self, shell: &Shell, kvs: &[KeyValue]) -> Outcome {
         if shell.wants_json()? {
             let each = kvs.iter().map(|kv| {
                 let content = decode(&kv.value);
@@ -144,7 +144,7 @@ pub(super) struct Step {
 impl Step {
     /// Returns the rest of a line that names the object and its author, and then one line for each
     /// field.
-    pub fn text(&self, key: &[u8], indent: usize) -> String {
+    pub(crate) fn text(&self, key: &[u8], indent: usize) -> String {
         let mut line =
             self.title.as_ref().map_or_else(|| shown(key), |(kind, name)| format!("{kind} {name}"));
         if !self.author.managers.is_empty() {
@@ -156,7 +156,7 @@ impl Step {
     }
 
     /// Adds the step to an entry of the JSON output.
-    pub fn add_to(&self, entry: &mut Value) {
+    pub(crate) fn add_to(&self, entry: &mut Value) {
         let fields = self
             .fields
             .iter()

@@ -52,17 +52,17 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    pub fn all_of(range: KeyRange) -> Self {
+    pub(crate) fn all_of(range: KeyRange) -> Self {
         Self { range, namespace: None }
     }
 
-    pub fn prefix(prefix: &[u8]) -> Self {
+    pub(crate) fn prefix(prefix: &[u8]) -> Self {
         let (key, end) = range(prefix.to_vec(), None, true, false);
         Self::all_of(KeyRange::from_wire(key.into(), end.into()))
     }
 
     /// Reads `--namespace`, and an optional argument that is a prefix.
-    pub fn of_prefix(matches: &ArgMatches) -> Outcome<Self> {
+    pub(crate) fn of_prefix(matches: &ArgMatches) -> Outcome<Self> {
         let namespace = matches.get_one::<String>("namespace").cloned();
         if namespace.as_ref().is_some_and(|it| it.is_empty() || it.contains('/')) {
             return Err(Failure::bad_args("--namespace needs the name of a namespace"));
@@ -82,7 +82,7 @@ impl Selection {
     }
 
     /// Reads the argument, which is one key unless there is `--prefix` or `--namespace`.
-    pub fn of_key(matches: &ArgMatches) -> Outcome<Self> {
+    pub(crate) fn of_key(matches: &ArgMatches) -> Outcome<Self> {
         match matches.arguments().as_slice() {
             _ if matches.contains_id("namespace") => Self::of_prefix(matches),
             [prefix] if matches.flag("prefix") => Ok(Self::prefix(prefix)),
@@ -91,7 +91,7 @@ impl Selection {
         }
     }
 
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         let is_in =
             |namespace| ObjectKey::parse(key).is_some_and(|it| it.home() == Some(namespace));
         self.range.contains(key) && self.namespace.as_deref().is_none_or(is_in)
@@ -105,7 +105,7 @@ pub(super) enum Source {
 
 impl Source {
     /// Opens the archive of `--archive`, or else the server.
-    pub async fn open(shell: &Shell, matches: &ArgMatches) -> Outcome<Self> {
+    pub(crate) async fn open(shell: &Shell, matches: &ArgMatches) -> Outcome<Self> {
         Ok(match matches.try_get_one::<String>("archive").ok().flatten() {
             Some(url) => Self::Archive(archives::open(shell, url, true).await?),
             None => Self::Server(shell.client()?.patient()),
@@ -115,7 +115,7 @@ impl Source {
     /// Fails if an archive may lack the latest changes, so that no script takes an old result for a
     /// current one. It waits for changes that are on their way. `client` is for a command that
     /// needs the cluster anyway. Others wait only briefly for it.
-    pub async fn check_end(
+    pub(crate) async fn check_end(
         &self,
         shell: &Shell,
         matches: &ArgMatches,
@@ -176,7 +176,7 @@ impl Source {
 
     /// Returns the selected keys at a restore point. The header has the revision of that restore
     /// point.
-    pub async fn keys(
+    pub(crate) async fn keys(
         &self,
         shell: &Shell,
         selection: &Selection,
@@ -217,7 +217,7 @@ impl Source {
     /// too, and with `needs_state` they do.
     ///
     /// Returns a sentence for each part of the history that it has not seen.
-    pub async fn changes(
+    pub(crate) async fn changes(
         &self,
         shell: &Shell,
         selection: &Selection,
@@ -276,13 +276,13 @@ pub(super) struct Meter<'a> {
 }
 
 impl<'a> Meter<'a> {
-    pub fn new(shell: &'a Shell) -> Self {
+    pub(crate) fn new(shell: &'a Shell) -> Self {
         Self { shell, last: shell.runtime.now() }
     }
 
     /// Draws a bar on a terminal, and erases it when all is done. Elsewhere, it prints a line from
     /// time to time.
-    pub fn bar(&mut self, done: usize, total: usize) {
+    pub(crate) fn bar(&mut self, done: usize, total: usize) {
         if !std::io::stderr().is_terminal() {
             self.note(|| format!("{done} of {total}"));
         } else if done < total {

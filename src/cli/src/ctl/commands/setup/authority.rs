@@ -37,7 +37,7 @@ pub(super) enum Usage {
 
 impl<'a> Authority<'a> {
     /// Reads the key `NAME.key`, or creates it if the cluster `is_new`.
-    pub fn open(
+    pub(crate) fn open(
         runtime: &'a Runtime,
         dir: &Path,
         name: &str,
@@ -62,7 +62,7 @@ impl<'a> Authority<'a> {
     }
 
     /// Returns the CA's own certificate. It writes a new one if there is none, or if it `renews`.
-    pub fn certificate(&self, renews: bool) -> Outcome<String> {
+    pub(crate) fn certificate(&self, renews: bool) -> Outcome<String> {
         if let Some(pem) = read(&self.path)?.filter(|_| !renews) {
             return Ok(pem);
         }
@@ -71,7 +71,7 @@ impl<'a> Authority<'a> {
     }
 
     /// Writes `STEM.crt` and `STEM.key` unless they exist. If it `renews`, it replaces the former.
-    pub fn issue(
+    pub(crate) fn issue(
         &self,
         dir: &Path,
         stem: &str,

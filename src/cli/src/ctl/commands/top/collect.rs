@@ -114,7 +114,7 @@ struct Round {
 }
 
 impl<'s> Collector<'s> {
-    pub fn new(shell: &'s Shell, matches: &ArgMatches, interval: Duration) -> Outcome<Self> {
+    pub(crate) fn new(shell: &'s Shell, matches: &ArgMatches, interval: Duration) -> Outcome<Self> {
         let (key, range_end) = prefix_range(matches.string("prefix"));
         Ok(Self {
             shell,
@@ -128,14 +128,14 @@ impl<'s> Collector<'s> {
     }
 
     /// Waits for the comparison of the keys, so that the next view has its result.
-    pub async fn finish_comparison(&mut self) {
+    pub(crate) async fn finish_comparison(&mut self) {
         if self.keys.running.is_some() {
             self.keys.finish(self.shell).await;
         }
     }
 
     /// Returns the first view at once, and each further one after the interval.
-    pub async fn next(&mut self) -> View {
+    pub(crate) async fn next(&mut self) -> View {
         let runtime = &self.shell.runtime;
         let (shell, mut keys) = (self.shell, std::mem::take(&mut self.keys));
         let (probe, writes, unwatched) = {

@@ -42,7 +42,7 @@ pub(super) enum Action {
 }
 
 impl Entry {
-    pub fn new(kv: KeyValue) -> Self {
+    pub(crate) fn new(kv: KeyValue) -> Self {
         let content = decode(&kv.value);
         Self {
             uid: content.object().map(|it| it.uid().to_owned()),
@@ -53,21 +53,21 @@ impl Entry {
     }
 
     /// Makes an entry whose value is not decoded.
-    pub fn plain(kv: KeyValue) -> Self {
+    pub(crate) fn plain(kv: KeyValue) -> Self {
         Self { kv, content: Content::Other, uid: None, action: Action::Put(0) }
     }
 
-    pub fn is_put(&self) -> bool {
+    pub(crate) fn is_put(&self) -> bool {
         matches!(self.action, Action::Put(_))
     }
 
     /// Returns the parts of the key, unless the value belongs to another application.
-    pub fn key(&self) -> Option<ObjectKey<'_>> {
+    pub(crate) fn key(&self) -> Option<ObjectKey<'_>> {
         ObjectKey::parse(&self.kv.key).filter(|_| !matches!(self.content, Content::Other))
     }
 
     /// Returns the kind and the name, fit for a terminal.
-    pub fn title(&self) -> (String, String) {
+    pub(crate) fn title(&self) -> (String, String) {
         let title = self
             .content
             .title(&self.kv.key)
@@ -75,11 +75,11 @@ impl Entry {
         title.unwrap_or_else(|| ("key".to_owned(), shown(&self.kv.key)))
     }
 
-    pub fn owners(&self) -> &[Value] {
+    pub(crate) fn owners(&self) -> &[Value] {
         self.content.object().map_or(&[], |it| items(&it.metadata()["ownerReferences"]))
     }
 
-    pub fn is_encrypted(&self) -> bool {
+    pub(crate) fn is_encrypted(&self) -> bool {
         matches!(self.content, Content::Encrypted(_))
     }
 }

@@ -26,13 +26,16 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(shell: &'a Shell, client: &'a Client) -> Self {
+    pub(crate) fn new(shell: &'a Shell, client: &'a Client) -> Self {
         Self { shell, client, keys_max: 100, bytes_max: 1 << 20 }
     }
 
     /// Writes the groups in their order, each in as few transactions as possible. Returns the
     /// written entries with their new revisions, and reports the others on standard error.
-    pub async fn write<'e>(&mut self, groups: &[Vec<&'e Entry>]) -> Outcome<Vec<(&'e Entry, i64)>> {
+    pub(crate) async fn write<'e>(
+        &mut self,
+        groups: &[Vec<&'e Entry>],
+    ) -> Outcome<Vec<(&'e Entry, i64)>> {
         let (mut meter, total) = (Meter::new(self.shell), groups.iter().map(Vec::len).sum());
         let (mut written, mut rejected) = (Vec::new(), Vec::new());
         // The next batch is at the end.
