@@ -60,6 +60,7 @@ scenarios! {
     no_snapshot_replaces_the_only_copy = "repair-only-copy-and-snapshot",
     no_rebuild_replaces_the_only_copy = "repair-only-copy-in-log",
     a_wiped_majority_does_not_erase_the_last_member = "repair-wiped-majority",
+    a_write_that_is_only_in_the_log_is_not_erased = "repair-wiped-majority-after-one-write",
     an_old_directory_that_comes_back_rejoins_again = "repair-unmounted-volume",
     a_removed_member_does_not_rejoin = "repair-removed-member",
     the_fourth_repair_in_a_day_is_refused = "repair-faulty-machine",

@@ -82,6 +82,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("repair-only-copy-and-snapshot", repair::only_copy_and_snapshot),
     ("repair-only-copy-in-log", repair::only_copy_in_log),
     ("repair-wiped-majority", repair::wiped_majority),
+    ("repair-wiped-majority-after-one-write", repair::wiped_majority_after_one_write),
     ("repair-unmounted-volume", repair::unmounted_volume),
     ("repair-removed-member", repair::removed_member),
     ("repair-faulty-machine", repair::faulty_machine),

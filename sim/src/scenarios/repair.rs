@@ -202,6 +202,27 @@ pub(super) fn wiped_majority(options: &Options) -> Held {
     })
 }
 
+/// The same happens right after the cluster's first write, so A has that write only in its log.
+pub(super) fn wiped_majority_after_one_write(options: &Options) -> Held {
+    play(calm(3, 37), options, async |scene| {
+        scene.raise().await?;
+        scene.settle().await;
+        let leader = scene.leader().await?;
+        let [b, a, c] = [0, 1, 2].map(|offset| (scene.at(&leader) + offset) % 3);
+        scene.unrecorded = true;
+        scene.world.wipe(c).await;
+        scene.write(b).await?;
+        scene.world.kill(a).await;
+        scene.world.wipe(b).await;
+        scene.world.start(b).await;
+        scene.world.start(c).await;
+        scene.write(b).await?;
+        scene.world.start(a).await;
+        scene.is_forked(a).await?;
+        scene.returns(a).await
+    })
+}
+
 /// A volume is not mounted, so the member rejoins on another disk. Then the volume is back.
 pub(super) fn unmounted_volume(options: &Options) -> Held {
     play(calm(3, 38), options, async |scene| {

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::{Instant, timeout};
+use mainstay_store::command::{Command, Op};
 use mainstay_store::datadir::repair::Finding;
+use mainstay_types::Index;
 use tokio::sync::oneshot;
 use tracing::warn;
 
@@ -44,10 +47,10 @@ impl Driver {
         let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
         let finding = match (&reason, self.member.finding()) {
             // Only now is it certain that no client gets another write acknowledged.
-            (_, Some(Finding::Superseded)) if reader.has_writes() => Finding::Disowned,
+            (_, Some(Finding::Superseded)) if self.has_writes() => Finding::Disowned,
             // A sole voter commits without the members that it has forgotten.
             (_, Some(Finding::LostPromises))
-                if reader.has_writes() && reader.members().voters().eq([self.settings.id]) =>
+                if self.has_writes() && reader.members().voters().eq([self.settings.id]) =>
             {
                 Finding::Forked
             }
@@ -78,6 +81,15 @@ impl Driver {
             Ok(Ok(())) if repairs.is_automatic => StopReason::Repair(text),
             _ => StopReason::Failed(text),
         }
+    }
+
+    /// Tells whether this member may have an acknowledged write. A write in the log counts too,
+    /// because the member may not know, or may have forgotten in a crash, that it is committed.
+    fn has_writes(&self) -> bool {
+        let node = self.consensus.node();
+        let unapplied = node.applied().0 + 1..=node.last().index.0;
+        self.applier.reader().has_writes()
+            || unapplied.filter_map(|index| node.entry_at(Index(index))).any(is_write)
     }
 
     /// Writes everything that this member has applied to the store's file. So the tools that read
@@ -131,4 +143,13 @@ impl Driver {
         self.transfers.stop();
         self.member.stopped(reason);
     }
+}
+
+/// Tells whether an entry can create a key, a lease, a user or a role.
+fn is_write(entry: &Entry) -> bool {
+    let Payload::Command(bytes) = &entry.payload else { return false };
+    matches!(
+        Command::decode(bytes).map(|command| command.op),
+        Ok(Op::Put(_) | Op::Txn(_) | Op::LeaseGrant { .. } | Op::Auth(_)) | Err(_)
+    )
 }
