@@ -647,6 +647,7 @@ pub struct RejoinRequest {
     /// The data directory that the sender gives up, or 0. The cluster must know it.
     #[prost(uint64, tag = "5")]
     pub old_store_id: u64,
+    /// Asks for a promotion if the sender takes the place of a learner that has never started.
     #[prost(bool, tag = "6")]
     pub wants_vote: bool,
 }
