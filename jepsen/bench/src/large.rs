@@ -10,9 +10,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use harness::Cgroup;
 use mainstay_proto::etcdserverpb as pb;
 
-use super::cgroup::Cgroup;
 use super::corpus::{Corpus, Write};
 use super::subject::Subject;
 use super::{Bench, Fact, NAMES};

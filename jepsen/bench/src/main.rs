@@ -11,7 +11,6 @@
 
 mod cas_txn;
 mod cases;
-mod cgroup;
 mod corpus;
 mod disks;
 mod large;

@@ -5,10 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use harness::{Cgroup, Disk};
 
 use super::Bench;
-use super::cgroup::Cgroup;
-use super::disks::Disk;
 use super::load::Done;
 use super::subject::Subject;
 use super::volumes::{BYTES_PER_SECOND, VALUE_BYTES, random_keys, random_updates};
@@ -75,10 +74,10 @@ impl Bench {
         let Some(group) = self.group_for(SCRUB_CASE, Cgroup::for_disks) else { return Ok(()) };
         let start = async |name: &str, iops| {
             let own = directory.join(name);
-            let disk = Disk::mount(&own.join("disk.img"), &own.join("data"), 4 << 30)?;
+            let disk = Disk::create(&own.join("disk.img"), &own.join("data"), 4 << 30)?;
             let subject = Subject::start(&self.options.server, &own, 1, &group.launcher()).await?;
             random_keys(&subject, SCRUB_KEYS).await?;
-            group.limit_writes(&disk.device, Some([iops, BYTES_PER_SECOND]))?;
+            group.limit_writes(&disk.device()?, Some([iops, BYTES_PER_SECOND]))?;
             anyhow::Ok((subject, disk))
         };
         let mut both = [start("scrubbed", 500 - SCRUB_IOPS).await?, start("control", 500).await?];

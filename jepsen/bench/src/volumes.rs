@@ -14,12 +14,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use harness::Endpoint;
+use harness::{Cgroup, Disk, Disturbance, Endpoint};
 use mainstay_proto::etcdserverpb as pb;
 
-use super::cgroup::Cgroup;
 use super::corpus::{Corpus, Write, random_bytes};
-use super::disks::{Disk, Disturbance};
 use super::load::Done;
 use super::subject::{Subject, list_key, until_steady};
 use super::wire::{Wire, within};
@@ -102,10 +100,10 @@ impl Volumes {
                 if members == 1 { directory.into() } else { directory.join(format!("m{member}")) };
             let mut image = own.join("disk.img");
             if profile == Profile::SlowSyncs {
-                it.lower.push(Disk::mount(&image, &own.join("lower"), 2 * bytes)?);
+                it.lower.push(Disk::create(&image, &own.join("lower"), 2 * bytes)?);
                 image = own.join("lower/disk.img");
             }
-            it.disks.push(Disk::mount(&image, &own.join("data"), bytes)?);
+            it.disks.push(Disk::create(&image, &own.join("data"), bytes)?);
         }
         // This fails early if limits are impossible.
         it.limit(false)?;
@@ -120,7 +118,7 @@ impl Volumes {
     /// Turns the profile's limits on or off.
     pub(super) fn limit(&mut self, is_on: bool) -> Result<()> {
         let limits = self.profile.iops().filter(|_| is_on).map(|iops| [iops, BYTES_PER_SECOND]);
-        self.disks.iter().try_for_each(|disk| self.group.limit_writes(&disk.device, limits))?;
+        self.disks.iter().try_for_each(|disk| self.group.limit_writes(&disk.device()?, limits))?;
         self.disturbances.clear();
         for disk in self.lower.iter().filter(|_| is_on) {
             self.disturbances.push(disk.disturb(SLOW_SYNC)?);

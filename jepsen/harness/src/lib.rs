@@ -1,13 +1,16 @@
 //! What all tests with real servers share.
 //!
 //! A [`Plan`] describes a server, starts its [`Process`] and checks that it is ready. An
-//! [`Authority`] issues certificates. An [`Endpoint`] opens a [`Channel`] for gRPC clients.
+//! [`Authority`] issues certificates. An [`Endpoint`] opens a [`Channel`] for gRPC clients. A
+//! [`Cgroup`] limits a server, and a [`Disk`] gives it a file system that can fail.
 //!
 //! This crate shares only the generated messages with the server. With the server's own HTTP/2 or
 //! TLS code on both ends of a connection, a mistake in that code could stay hidden.
 
 mod certificates;
+mod cgroup;
 mod channel;
+mod disk;
 mod flags;
 pub mod frame;
 mod plan;
@@ -19,11 +22,15 @@ use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub use certificates::Authority;
+pub use cgroup::Cgroup;
 pub use channel::{Channel, Endpoint};
+pub use disk::{Disk, Disturbance};
 pub use flags::{client_flags, flags, peer_flags};
 pub use plan::Plan;
 pub use ports::{Ports, free_ports};
-pub use process::{ENDS_WITH_PARENT, Process, command, cpu_time, cpu_time_of_all, set_priority};
+pub use process::{
+    ENDS_WITH_PARENT, Process, command, cpu_time, cpu_time_of_all, run, set_priority,
+};
 
 /// Runs a test on a runtime with two threads.
 pub fn block_on<T>(test: impl Future<Output = T>) -> T {

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, ensure};
+
 /// Returns a command that runs a binary through a launcher, which may be empty.
 pub fn command(launcher: &[impl AsRef<OsStr>], binary: &Path) -> Command {
     let mut words = launcher.iter().map(AsRef::as_ref).chain([binary.as_os_str()]);
@@ -149,4 +151,15 @@ impl Drop for Process {
         // A paused process reacts to no other signal.
         self.kill();
     }
+}
+
+/// Runs a short command. If it fails, the error contains its message.
+pub fn run(command: &mut Command) -> anyhow::Result<()> {
+    let output = command.output().with_context(|| format!("{command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{command:?} failed: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(())
 }

@@ -11,7 +11,6 @@
 mod abusers;
 mod attack;
 mod bystander;
-mod cgroup;
 mod report;
 
 use std::collections::VecDeque;
@@ -20,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use harness::{Channel, ENDS_WITH_PARENT, Endpoint, Plan, Process, flags, free_ports};
+use harness::{Cgroup, Channel, ENDS_WITH_PARENT, Endpoint, Plan, Process, flags, free_ports};
 use http::HeaderValue;
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use pb::auth_client::AuthClient;
@@ -32,7 +31,6 @@ use tokio::time::{sleep, timeout};
 use abusers::Abuser;
 use attack::Target;
 use bystander::Bystander;
-use cgroup::Cgroup;
 use report::Report;
 
 /// The time limit for each step of the preparation.
@@ -211,7 +209,7 @@ async fn start(binary: &Path, directory: &Path, options: &Options) -> Result<Vec
     ]);
     let mut members = Vec::new();
     for mut plan in Plan::cluster(binary, directory, &common)? {
-        let cgroup = Cgroup::new(&plan.name, options.megabytes << 20)?;
+        let cgroup = Cgroup::with_memory(options.megabytes << 20)?;
         let metrics = format!("127.0.0.1:{}", free_ports(1)?[0]);
         plan.arguments.push(format!("--listen-metrics-urls=http://{metrics}"));
         plan.launcher =

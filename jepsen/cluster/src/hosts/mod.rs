@@ -5,15 +5,14 @@
 //! the processes end, even after `kill -9`.
 
 mod clock;
-mod disk;
 mod network;
 
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 pub(crate) use clock::Clock;
-pub(crate) use disk::Disk;
+use harness::Disk;
 pub(crate) use network::{Link, Network, address};
 
 /// Runs the rest of the command line in a new sandbox.
@@ -40,7 +39,7 @@ impl Hosts {
         let clock = |host| Clock::create(Path::new(&format!("/run/clock{host}")));
         Ok(Self {
             network: Network::create(count)?,
-            disks: (0..count).map(Disk::create).collect::<Result<_>>()?,
+            disks: (0..count).map(disk).collect::<Result<_>>()?,
             clocks: (0..count).map(clock).collect::<Result<_>>()?,
         })
     }
@@ -52,11 +51,16 @@ impl Hosts {
     }
 }
 
+/// Creates a host's disk, whose image is in memory.
+fn disk(host: usize) -> Result<Disk> {
+    // etcd reserves two log segments of 64 MB at its start.
+    const BYTES: u64 = 400 << 20;
+    let root = Path::new("/run").join(format!("disk{host}"));
+    Disk::with_options(&root.with_extension("img"), &root, BYTES, &["-m0", "-b4096", "-N2048"])
+}
+
 /// Runs a short command whose arguments contain no blanks.
 fn run(line: &str) -> Result<()> {
     let mut words = line.split(' ');
-    let output = Command::new(words.next().unwrap_or_default()).args(words).output();
-    let output = output.with_context(|| line.to_owned())?;
-    ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(())
+    harness::run(Command::new(words.next().unwrap_or_default()).args(words))
 }

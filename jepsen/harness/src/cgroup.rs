@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
 
 const ROOT: &str = "/sys/fs/cgroup";
 
 /// A cgroup for servers. Drop it after they have ended.
-pub(crate) struct Cgroup {
+pub struct Cgroup {
     path: PathBuf,
     is_v2: bool,
 }
@@ -16,35 +17,49 @@ pub(crate) struct Cgroup {
 impl Cgroup {
     /// Makes a group for a controller, which has its name of version 1.
     fn new(controller: &str) -> Result<Self> {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
         let is_v2 = Path::new(ROOT).join("cgroup.controllers").exists();
         // In version 1, the limits of this program's own group stay in force. Version 2 permits no
         // limits below a group that has processes.
         let groups = fs::read_to_string("/proc/self/cgroup")?;
         let own = groups.lines().find_map(|line| line.split_once(&format!(":{controller}:")));
-        let parent = own.map_or(String::new(), |(_, own)| format!("{controller}{own}"));
-        let path =
-            Path::new(ROOT).join(parent).join(format!("bench-{:08x}", rand::random::<u32>()));
+        let top = Path::new(ROOT).join(if is_v2 { "" } else { controller });
+        let own = own.map(|(_, own)| top.join(own.trim_start_matches('/')));
+        // A container may see its own group at the top.
+        let parent = own.filter(|own| own.exists()).unwrap_or(top);
+        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+        let name = format!("jepsen-{}-{number}", std::process::id());
+        let path = parent.join(name);
         fs::create_dir(&path).with_context(|| format!("{} cannot be created", path.display()))?;
         Ok(Self { path, is_v2 })
     }
 
     /// Makes a group for [`Self::limit_writes`].
-    pub(crate) fn for_disks() -> Result<Self> {
+    pub fn for_disks() -> Result<Self> {
         Self::new("blkio")
     }
 
     /// Makes a group whose processes have this much memory together. Their part of the page cache
-    /// counts too.
-    pub(crate) fn with_memory(bytes: u64) -> Result<Self> {
+    /// counts too, and they cannot swap.
+    pub fn with_memory(bytes: u64) -> Result<Self> {
         let group = Self::new("memory")?;
         let file = if group.is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
         group.set(file, &bytes.to_string())?;
+        // A kernel may lack the remaining files.
+        if group.is_v2 {
+            let _ = group.set("memory.swap.max", "0");
+        } else {
+            let _ = group.set("memory.memsw.limit_in_bytes", &bytes.to_string());
+            let _ = group.set("memory.swappiness", "0");
+            // Version 1 counts the buffers of sockets only if they have a limit of their own.
+            let _ = group.set("memory.kmem.tcp.limit_in_bytes", &(1_u64 << 40).to_string());
+        }
         Ok(group)
     }
 
     /// Limits the operations and bytes per second that the group writes to a device, such as `7:0`.
     /// `None` ends the limits.
-    pub(crate) fn limit_writes(&self, device: &str, limits: Option<[u64; 2]>) -> Result<()> {
+    pub fn limit_writes(&self, device: &str, limits: Option<[u64; 2]>) -> Result<()> {
         let none = if self.is_v2 { "max" } else { "0" };
         let [iops, bytes] =
             limits.map_or([none; 2].map(String::from), |it| it.map(|n| n.to_string()));
@@ -56,9 +71,33 @@ impl Cgroup {
     }
 
     /// Returns the words before a command that start it in this group.
-    pub(crate) fn launcher(&self) -> Vec<String> {
+    pub fn launcher(&self) -> Vec<String> {
         let script = r#"echo $$ >"$0/cgroup.procs" && exec "$@""#;
         ["sh", "-c", script, &self.path.to_string_lossy()].map(String::from).into()
+    }
+
+    /// Returns the bytes in use, including the page cache.
+    pub fn used(&self) -> u64 {
+        self.number(if self.is_v2 { "memory.current" } else { "memory.usage_in_bytes" }, "")
+    }
+
+    /// Returns the bytes in the buffers of sockets. Only version 2 counts them towards the limit.
+    pub fn sockets(&self) -> u64 {
+        if self.is_v2 {
+            self.number("memory.stat", "sock ")
+        } else {
+            self.number("memory.kmem.tcp.usage_in_bytes", "")
+        }
+    }
+
+    /// Returns how many processes the kernel has killed for lack of memory.
+    pub fn kills(&self) -> u64 {
+        self.number(if self.is_v2 { "memory.events" } else { "memory.oom_control" }, "oom_kill ")
+    }
+
+    fn number(&self, file: &str, label: &str) -> u64 {
+        let text = fs::read_to_string(self.path.join(file)).unwrap_or_default();
+        text.lines().find_map(|line| line.strip_prefix(label)?.parse().ok()).unwrap_or(0)
     }
 
     fn set(&self, file: &str, text: &str) -> Result<()> {
