@@ -13,6 +13,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf, Bytes};
+use kubernetes_objects::mix;
 
 /// A key and its new value. A deletion has none.
 pub(crate) type Write = (Bytes, Option<Bytes>);
@@ -107,14 +108,6 @@ impl Part {
             *byte = alphabet[(state % alphabet.len() as u64) as usize];
         }
     }
-}
-
-/// Returns a number that looks random. This is a step of SplitMix64.
-pub(crate) fn mix(number: u64) -> u64 {
-    let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    number ^ number >> 31
 }
 
 /// Returns bytes that cannot be compressed.

@@ -6,9 +6,10 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use kubernetes_objects::mix;
 use mainstay_proto::etcdserverpb as pb;
 
-use super::corpus::{Write, mix, random_bytes};
+use super::corpus::{Write, random_bytes};
 use super::subject::{Subject, put, until_steady};
 use super::{Bench, NAMES};
 

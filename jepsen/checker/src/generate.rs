@@ -62,28 +62,19 @@ pub(crate) struct Generated {
     pub revision: i64,
 }
 
-/// A small generator of random numbers (SplitMix64).
+/// The random choices of a test.
 #[derive(Clone, Debug)]
-pub(crate) struct Random(u64);
+pub(crate) struct Random(mainstay_raft::Random);
 
 impl Random {
     /// Creates a generator. The same seed gives the same numbers.
     pub(crate) fn new(seed: u64) -> Self {
-        Random(seed)
-    }
-
-    /// The next number.
-    pub(crate) fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
+        Random(mainstay_raft::Random::new(seed))
     }
 
     /// A number below `n`, which must not be 0.
     pub(crate) fn below(&mut self, n: u64) -> u64 {
-        self.next_u64() % n
+        self.0.next_u64() % n
     }
 
     /// Returns true this many times in a hundred.

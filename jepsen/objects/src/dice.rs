@@ -41,6 +41,11 @@ impl Dice {
     }
 }
 
+/// Returns a number that looks random. The same argument gives the same result.
+pub fn mix(number: u64) -> u64 {
+    Dice(number).roll()
+}
+
 const WORDS: &str = "account audit basket billing cache catalog checkout config coupon device \
                      export feed fraud gateway geo identity image import index invoice ledger \
                      login mail media metric notify order partner payment price profile quota \

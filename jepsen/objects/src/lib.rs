@@ -24,6 +24,7 @@ use std::collections::VecDeque;
 
 use self::application::{Application, Reason, SINGLES, Stage};
 use self::dice::Dice;
+pub use self::dice::mix;
 use self::meta::Time;
 use self::node::Node;
 use self::template::Image;

@@ -211,7 +211,7 @@ fn a_commit_index_beyond_the_end_is_rejected() {
 
 #[test]
 fn arbitrary_bytes_are_rejected_without_a_panic() {
-    let mut dice = Dice(5);
+    let mut dice = Dice::new(5);
     let disk = MemDisk::default();
     sample(&disk, true);
     for path in files(&disk) {

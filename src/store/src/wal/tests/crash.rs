@@ -8,7 +8,7 @@ use crate::storage::tests::disk::Survives;
 /// Does random operations until one fails. Returns the acknowledged state and the state after the
 /// running sync, or `None` if the log was never created.
 fn play(disk: &MemDisk, seed: u64, steps: u32) -> Option<(Model, Model)> {
-    let mut dice = Dice(seed);
+    let mut dice = Dice::new(seed);
     let mut session = Session::create(disk, OPTIONS).ok()?;
     for _ in 0..steps {
         if session.step(&mut dice).is_err() {
@@ -65,7 +65,7 @@ fn recover(disk: &MemDisk, may_be: &[&Model], what: &str) -> Model {
 fn random_crashes(seed: u64, steps: u32, samples: u64) -> u64 {
     let whole = MemDisk::default();
     play(&whole, seed, steps).expect("nothing fails without a fuse");
-    let mut dice = Dice(seed ^ 0xdead);
+    let mut dice = Dice::new(seed ^ 0xdead);
     let mut count = 0;
     for fuse in 0..whole.operations() {
         let disk = MemDisk::default();
@@ -78,7 +78,7 @@ fn random_crashes(seed: u64, steps: u32, samples: u64) -> u64 {
             });
             continue;
         };
-        let mut inner = Dice(dice.roll(u64::MAX));
+        let mut inner = Dice::new(dice.roll(u64::MAX));
         losses(&disk, &mut dice, samples, |lost| {
             count += 1;
             let what = format!("seed {seed}, fuse {fuse}");

@@ -63,18 +63,16 @@ impl Model {
     }
 }
 
-/// A small random number generator, so that the tests do not depend on the algorithm of another
-/// crate.
-struct Dice(u64);
+/// The random choices of a test.
+struct Dice(mainstay_raft::Random);
 
 impl Dice {
+    fn new(seed: u64) -> Self {
+        Self(mainstay_raft::Random::new(seed))
+    }
+
     fn roll(&mut self, sides: u64) -> u64 {
-        // Steele, Lea and Flood's SplitMix64.
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % sides
+        self.0.next_u64() % sides
     }
 }
 
@@ -213,7 +211,7 @@ fn reopen(disk: &MemDisk) -> Result<Recovered, WalError> {
 #[test]
 fn a_salvage_of_an_intact_log_finds_what_a_start_finds() {
     for seed in 0..200 {
-        let (disk, mut dice) = (MemDisk::default(), Dice(seed));
+        let (disk, mut dice) = (MemDisk::default(), Dice::new(seed));
         let mut s = Session::create(&disk, OPTIONS).expect("created");
         (0..60).for_each(|_| s.step(&mut dice).expect("the disk works"));
         s.sync().expect("synced");

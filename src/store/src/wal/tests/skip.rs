@@ -4,7 +4,7 @@ use super::*;
 
 /// Writes a log of several segments with votes, truncations, trims, snapshots and restarts.
 fn history(seed: u64) -> Session {
-    let (mut dice, mut term) = (Dice(seed), 1);
+    let (mut dice, mut term) = (Dice::new(seed), 1);
     let mut s = Session::create(&MemDisk::default(), OPTIONS).expect("created");
     for _ in 0..60 {
         let (marked, last) = (s.next.marked(), s.next.last());
@@ -59,7 +59,7 @@ fn assert_promises(disk: &MemDisk, s: &Session, applied: LogPosition) {
 fn no_damage_makes_a_repair_lose_a_vote_an_entry_or_a_boot() {
     let mut outcomes = [[0; 2]; 6];
     for seed in 0..40 {
-        let (mut s, mut dice) = (history(seed), Dice(seed));
+        let (mut s, mut dice) = (history(seed), Dice::new(seed));
         s.log.take().expect("open").close().expect("closed");
         let Some(applied) = s.synced.entries.iter().rev().nth(seed as usize % 9) else { continue };
         let applied = LogPosition::new(applied.index, applied.term);
@@ -103,7 +103,7 @@ fn a_repair_survives_every_power_loss() {
     let (s, applied) = repairable();
     s.disk.flip(&segments(&s.disk)[1], 200, 0);
     assert!(reopen(&s.disk).is_err());
-    let mut dice = Dice(3);
+    let mut dice = Dice::new(3);
     for fuse in 0.. {
         let disk = s.disk.copy();
         disk.set_fuse(Some(fuse));
