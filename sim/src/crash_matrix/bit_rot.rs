@@ -8,6 +8,9 @@
 //! LMDB reads its pages without checksums, and may follow a damaged page number even out of its
 //! map. So each test runs in a process of its own, which may crash ([`probe`]). A crash is noticed
 //! as well, but it explains nothing, so it is counted separately.
+//!
+//! Left out: deep trees, flips after the start, and copies of a damaged store. The store's test
+//! `random_flips` covers them.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -228,24 +231,17 @@ pub fn probe(template: &Path, file: &str, from: u64, step: u64) {
 }
 
 fn judge(computer: &Computer, reference: &Reference) -> (Verdict, String) {
-    let first = match look(computer, reference, true) {
-        Ok(Seen::Right) => return second(computer, reference),
-        Ok(other) => other,
-        Err(_) => Seen::Noticed,
+    let verdict = match look(computer, reference, true) {
+        Ok(Seen::Right) => match look(computer, reference, false) {
+            Ok(Seen::Right) => Verdict::Harmless,
+            Ok(Seen::Wrong(words)) => return (Verdict::WrongLater, words),
+            _ => Verdict::NoticedLater,
+        },
+        Ok(Seen::Wrong(words)) => return (Verdict::Wrong, words),
+        Ok(Seen::Rejected) => Verdict::Rejected,
+        Ok(Seen::Noticed) | Err(_) => Verdict::Noticed,
     };
-    match first {
-        Seen::Rejected => (Verdict::Rejected, String::new()),
-        Seen::Wrong(words) => (Verdict::Wrong, words),
-        _ => (Verdict::Noticed, String::new()),
-    }
-}
-
-fn second(computer: &Computer, reference: &Reference) -> (Verdict, String) {
-    match look(computer, reference, false) {
-        Ok(Seen::Right) => (Verdict::Harmless, String::new()),
-        Ok(Seen::Wrong(words)) => (Verdict::WrongLater, words),
-        _ => (Verdict::NoticedLater, String::new()),
-    }
+    (verdict, String::new())
 }
 
 enum Seen {

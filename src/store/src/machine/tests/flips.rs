@@ -6,7 +6,8 @@
 //! a leaf happens after the start for every second seed, because a start reads the leaves of small
 //! tables only.
 //!
-//! Half of the stores are packed.
+//! Half of the stores are packed. The simulator's `bit_rot` tests the start of a whole data
+//! directory instead.
 //!
 //! LMDB may crash on a damaged page, so the flips run in a child process. This command runs a
 //! thousand:
@@ -165,7 +166,7 @@ impl Sample {
         let path = dir.path().join("data.mdb");
         std::fs::write(&path, &self.file).unwrap();
         before(&path);
-        let machine = attempt(|| open(Storage::open(dir.path(), options()).ok()?));
+        let machine = Storage::open(dir.path(), options()).ok().and_then(open);
         machine.iter().for_each(|machine| machine.storage().set_block_bytes(BLOCK_BYTES));
         after(&path);
         (dir, machine)
@@ -237,8 +238,8 @@ pub(super) fn random_op(rng: &mut StdRng) -> Op {
     Op::Put(Put { key: key(n), value, lease, prev_kv: true, ..Put::default() })
 }
 
-fn attempt<T>(work: impl FnOnce() -> Option<T>) -> Option<T> {
-    work()
+fn text<E>(result: Result<impl std::fmt::Debug, E>) -> Option<String> {
+    result.ok().map(|value| format!("{value:?}"))
 }
 
 fn open(storage: Storage) -> Option<Machine> {
@@ -249,7 +250,7 @@ fn open(storage: Storage) -> Option<Machine> {
 pub(super) fn ask(machine: &Machine) -> Results {
     let (reader, store) = (machine.reader(), machine.reader().store());
     let (revision, compact) = (store.revision(), store.compact_revision().unwrap_or_default());
-    let range = |range: Range| attempt(|| Some(format!("{:?}", store.range(&range).ok()?)));
+    let range = |range: Range| text(store.range(&range));
     let mut results =
         vec![Some(format!("{revision} {compact} {:?} {:?}", reader.auth(), reader.leases()))];
     results.extend((0..=KEYS).map(|n| range(Range::newest(KeyRange::One(key(n))))));
@@ -264,12 +265,10 @@ pub(super) fn ask(machine: &Machine) -> Results {
         results.push(range(Range { count_only: true, ..some() }));
         results.push(range(Range { revision: compact.0 + 1, ..some() }));
     }
-    results.extend(
-        (1..=8).map(|id| attempt(|| Some(format!("{:?}", reader.lease_keys(LeaseId(id)).ok()?)))),
-    );
+    results.extend((1..=8).map(|id| text(reader.lease_keys(LeaseId(id)))));
     let all = Budget { revisions: usize::MAX, bytes: usize::MAX };
-    results.push(attempt(|| Some(format!("{:?}", store.history(compact.next(), all).ok()?))));
-    results.push(attempt(|| Some(format!("{:?}", store.hash_kv(0).ok()?))));
+    results.push(text(store.history(compact.next(), all)));
+    results.push(text(store.hash_kv(0)));
     results
 }
 
@@ -290,7 +289,7 @@ fn backup(machine: &Machine) -> Option<Results> {
     };
     file.extend(hash);
     // A backup that was saved must restore.
-    Some(attempt(|| Some(ask(&made_of(&file, 0).0))).unwrap_or(vec![None]))
+    Some(ask(&made_of(&file, 0).0))
 }
 
 fn defragment(machine: &Machine) -> Option<Results> {
@@ -304,7 +303,7 @@ fn defragment(machine: &Machine) -> Option<Results> {
 fn go_on(machine: &mut Machine, entries: &[Entry]) -> Option<Results> {
     let mut results = Vec::new();
     for entry in entries {
-        let outcome = attempt(|| Some(format!("{:?}", told(&[machine.try_apply(entry).ok()?]))));
+        let outcome = text(machine.try_apply(entry).map(|applied| told(&[applied])));
         let has_stopped = outcome.is_none();
         assert_eq!(machine.storage().poisoned().is_some(), has_stopped);
         results.push(outcome);
@@ -312,7 +311,7 @@ fn go_on(machine: &mut Machine, entries: &[Entry]) -> Option<Results> {
             return Some(results);
         }
     }
-    results.extend(attempt(|| settle(machine)).map_or(vec![None], |()| ask(machine)));
+    results.extend(settle(machine).map_or(vec![None], |()| ask(machine)));
     Some(results)
 }
 
