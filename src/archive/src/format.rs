@@ -19,7 +19,7 @@ use mainstay_proto::mvccpb::Event;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use crate::Error;
+use crate::{Defect, Error};
 
 const MAGIC: &[u8] = b"mainstay-archive";
 const VERSION: u8 = 1;
@@ -45,13 +45,6 @@ pub(crate) const LOG: &str = "log";
 pub(crate) const BASES: &str = "bases";
 pub(crate) const PARTS: &str = "parts";
 pub(crate) const WAIVERS: &str = "waivers";
-
-pub(crate) const MISSING: &str = "is missing";
-pub(crate) const DAMAGED: &str = "is damaged: its checksum is wrong";
-pub(crate) const FOREIGN: &str = "does not belong to this archive, or not to this place in it";
-pub(crate) const WRONG_SIZE: &str = "is damaged: its size is wrong";
-pub(crate) const FORGED: &str = "is forged or damaged: no holder of the keys has stored it here";
-pub(crate) const NO_KEY: &str = "needs another key, or is damaged";
 
 /// The number of a segment, and a time. It names a base, and it orders bases, waivers and losses.
 pub(crate) type Label = (u64, u64);
@@ -437,7 +430,7 @@ pub(crate) fn decode_object<M: Message + Default>(name: &str, encoded: &[u8]) ->
     let whole = encoded
         .split_last_chunk::<HASH_BYTES>()
         .filter(|(content, stored)| hash(content) == stored[..]);
-    let (content, _) = whole.ok_or_else(|| Error::object(name, DAMAGED))?;
+    let (content, _) = whole.ok_or_else(|| Error::object(name, Defect::Damaged))?;
     let message = match content.strip_prefix(MAGIC) {
         Some([VERSION | ENCRYPTED, compressed @ ..]) => zstd::decode_all(compressed).ok(),
         Some(_) => {
@@ -447,7 +440,7 @@ pub(crate) fn decode_object<M: Message + Default>(name: &str, encoded: &[u8]) ->
     };
     message
         .and_then(|bytes| M::decode(Bytes::from(bytes)).ok())
-        .ok_or_else(|| Error::object(name, FOREIGN))
+        .ok_or_else(|| Error::object(name, Defect::Foreign))
 }
 
 #[cfg(test)]

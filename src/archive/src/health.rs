@@ -11,6 +11,7 @@ use mainstay_client::Client;
 use mainstay_metrics::stats::units;
 
 use crate::format::{Base, Position};
+use crate::reader::LostHistory;
 use crate::{Archive, Error, Inventory, RestorePoint, Scratch, TOLERANCE_MS, cluster, millis};
 
 /// The least time that the archiver has for a base or a verification that has become due.
@@ -130,13 +131,12 @@ impl Archive {
         }
         let base = inventory.newest.as_ref();
         problems.extend(base.into_iter().flat_map(|base| upkeep_problems(end, base)));
-        problems.extend(inventory.losses.values().flatten().map(|text| {
-            Problem::error(match inventory.recorded.contains(text) {
-                true => format!("{text}. When you have dealt with that, run `archive acknowledge`"),
-                false => {
-                    format!("{text}. Repair that, or accept the loss with `archive acknowledge`")
-                }
-            })
+        problems.extend(inventory.losses.values().flatten().map(|loss| {
+            let remedy = match loss {
+                LostHistory::Recorded(_) => "When you have dealt with that, run",
+                _ => "Repair that, or accept the loss with",
+            };
+            Problem::error(format!("{loss}. {remedy} `archive acknowledge`"))
         }));
         problems.extend(
             inventory
@@ -193,7 +193,8 @@ impl Archive {
         };
         match ask.await {
             Ok(version) if newest.as_ref().is_none_or(|base| base.auth_version == version) => {}
-            Ok(_) if problems.iter().any(|it| it.text.starts_with(USERS_CHANGED)) => {}
+            // The report has this problem already.
+            Ok(_) if newest.as_ref().is_some_and(|base| have_users_changed(end, base)) => {}
             Ok(_) => problems.push(Problem::warning(format!("{USERS_CHANGED}. {NEXT_BASE}"))),
             Err(Error::Rejected(text)) => problems.push(Problem::error(text)),
             Err(_) => return,
@@ -218,6 +219,11 @@ fn is_late(end: &Position, done_ms: u64, interval_ms: u64) -> bool {
 /// Tells whether the archiver knew this base when it wrote the position.
 fn knows(end: &Position, base: &Base) -> bool {
     end.upkeep.as_ref().is_some_and(|upkeep| upkeep.base >= base.name())
+}
+
+/// Tells whether the archiver has seen other users or roles than those of a base.
+fn have_users_changed(end: &Position, base: &Base) -> bool {
+    knows(end, base) && end.upkeep.as_ref().is_some_and(|it| it.auth_version != base.auth_version)
 }
 
 /// Returns the last time at which the cluster is known to have had the users of a base.
@@ -248,7 +254,7 @@ pub(crate) fn upkeep_problems(end: &Position, base: &Base) -> Vec<Problem> {
             cause(&upkeep.base_failure)
         )));
     }
-    let has_changed = knows(end, base) && upkeep.auth_version != base.auth_version;
+    let has_changed = have_users_changed(end, base);
     let is_stale = end.complete_ms > users_ms(end, base) + USERS_AGE_MAX_MS;
     if is_stale || (has_changed && !upkeep.base_failure.is_empty()) {
         let reason = if has_changed { USERS_CHANGED } else { "users and roles were not compared" };

@@ -23,8 +23,7 @@ use hkdf::Hkdf;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use crate::Error;
-use crate::format::{DAMAGED, FORGED, NO_KEY};
+use crate::{Defect, Error};
 
 const AGE_MAGIC: &[u8] = b"age-encryption.org/v1\n";
 const TAG_BYTES: usize = 32;
@@ -131,8 +130,8 @@ impl Keys {
     pub(crate) fn decrypt(&self, name: &str, stored: Bytes) -> Result<Bytes, Error> {
         match (stored.starts_with(AGE_MAGIC), self.is_empty()) {
             (false, true) => return Ok(stored),
-            (true, true) => return Err(Error::object(name, NO_KEY)),
-            (false, false) => return Err(Error::object(name, FORGED)),
+            (true, true) => return Err(Error::object(name, Defect::NoKey)),
+            (false, false) => return Err(Error::object(name, Defect::Forged)),
             (true, false) => {}
         }
         let identities = self.0.iter().flat_map(|key| &key.identities);
@@ -144,8 +143,8 @@ impl Keys {
             Ok(plain.into())
         };
         read().map_err(|error| match error {
-            DecryptError::NoMatchingKeys => Error::object(name, NO_KEY),
-            _ => Error::object(name, DAMAGED),
+            DecryptError::NoMatchingKeys => Error::object(name, Defect::NoKey),
+            _ => Error::object(name, Defect::Damaged),
         })
     }
 
@@ -171,12 +170,14 @@ impl Keys {
         let (tags, record) = plain
             .split_first()
             .and_then(|(count, rest)| rest.split_at_checked(usize::from(*count) * TAG_BYTES))
-            .ok_or_else(|| Error::object(name, FORGED))?;
+            .ok_or_else(|| Error::object(name, Defect::Forged))?;
         let is_authentic = self.0.iter().any(|key| {
             let own = key.tag(name, record);
             tags.chunks(TAG_BYTES).any(|tag| own.clone().verify_slice(tag).is_ok())
         });
-        is_authentic.then(|| plain.slice_ref(record)).ok_or_else(|| Error::object(name, FORGED))
+        is_authentic
+            .then(|| plain.slice_ref(record))
+            .ok_or_else(|| Error::object(name, Defect::Forged))
     }
 }
 
@@ -188,7 +189,7 @@ mod tests {
         Keys::parse(&files.concat()).expect("keys")
     }
 
-    fn problem(read: Result<Bytes, Error>) -> &'static str {
+    fn problem(read: Result<Bytes, Error>) -> Defect {
         match read {
             Err(Error::Object { problem, .. }) => problem,
             other => panic!("{other:?}"),
@@ -203,7 +204,7 @@ mod tests {
             assert_eq!(reader.open("name", stored.clone()).expect("it opens"), "secret");
         }
         for reader in [keys(&[&c]), Keys::default()] {
-            assert_eq!(problem(reader.open("name", stored.clone())), NO_KEY);
+            assert_eq!(problem(reader.open("name", stored.clone())), Defect::NoKey);
         }
     }
 
@@ -219,7 +220,7 @@ mod tests {
             own.seal("another name", "moved".into()),
         ];
         for forgery in forgeries {
-            assert_eq!(problem(own.open("name", forgery)), FORGED);
+            assert_eq!(problem(own.open("name", forgery)), Defect::Forged);
         }
     }
 

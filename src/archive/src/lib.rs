@@ -60,7 +60,7 @@ pub use keys::Keys;
 use mainstay_client as client;
 use mainstay_runtime::Worker;
 use mainstay_store::etcdfile::FileError;
-pub use reader::{Archive, Change, Inventory, RestorePoint, State, Window, Written};
+pub use reader::{Archive, Change, Inventory, RestorePoint, Staleness, State, Window, Written};
 pub use retention::Expired;
 pub use spool::{Scratch, Spool};
 pub use verify::Verified;
@@ -93,7 +93,7 @@ pub enum Error {
         /// Its name in the archive.
         name: String,
         /// What is wrong with it.
-        problem: &'static str,
+        problem: Defect,
     },
     /// The archive does not have the restore point.
     #[error("{0}")]
@@ -106,8 +106,40 @@ pub enum Error {
     Rejected(String),
 }
 
+/// Why an object of an archive is not usable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Defect {
+    /// The bucket does not have the object.
+    #[error("is missing")]
+    Missing,
+    /// The content does not match its checksum.
+    #[error("is damaged: its checksum is wrong")]
+    Damaged,
+    /// The listing shows a size that the object cannot have.
+    #[error("is damaged: its size is wrong")]
+    WrongSize,
+    /// The object was written for another archive, or under another name.
+    #[error("does not belong to this archive, or not to this place in it")]
+    Foreign,
+    /// None of the keys authenticates the object.
+    #[error("is forged or damaged: no holder of the keys has stored it here")]
+    Forged,
+    /// None of the keys decrypts the object.
+    #[error("needs another key, or is damaged")]
+    NoKey,
+    /// A segment breaks the chain of hashes or revisions.
+    #[error("does not continue the segment before it")]
+    Disconnected,
+    /// The header is not usable, and no base can stand in for it.
+    #[error("is not readable; delete it")]
+    Unreadable,
+    /// Another waiver has got the same name.
+    #[error("was just written by somebody else; try again")]
+    Taken,
+}
+
 impl Error {
-    fn object(name: &str, problem: &'static str) -> Self {
+    fn object(name: &str, problem: Defect) -> Self {
         Self::Object { name: name.to_owned(), problem }
     }
 }

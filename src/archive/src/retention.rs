@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::format::{
     BASES, Base, LOG, PARTS, WAIVERS, Waiver, encode_object, label_of, segment_name, waiver_label,
 };
-use crate::{Archive, Depth, Error, Scratch, millis};
+use crate::{Archive, Defect, Depth, Error, Scratch, millis};
 
 /// Parts without a base are deleted at this age. Until then, a deposed archiver might still
 /// complete them.
@@ -55,7 +55,7 @@ impl Archive {
             earlier.iter().filter_map(|it| it.name.strip_prefix(&start)?.parse::<u32>().ok());
         let name = format!("{start}{:03}", numbers.max().map_or(1, |last| u64::from(last) + 1));
         self.waive(&name, Waiver { identity: base.identity, lost: inventory.lost }).await?;
-        Ok(inventory.losses.into_values().flatten().collect())
+        Ok(inventory.losses.values().flatten().map(ToString::to_string).collect())
     }
 
     async fn waive(&self, name: &str, waiver: Waiver) -> Result<(), Error> {
@@ -65,7 +65,7 @@ impl Archive {
         {
             return Ok(());
         }
-        Err(Error::object(name, "was just written by somebody else; try again"))
+        Err(Error::object(name, Defect::Taken))
     }
 
     /// Returns the last of the first bases that are older than `keep`, both by the clients' clocks
@@ -117,6 +117,7 @@ impl Archive {
         let (mut waivers, mut sequences) = (names(WAIVERS).await?, Vec::new());
         let labels: BTreeSet<_> = bases.iter().map(|(label, _)| *label).collect();
         bases.retain(|(label, _)| is_old(*label));
+        let mut has_waiver = false;
         // The parts go last. So after a crash, they show that segments may be left.
         if let Some(oldest) =
             oldest.filter(|_| !bases.is_empty() || parts.iter().any(|it| is_old(it.0)))
@@ -131,6 +132,7 @@ impl Archive {
                     Waiver { identity: oldest.identity, lost: Vec::new() },
                 )
                 .await?;
+                has_waiver = true;
             }
         } else {
             waivers.clear();
@@ -155,6 +157,8 @@ impl Archive {
         if is_dry_run {
             return Ok(expired);
         }
+        let deletes_history = !(bases.is_empty() && sequences.is_empty() && waivers.is_empty());
+        assert!(has_waiver || !deletes_history, "history would go without a waiver: {expired:?}");
         let delete = async |names| self.bucket.delete(names).await.map_err(Error::Bucket);
         delete(bases.into_iter().map(|(_, name)| name).collect()).await?;
         for (at, some) in sequences.chunks(10_000).enumerate() {

@@ -120,6 +120,29 @@ impl Archive {
         Ok(verified)
     }
 
+    /// Is like [`Archive::verify`], but tries again without the cluster, and then also returns the
+    /// error of the first attempt. After a disaster, the client may lead to an empty cluster, or to
+    /// one without a quorum.
+    ///
+    /// # Errors
+    /// If the archive fails the verification even without the cluster.
+    pub async fn verify_or_restore(
+        &self,
+        client: Option<&Client>,
+        scratch: &Scratch,
+        worker: &Worker,
+    ) -> Result<(Verified, Option<Error>), Error> {
+        let error = match self.verify(client, scratch, worker).await {
+            Err(error) if client.is_some() => error,
+            result => return Ok((result?, None)),
+        };
+        let mut verified = self.verify(None, scratch, worker).await?;
+        verified.skipped.push(format!(
+            "the archive can be restored, but the running cluster does not confirm it: {error}"
+        ));
+        Ok((verified, Some(error)))
+    }
+
     /// Checks that the archive has the leases that were `alive`, or gets them soon. Returns whether
     /// it could decide that.
     async fn compare_leases(

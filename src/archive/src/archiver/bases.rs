@@ -14,9 +14,9 @@ use tracing::{error, info};
 
 use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
 use crate::cluster::{self, CALL_LIMIT};
-use crate::format::{self, BASES, Base, FOREIGN, WAIVERS, encode_object};
+use crate::format::{self, BASES, Base, WAIVERS, encode_object};
 use crate::verify::accounts_hash;
-use crate::{Archive, Error, Spool, offload};
+use crate::{Archive, Defect, Error, Spool, offload};
 
 /// The size of a part before compression.
 const PART_BYTES: usize = 8 << 20;
@@ -134,9 +134,9 @@ impl WriterEpoch<'_> {
         let has_other_users = self.has_other_users(found.newest.as_ref()).await?;
         let mut collected = self.collected();
         (collected.is_surveyed, collected.has_losses) = (true, !found.losses.is_empty());
-        if let Some((label, texts)) = found.losses.last_key_value() {
-            error!(loss = texts.join("; "), "history is lost; see `archive status`");
-            collected.upkeep.note_loss(*label, texts.join("; "));
+        if let Some((label, text)) = found.last_loss() {
+            error!(loss = text, "history is lost; see `archive status`");
+            collected.upkeep.note_loss(label, text);
         }
         let is_sound = |base: &Base| {
             found.has_latest && !has_other_users && base.label() >= collected.upkeep.loss_label()
@@ -193,6 +193,7 @@ impl WriterEpoch<'_> {
 
     async fn make_base(&self) -> Result<(), End> {
         let (archiver, head) = (self.archiver, self.collected().head.clone());
+        assert!(!head.hash.is_empty(), "the base would be tied to no stored segment");
         let (users_ms, auth_version) =
             (archiver.wall_ms(), cluster::auth_version(&archiver.client).await?);
         let accounts = accounts_hash(&archiver.client).await;
@@ -228,7 +229,7 @@ impl WriterEpoch<'_> {
             };
             let (hash, part) = offload(&archiver.base_worker, pack).await?;
             if !archiver.store(&name, &part).await {
-                return Err(Error::object(&name, FOREIGN).into());
+                return Err(Error::object(&name, Defect::Foreign).into());
             }
             base.parts.push(hash);
             base.part_bytes.push(part.len() as u64);
@@ -253,8 +254,11 @@ impl WriterEpoch<'_> {
             .map(Base::name)
             .collect();
         let name = base.name();
+        let (logged, parts) = (self.collected().head.position.revision, base.parts.len() as u64);
+        assert!(revision <= logged, "{name} has revision {revision}, and the log only {logged}");
+        assert_eq!(parts, base.file_bytes.div_ceil(PART_BYTES as u64), "{name} lacks parts");
         if !archiver.store(&name, &archiver.keys.seal(&name, encode_object(&base))).await {
-            return Err(Error::object(&name, FOREIGN).into());
+            return Err(Error::object(&name, Defect::Foreign).into());
         }
         info!(name, revision, file_bytes = base.file_bytes, "stored a base");
         archiver.owes_base.store(false, Ordering::Relaxed);

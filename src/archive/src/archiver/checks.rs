@@ -100,11 +100,11 @@ impl WriterEpoch<'_> {
             }
             let archive = self.archiver.open().await?;
             waivers = archive.list(WAIVERS, "").await?;
-            let losses = archive.inventory(false).await?.losses;
-            if let Some((_, texts)) = losses.last_key_value() {
-                error!(loss = texts.join("; "), "history is lost; see `archive status`");
+            let loss = archive.inventory(false).await?.last_loss();
+            if let Some((_, text)) = &loss {
+                error!(loss = text, "history is lost; see `archive status`");
             }
-            has_old_losses.store(!losses.is_empty(), Ordering::Relaxed);
+            has_old_losses.store(loss.is_some(), Ordering::Relaxed);
             next = runtime.now() + options.verify_interval;
             Ok(())
         };

@@ -39,7 +39,7 @@ use crate::format::{
     Base, Header, IDENTITY, Identity, LOG, Position, Segment, Upkeep, encode_object, segment_name,
 };
 use crate::reader::Head;
-use crate::{Archive, Bucket, Error, Keys, Scratch, TOLERANCE_MS, cluster, millis};
+use crate::{Archive, Bucket, Defect, Error, Keys, Scratch, TOLERANCE_MS, cluster, millis};
 
 /// The pause before anything that has failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -321,7 +321,7 @@ impl Archiver {
         let archive = if archive.identity.is_some() { archive } else { self.open().await? };
         match archive.identity {
             Some(_) => Ok(archive),
-            None => Err(Error::object(IDENTITY, "is not readable; delete it")),
+            None => Err(Error::object(IDENTITY, Defect::Unreadable)),
         }
     }
 
@@ -456,7 +456,9 @@ impl Head {
     /// Lets the log continue at the cluster's present revision.
     fn begin_run(&mut self, probe: &Probe) {
         let position = &mut self.position;
-        (position.run, position.revision) = (position.sequence + 1, probe.revision);
+        let (after, next) = (position.revision, probe.revision);
+        assert!(next >= after, "a new run goes back from revision {after} to {next}");
+        (position.run, position.revision) = (position.sequence + 1, next);
         (position.checkpoint, self.hash) = (None, Bytes::new());
     }
 }

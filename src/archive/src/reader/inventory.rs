@@ -1,15 +1,16 @@
 //! Finds the available restore points, from the listings or by reading every object.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use futures_util::StreamExt;
 
-use super::Archive;
+use super::{Archive, RestorePoint};
 use crate::format::{
-    BASES, Base, FRAME_BYTES, GROUP_SEGMENTS, LOG, Label, MISSING, Names, PARTS, Position, WAIVERS,
-    WRONG_SIZE, group_name, label_after, label_of, segment_name, sequence_of, waiver_label,
+    BASES, Base, FRAME_BYTES, GROUP_SEGMENTS, LOG, Label, Loss, Names, PARTS, Position, WAIVERS,
+    group_name, label_after, label_of, segment_name, sequence_of, waiver_label,
 };
-use crate::{Error, Object};
+use crate::{Defect, Error, Object, date};
 
 /// The content of an archive. [`Archive::problems`] has the unusable objects.
 #[derive(Debug, Default)]
@@ -32,15 +33,40 @@ pub struct Inventory {
     pub(crate) stored_ms: Option<u64>,
     /// The newest usable base.
     pub(crate) newest: Option<Base>,
-    /// Sentences about lost history that no waiver covers, by the first label of a base that they
-    /// do not affect.
-    pub(crate) losses: BTreeMap<Label, Vec<String>>,
+    /// The losses that no waiver covers, by the first label of a base that they do not affect.
+    pub(crate) losses: BTreeMap<Label, Vec<LostHistory>>,
     /// The objects of these losses.
     pub(crate) lost: Vec<Names>,
-    /// The sentences about losses that only the log records. A repair does not end them.
-    pub(crate) recorded: Vec<String>,
     /// Sentences about wrong objects that no restore needs.
     pub(crate) strays: Vec<String>,
+}
+
+impl Inventory {
+    /// Returns the label of the latest losses, and their description.
+    pub(crate) fn last_loss(&self) -> Option<(Label, String)> {
+        let (label, losses) = self.losses.last_key_value()?;
+        Some((*label, Vec::from_iter(losses.iter().map(ToString::to_string)).join("; ")))
+    }
+}
+
+/// Why a part of the history cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LostHistory {
+    #[error("the object {0} {1}")]
+    Object(String, Defect),
+    #[error("the objects {} to {} are missing", .0.first, .0.last)]
+    Segments(Names),
+    /// Only the log records this loss, so a repair does not end it.
+    #[error("an archiver has found that {0}")]
+    Recorded(String),
+}
+
+impl LostHistory {
+    /// Tells whether a record with the same label describes this loss. The stored format has only
+    /// sentences, so a change of their wording makes a report show the loss twice.
+    fn is_recorded_as(&self, record: &Loss) -> bool {
+        record.text.starts_with(&self.to_string())
+    }
 }
 
 /// A period in which every revision can be restored. Times are milliseconds since the Unix epoch.
@@ -50,6 +76,13 @@ pub struct Window {
     pub revisions: (i64, i64),
     /// The first time and the last one.
     pub times_ms: (u64, u64),
+}
+
+impl fmt::Display for Window {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { revisions: (first, last), times_ms: (from, to) } = *self;
+        write!(f, "revisions {first} to {last}, from {} to {}", date(from), date(to))
+    }
 }
 
 fn stray(name: &str) -> String {
@@ -66,6 +99,18 @@ impl Archive {
         // NB: Find the end first. A listing can lack a segment that is written meanwhile, and have
         // the one after it.
         self.survey(self.head().await?.position, 0, verify).await
+    }
+
+    /// Returns lines about a restore point that the archive cannot give: the reason, the unusable
+    /// objects, and the periods that are left.
+    pub async fn explain_missing(&self, point: RestorePoint, reason: &str) -> Vec<String> {
+        let left = match self.inventory(false).await.map(|inventory| inventory.windows) {
+            Ok(windows) if windows.is_empty() => vec!["nothing can be restored".to_owned()],
+            Ok(windows) => windows.iter().map(|it| format!("restorable: {it}")).collect(),
+            Err(error) => vec![error.to_string()],
+        };
+
+        [vec![format!("the archive cannot give {point}: {reason}")], self.problems(), left].concat()
     }
 
     /// Makes an inventory of the log from the segment `first` up to `end`, and of the bases.
@@ -117,7 +162,7 @@ impl Archive {
             .flat_map(Base::predecessors)
             .chain(end.upkeep.iter().map(|it| &it.base));
         let missing = named.filter(|name| !name.is_empty() && !sizes.contains_key(name));
-        self.unusable().extend(missing.map(|name| (name.clone(), MISSING)));
+        self.unusable().extend(missing.map(|name| (name.clone(), Defect::Missing)));
 
         self.find_losses(&mut inventory, &sequences, first).await?;
         Ok(inventory)
@@ -142,7 +187,9 @@ impl Archive {
                 inventory.segment_bytes += bytes;
                 match sequence_of(&name).inspect(|sequence| _ = sequences.insert(*sequence)) {
                     None => inventory.strays.push(stray(&name)),
-                    Some(_) if bytes <= FRAME_BYTES => _ = self.unusable().insert(name, WRONG_SIZE),
+                    Some(_) if bytes <= FRAME_BYTES => {
+                        _ = self.unusable().insert(name, Defect::WrongSize)
+                    }
                     Some(sequence) if sequence == last => inventory.stored_ms = Some(stored_ms),
                     Some(_) => {}
                 }
@@ -167,7 +214,7 @@ impl Archive {
                     expired = Some(label);
                     break;
                 }
-                (_, Err(Error::Object { problem: MISSING, .. }) | Ok(_)) => {}
+                (_, Err(Error::Object { problem: Defect::Missing, .. }) | Ok(_)) => {}
                 (_, Err(error @ Error::Object { .. })) => inventory.strays.push(error.to_string()),
                 (_, Err(error)) => return Err(error),
             }
@@ -185,7 +232,7 @@ impl Archive {
         let (start, acknowledged) = self.waivers(inventory).await?;
         let is_open =
             |names: &Names| !acknowledged.iter().flat_map(|it| &it.1).any(|it| it.contains(names));
-        let Inventory { end, losses, lost, recorded, strays, .. } = inventory;
+        let Inventory { end, losses, lost, strays, .. } = inventory;
         let mut unusable = self.unusable();
         unusable.retain(|name, _| {
             label_after(name).is_none_or(|label| label > start) && is_open(&Names::of(name))
@@ -200,34 +247,36 @@ impl Archive {
             let hole = (present > next)
                 .then(|| Names { first: segment_name(next), last: segment_name(present - 1) });
             if let Some(hole) = hole.filter(is_open) {
-                let text = match hole.first == hole.last {
-                    true => Error::object(&hole.first, MISSING).to_string(),
-                    false => format!("the objects {} to {} are missing", hole.first, hole.last),
+                let loss = match hole.first == hole.last {
+                    true => LostHistory::Object(hole.first.clone(), Defect::Missing),
+                    false => LostHistory::Segments(hole.clone()),
                 };
-                losses.entry((present - 1, 0)).or_default().push(text);
+                losses.entry((present - 1, 0)).or_default().push(loss);
                 lost.push(hole);
             }
             next = present + 1;
         }
         let holes = lost.len();
         for (name, problem) in unusable.iter() {
-            let (text, names) = (Error::object(name, problem).to_string(), Names::of(name));
+            let names = Names::of(name);
             // An object beyond the end of the log is no part of the history.
             match label_after(name).filter(|label| label.0 <= end.sequence) {
                 _ if lost[..holes].iter().any(|hole| hole.contains(&names)) => {}
                 Some(label) => {
-                    losses.entry(label).or_default().push(text);
+                    losses
+                        .entry(label)
+                        .or_default()
+                        .push(LostHistory::Object(name.clone(), *problem));
                     lost.push(names);
                 }
-                None => strays.push(text),
+                None => strays.push(Error::object(name, *problem).to_string()),
             }
         }
         let waived = acknowledged.iter().map(|it| it.0).fold(start, Label::max);
         for loss in end.upkeep.iter().flat_map(|it| &it.losses).filter(|it| it.label() > waived) {
             let found = losses.entry(loss.label()).or_default();
-            if !found.iter().any(|text| loss.text.starts_with(text)) {
-                recorded.push(format!("an archiver has found that {}", loss.text));
-                found.extend(recorded.last().cloned());
+            if !found.iter().any(|it| it.is_recorded_as(loss)) {
+                found.push(LostHistory::Recorded(loss.text.clone()));
             }
         }
         Ok(())
@@ -246,9 +295,9 @@ impl Archive {
         for number in 0..base.parts.len() {
             let name = base.part_name(number);
             match (sizes.get(&name), base.part_bytes.get(number)) {
-                (None, _) => drop(unusable.insert(name.clone(), MISSING)),
+                (None, _) => drop(unusable.insert(name.clone(), Defect::Missing)),
                 (Some(size), stated) if stated != Some(size) => {
-                    unusable.insert(name.clone(), WRONG_SIZE);
+                    unusable.insert(name.clone(), Defect::WrongSize);
                 }
                 _ => {}
             }
@@ -282,7 +331,7 @@ impl Archive {
         };
         let mut sequence = last;
         if let Some(bad) = (base.after.sequence + 1..=last).find(is_bad) {
-            self.unusable().entry(segment_name(bad)).or_insert(MISSING);
+            self.unusable().entry(segment_name(bad)).or_insert(Defect::Missing);
             sequence = bad - 1;
         }
         while sequence > base.after.sequence {

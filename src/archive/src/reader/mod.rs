@@ -2,9 +2,10 @@
 //!
 //! This file reads single objects and checks them. `state` rebuilds a restore point, `backup`
 //! writes it in etcd's format, `history` lists changes, and `inventory` finds the available restore
-//! points.
+//! points. `freshness` compares the end of the archive with the cluster.
 
 mod backup;
+mod freshness;
 mod history;
 mod inventory;
 mod state;
@@ -18,14 +19,16 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use mainstay_store::etcdfile::Image;
 
 pub use self::backup::Written;
+pub use self::freshness::Staleness;
 pub use self::history::Change;
+pub(crate) use self::inventory::LostHistory;
 pub use self::inventory::{Inventory, Window};
 pub use self::state::{RestorePoint, State};
 use crate::format::{
-    self, BASES, Base, DAMAGED, FOREIGN, Header, IDENTITY, Identity, LOG, MISSING, NO_KEY,
-    Position, Segment, Waiver, decode_object, segment_name, sequence_of,
+    self, BASES, Base, Header, IDENTITY, Identity, LOG, Position, Segment, Waiver, decode_object,
+    segment_name, sequence_of,
 };
-use crate::{Bucket, Error, Keys, Object, Scratch};
+use crate::{Bucket, Defect, Error, Keys, Object, Scratch};
 
 /// The attempts to fetch an object. A restore needs thousands, and one broken connection must not
 /// end it.
@@ -47,7 +50,7 @@ pub struct Archive {
     /// The readable bases, oldest first.
     pub(crate) bases: Vec<Base>,
     /// The problems of all objects that this reader has found unusable, by their names.
-    unusable: Mutex<BTreeMap<String, &'static str>>,
+    unusable: Mutex<BTreeMap<String, Defect>>,
     pub(crate) progress: Box<dyn Fn(&str) + Send + Sync>,
 }
 
@@ -84,9 +87,9 @@ impl Archive {
             stream::iter(names).map(|name| async move { (this.record(&name).await, name) });
         let (mut found, mut is_locked) = (Vec::<(String, Base)>::new(), false);
         for (read, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
-            is_locked |= matches!(read, Err(Error::Object { problem: NO_KEY, .. }));
+            is_locked |= matches!(read, Err(Error::Object { problem: Defect::NoKey, .. }));
             // An expiry may have deleted an old base since the listing.
-            if !matches!(read, Err(Error::Object { problem: MISSING, .. })) {
+            if !matches!(read, Err(Error::Object { problem: Defect::Missing, .. })) {
                 found.extend(this.tolerate(read)?.map(|(base, _)| (name, base)));
             }
         }
@@ -117,7 +120,7 @@ impl Archive {
             if Some(base.identity) == archive.identity && base.name() == name {
                 archive.bases.push(base);
             } else {
-                archive.unusable().insert(name, FOREIGN);
+                archive.unusable().insert(name, Defect::Foreign);
             }
         }
         Ok(archive)
@@ -140,8 +143,9 @@ impl Archive {
         let unusable = self.unusable();
         let is_base_locked = unusable
             .range(newest..)
-            .any(|(name, problem)| name.starts_with(BASES) && *problem == NO_KEY);
-        let is_log_locked = unusable.get(&segment_name(head.position.sequence)) == Some(&NO_KEY);
+            .any(|(name, problem)| name.starts_with(BASES) && *problem == Defect::NoKey);
+        let is_log_locked =
+            unusable.get(&segment_name(head.position.sequence)) == Some(&Defect::NoKey);
         if is_base_locked && is_log_locked { Err(self.wrong_key()) } else { Ok(()) }
     }
 
@@ -174,21 +178,21 @@ impl Archive {
     pub fn problems(&self) -> Vec<String> {
         self.unusable()
             .iter()
-            .map(|(name, problem)| Error::object(name, problem).to_string())
+            .map(|(name, problem)| Error::object(name, *problem).to_string())
             .collect()
     }
 
     /// Returns the problems that concern the history up to a segment, each with the first label of
     /// a base that it does not affect.
     pub(crate) fn losses(&self, last: u64) -> Vec<(format::Label, String)> {
-        let loss = |(name, problem): (&String, &&'static str)| {
+        let loss = |(name, problem): (&String, &Defect)| {
             let label = format::label_after(name).filter(|label| label.0 <= last)?;
-            Some((label, Error::object(name, problem).to_string()))
+            Some((label, Error::object(name, *problem).to_string()))
         };
         self.unusable().iter().filter_map(loss).collect()
     }
 
-    fn unusable(&self) -> MutexGuard<'_, BTreeMap<String, &'static str>> {
+    fn unusable(&self) -> MutexGuard<'_, BTreeMap<String, Defect>> {
         self.unusable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -214,7 +218,7 @@ impl Archive {
                 read = self.bucket.get(name).await;
             }
         }
-        read.map_err(Error::Bucket)?.ok_or_else(|| Error::object(name, MISSING))
+        read.map_err(Error::Bucket)?.ok_or_else(|| Error::object(name, Defect::Missing))
     }
 
     /// Returns an authentic record and its hash.
@@ -226,7 +230,7 @@ impl Archive {
     pub(crate) async fn waiver(&self, name: &str) -> Result<Waiver, Error> {
         let (waiver, _): (Waiver, _) = self.record(name).await?;
         let is_own = Some(waiver.identity) == self.identity;
-        is_own.then_some(waiver).ok_or_else(|| Error::object(name, FOREIGN))
+        is_own.then_some(waiver).ok_or_else(|| Error::object(name, Defect::Foreign))
     }
 
     /// Returns the numbers of the segments after this one.
@@ -240,7 +244,7 @@ impl Archive {
         let name = segment_name(sequence);
         let (segment, hash): (Segment, _) = self.record(&name).await?;
         if Some(segment.identity) != self.identity || segment.end.sequence != sequence {
-            return Err(Error::object(&name, FOREIGN));
+            return Err(Error::object(&name, Defect::Foreign));
         }
         Ok((segment, hash))
     }
@@ -284,7 +288,7 @@ impl Archive {
             {
                 return Err(Error::object(
                     &segment_name(segment.end.sequence),
-                    "does not continue the segment before it",
+                    Defect::Disconnected,
                 ));
             }
             (before, previous) = (segment.end.clone(), hash);
@@ -306,7 +310,7 @@ impl Archive {
         while let Some((number, part)) = fetched.next().await {
             let part = part?;
             if format::hash(&part) != base.parts[number] {
-                return Err(Error::object(&base.part_name(number), DAMAGED));
+                return Err(Error::object(&base.part_name(number), Defect::Damaged));
             }
             each(&base.part_name(number), part)?;
             (self.progress)(&format!(

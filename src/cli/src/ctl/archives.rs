@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_archive::{
-    Archive, Depth, Error, Keys, Report, RestorePoint, Scratch, Spool, State, Window, date, millis,
+    Archive, Depth, Error, Keys, Report, RestorePoint, Scratch, Spool, State, millis,
 };
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
@@ -18,9 +18,6 @@ use super::{Shell, buckets};
 
 /// The time between two lines about the progress of long work.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
-
-/// An archiver writes at least this often, apart from its interval.
-const ARRIVAL_LIMIT: Duration = Duration::from_secs(12);
 
 /// The forms of a restore point, for help texts.
 pub(super) const RESTORE_POINT_HELP: &str =
@@ -136,35 +133,10 @@ pub(super) async fn present(shell: &Shell, client: &Client, key: Bytes) -> Outco
     Ok(client.range(request, shell.limit()).await?.header.unwrap_or_default())
 }
 
-/// Waits a little for a restore point that is still on its way into the archive. Returns whether it
-/// has arrived.
-pub(super) async fn wait_for(
-    shell: &Shell,
-    archive: &Archive,
-    point: RestorePoint,
-) -> Outcome<bool> {
-    let (runtime, limit) = (&shell.runtime, ARRIVAL_LIMIT + archive.interval());
-    let until = runtime.now() + limit;
-    loop {
-        let ((revision, complete_ms), now_ms) =
-            (archive.end().await.map_err(failed)?, millis(runtime.wall()));
-        match point {
-            RestorePoint::Time(time) if time > now_ms => return Ok(false),
-            RestorePoint::Time(time) if time > complete_ms => {}
-            RestorePoint::Revision(wanted) if wanted > revision => {}
-            _ => return Ok(true),
-        }
-        if runtime.now() > until || complete_ms + millis(limit) < now_ms {
-            return Ok(false);
-        }
-        runtime.sleep(Duration::from_millis(500)).await;
-    }
-}
-
 /// Fetches a restore point. If that fails, the error names the unusable objects and the restore
 /// points that are left.
 pub(super) async fn state(shell: &Shell, archive: &Archive, point: RestorePoint) -> Outcome<State> {
-    wait_for(shell, archive, point).await?;
+    archive.wait_for(&shell.runtime, point).await.map_err(failed)?;
     explain(archive, point, archive.state(point, &scratch()).await).await
 }
 
@@ -188,28 +160,11 @@ pub(super) async fn explain<T>(
         }
         Err(error) => return Err(failed(error)),
     };
-    let left = match archive.inventory(false).await.map(|inventory| inventory.windows) {
-        Ok(windows) if windows.is_empty() => vec!["nothing can be restored".to_owned()],
-        Ok(windows) => windows.iter().map(|it| format!("restorable: {}", window(it))).collect(),
-        Err(error) => vec![error.to_string()],
-    };
-    let lines =
-        [vec![format!("the archive cannot give {point}: {reason}")], archive.problems(), left];
-    Err(failed(lines.concat().join("\n  ")))
+    Err(failed(archive.explain_missing(point, &reason).await.join("\n  ")))
 }
 
 pub(super) fn warn_of_problems(archive: &Archive) {
     archive.problems().iter().for_each(|problem| eprintln!("Warning: {problem}"));
-}
-
-pub(super) fn window(Window { revisions, times_ms }: &Window) -> String {
-    format!(
-        "revisions {} to {}, from {} to {}",
-        revisions.0,
-        revisions.1,
-        date(times_ms.0),
-        date(times_ms.1)
-    )
 }
 
 #[cfg(test)]

@@ -19,7 +19,6 @@ mod consistency;
 pub(crate) mod failure;
 pub(crate) mod globals;
 mod help;
-mod kubernetes;
 mod lines;
 pub(crate) mod owner;
 pub(crate) mod printer;

@@ -63,28 +63,18 @@ pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     let wants_json = shell.wants_json()?;
     let work = async {
         let archive = archives::open(shell, matches.string("from"), true).await?;
-        let mut client = archives::living_cluster(shell).await?;
+        let client = archives::living_cluster(shell).await?;
         let (scratch, worker) = (archives::scratch(), shell.runtime.worker("verification"));
-        let mut result = archive.verify(client.as_ref(), &scratch, &worker).await;
-        // After a disaster, the endpoints may lead to an empty cluster, or to one without a quorum.
-        let mut objection = None;
-        if result.is_err() && client.take().is_some() {
-            objection =
-                std::mem::replace(&mut result, archive.verify(None, &scratch, &worker).await).err();
-        }
+        let result = archive.verify_or_restore(client.as_ref(), &scratch, &worker).await;
         if let Err(Error::Mismatch(text)) = result {
             return Err(failed(text));
         }
-        let verified = archives::explain(&archive, RestorePoint::Latest, result).await?;
-        Ok((verified, client.is_some() || objection.is_some(), objection))
+        let (verified, objection) =
+            archives::explain(&archive, RestorePoint::Latest, result).await?;
+        Ok((verified, client.is_some(), objection))
     };
-    let (mut verified, has_cluster, objection) =
+    let (verified, has_cluster, objection) =
         work.await.map_err(|failure| Failure { code: 2, ..failure })?;
-    if let Some(error) = &objection {
-        verified.skipped.push(format!(
-            "the archive can be restored, but the running cluster does not confirm it: {error}"
-        ));
-    }
     let Verified { revision, time_ms, checked_revision, keys, leases, users, skipped } = verified;
     let time = date(time_ms);
     let text = if wants_json {

@@ -79,7 +79,7 @@ fn text(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
         ("Bases", format!("{bases}, with {}", units::size(*base_bytes))),
         ("Segments", format!("{segments}, with {}", units::size(*segment_bytes))),
     ];
-    lines.extend(windows.iter().map(|window| ("Restorable", archives::window(window))));
+    lines.extend(windows.iter().map(|window| ("Restorable", window.to_string())));
     lines.extend(known(report.users_ms).map(|ms| ("Users", format!("as at {}", date(ms)))));
     lines.push(("Verified", known(report.verified_ms).map_or("not yet".to_owned(), date)));
     let cluster = if report.is_compared { "and the cluster" } else { "but not the cluster" };

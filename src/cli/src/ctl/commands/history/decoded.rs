@@ -2,6 +2,9 @@
 //! as objects.
 
 use clap::{ArgMatches, Command};
+use mainstay_kubernetes::{
+    Author, Content, FieldChange, ObjectKey, author, decode, field_changes, yaml,
+};
 use mainstay_metrics::stats::units::{UNKNOWN, printable};
 use mainstay_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
@@ -9,9 +12,6 @@ use serde_json::{Value, json};
 use super::shown;
 use crate::ctl::cli::{Args, switch};
 use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::kubernetes::{
-    Author, Content, FieldChange, ObjectKey, author, decode, field_changes, yaml,
-};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use clap::{ArgMatches, Command};
 use mainstay_archive::Change;
+use mainstay_kubernetes::{ObjectKey, is_probable};
 use mainstay_metrics::stats::units::{percent, printable};
 use mainstay_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use mainstay_proto::mvccpb::KeyValue;
@@ -18,7 +19,6 @@ use super::source::{Selection, Source};
 use super::{namespace, shown};
 use crate::ctl::cli::{Args, arguments, command, integer, text};
 use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::kubernetes::{ObjectKey, is_probable};
 use crate::ctl::text::{base64, columns, size};
 use crate::ctl::{Shell, print};
 

@@ -2,6 +2,7 @@
 
 use clap::ArgMatches;
 use mainstay_archive::RestorePoint;
+use mainstay_kubernetes::{DEFAULT_ROOT, DEFINITIONS, Resource, decode};
 use mainstay_store::command::KeyRange;
 
 use super::source::{Selection, Source};
@@ -9,7 +10,6 @@ use crate::ctl::Shell;
 use crate::ctl::cli::Args;
 use crate::ctl::commands::lossy;
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::kubernetes::{DEFAULT_ROOT, DEFINITIONS, Resource, decode};
 
 /// Returns the key of the argument, if that names an object.
 ///

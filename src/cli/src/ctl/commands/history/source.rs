@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::ArgMatches;
 use mainstay_archive::{Archive, Change, RestorePoint, compact_revision, date, millis};
 use mainstay_client::{self as client, Client, Rejection, WatchSpec};
+use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, root_of};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusRequest};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::{Instant, timeout};
@@ -18,7 +19,6 @@ use mainstay_store::command::KeyRange;
 use super::super::range;
 use crate::ctl::cli::Args;
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::kubernetes::{DEFAULT_ROOT, ObjectKey, root_of};
 use crate::ctl::{Shell, archives};
 
 /// The first response of the server has this many keys. Later ones have up to the second number,
@@ -36,10 +36,6 @@ const LOOK_BACK: Duration = Duration::from_secs(86_400);
 /// nothing.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-
-/// Without a response from the cluster, an archive counts as current up to this age. An idle
-/// archiver writes every 10 s.
-const CURRENT_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// The characters of a progress bar.
 const BAR_WIDTH: usize = 40;
@@ -141,26 +137,13 @@ impl Source {
             }
         };
         let doubt = match cluster {
-            Ok(it) if archive.cluster_id() != Some(it.cluster_id) => {
-                "the endpoints belong to another cluster".to_owned()
-            }
-            Ok(it) if it.revision < end.0 => format!(
-                "the cluster has only revision {}, so it was restored or replaced",
-                it.revision
-            ),
-            Ok(it)
-                if it.revision == end.0
-                    || archives::wait_for(shell, archive, RestorePoint::Revision(it.revision))
-                        .await? =>
-            {
-                return Ok(());
-            }
-            Ok(it) => format!("the cluster is at revision {}", it.revision),
+            Ok(it) => match archive.staleness(&shell.runtime, end.0, &it).await.map_err(failed)? {
+                Some(staleness) => staleness.to_string(),
+                None => return Ok(()),
+            },
             Err(failure) => {
                 let doubt = format!("the cluster cannot be asked ({})", failure.text);
-                if millis(shell.runtime.wall()).abs_diff(end.1)
-                    <= millis(CURRENT_AGE_MAX + archive.interval())
-                {
+                if archive.is_recent(end.1, shell.runtime.wall()) {
                     eprintln!("Note: the archive {}, and {doubt}", ending(end));
                     return Ok(());
                 }

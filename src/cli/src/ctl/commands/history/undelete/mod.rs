@@ -10,7 +10,7 @@
 //! `objects.rs` handles those.
 
 mod objects;
-mod plan;
+mod table;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -18,21 +18,21 @@ use std::collections::BTreeSet;
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint};
 use mainstay_client::Client;
+use mainstay_kubernetes::undelete::{
+    Action, Entry, LEASE_FLAGS, Leases, Options, decide_keys, is_object,
+};
+use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_store::command::KeyRange;
 
-use self::plan::{Action, Entry, counted};
+use self::table::counted;
 use self::writer::Writer;
 use super::source::{Selection, Source};
 use super::{namespace, with_restore_point};
 use crate::ctl::archives::{self, restore_point_of};
 use crate::ctl::cli::{Args, arguments, command, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::kubernetes::{Content, DEFAULT_ROOT, ObjectKey, decode};
 use crate::ctl::{Shell, print, prompt};
-
-/// The remedy for a key that had a lease.
-const LEASE_FLAGS: &str = "add --with-lease or --without-lease";
 
 pub(in crate::ctl) fn definition() -> Command {
     with_restore_point(command(
@@ -107,7 +107,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     if old.is_empty() {
         return Err(failed("no such key existed at that point in time"));
     }
-    if !job.allows_leases() && old.iter().all(|kv| kv.lease != 0) {
+    if job.options().leases == Leases::Skip && old.iter().all(|kv| kv.lease != 0) {
         return Err(failed(format!(
             "only keys with leases were found, and they may be locks that were released. To put \
              them back, {LEASE_FLAGS}"
@@ -126,20 +126,6 @@ fn verdict(entries: &[Entry], failures: usize, noun: &str) -> Outcome {
         0 => Ok(()),
         count => Err(failed(format!("{} cannot be put back", counted(count, noun)))),
     }
-}
-
-/// Tells whether an API server has stored a key. Other programs store manifests, which have no UID.
-fn is_object(kv: &KeyValue) -> bool {
-    ObjectKey::parse(&kv.key).is_some()
-        && match decode(&kv.value) {
-            Content::Object(object) => !object.uid().is_empty(),
-            content => !matches!(content, Content::Other),
-        }
-}
-
-/// Looks up a key in an ordered list.
-fn find<'a>(kvs: &'a [KeyValue], key: &[u8]) -> Option<&'a KeyValue> {
-    kvs.binary_search_by_key(&key, |it| &it.key).ok().map(|at| &kvs[at])
 }
 
 impl Job<'_> {
@@ -163,20 +149,8 @@ impl Job<'_> {
     async fn put_keys_back(&self, old: Vec<KeyValue>, revision: i64) -> Outcome {
         let present = self.present().await?;
         let mut entries: Vec<Entry> = old.into_iter().map(Entry::plain).collect();
-        for entry in &mut entries {
-            entry.action = match find(&present, &entry.kv.key) {
-                None => Action::Put(0),
-                Some(now) if !self.matches.flag("overwrite") || now.value == entry.kv.value => {
-                    Action::Skip(String::new())
-                }
-                Some(now) if now.lease != 0 && !self.allows_leases() => {
-                    Action::Skip(format!("it has a lease now; {LEASE_FLAGS}"))
-                }
-                Some(now) => Action::Put(now.mod_revision),
-            };
-        }
-        self.decide_leases(&mut entries);
-        print(plan::text(&entries, revision, "key").as_bytes())?;
+        decide_keys(&mut entries, &present, self.options());
+        print(table::text(&entries, revision, "key").as_bytes())?;
         let puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
         if !self.confirm(puts.len(), "key", puts.len() > 1)? {
             return Ok(());
@@ -187,18 +161,16 @@ impl Job<'_> {
         verdict(&entries, puts.len() - written.len(), "key")
     }
 
-    fn allows_leases(&self) -> bool {
-        self.matches.flag("with-lease") || self.matches.flag("without-lease")
-    }
-
-    /// Applies the flags to the keys that had a lease.
-    fn decide_leases(&self, entries: &mut [Entry]) {
-        for entry in entries.iter_mut().filter(|it| it.is_put() && it.kv.lease != 0) {
-            if self.matches.flag("without-lease") {
-                entry.kv.lease = 0;
-            } else if !self.allows_leases() {
-                entry.action = Action::Skip(format!("it had a lease; {LEASE_FLAGS}"));
-            }
+    fn options(&self) -> Options {
+        let leases = match ["with-lease", "without-lease"].map(|flag| self.matches.flag(flag)) {
+            [_, true] => Leases::Detach,
+            [true, _] => Leases::Keep,
+            _ => Leases::Skip,
+        };
+        Options {
+            overwrites: self.matches.flag("overwrite"),
+            has_chosen_point: self.matches.contains_id("at"),
+            leases,
         }
     }
 

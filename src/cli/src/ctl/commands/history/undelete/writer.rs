@@ -7,13 +7,13 @@
 
 use bytes::Bytes;
 use mainstay_client::{Client, Rejection};
+use mainstay_kubernetes::undelete::{Action, Entry};
 use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
 use tonic::Code;
 
 use super::super::source::Meter;
-use super::plan::{Action, Entry};
 use crate::ctl::Shell;
 use crate::ctl::failure::{Failure, Outcome};
 

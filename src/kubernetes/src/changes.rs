@@ -12,7 +12,7 @@ const ITEM_NAMES: [&str; 4] = ["name", "type", "uid", "key"];
 
 /// One field that was added, changed or removed.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::ctl) struct FieldChange {
+pub struct FieldChange {
     /// The path, such as `spec.containers[web].image`.
     pub field: String,
     /// The old and the new value. `None` means that the field is missing.
@@ -30,11 +30,7 @@ type Found<'a> = Vec<(Vec<Step<'a>>, [Option<&'a Value>; 2])>;
 
 /// Returns the changes between two versions, without Kubernetes' own records of them
 /// (`managedFields` and `generation`).
-pub(in crate::ctl) fn field_changes(
-    old: &Object,
-    new: &Object,
-    shows_secrets: bool,
-) -> Vec<FieldChange> {
+pub fn field_changes(old: &Object, new: &Object, shows_secrets: bool) -> Vec<FieldChange> {
     let describe = |(path, values): (Vec<Step<'_>>, [Option<&Value>; 2])| {
         let show = |value: &Value| {
             let object = if old.kind() == "Secret" { old } else { new };
@@ -123,7 +119,7 @@ fn compare<'a>(path: &mut Vec<Step<'a>>, sides: [Option<&'a Value>; 2], found: &
 
 /// What an object records about a write.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(in crate::ctl) struct Author {
+pub struct Author {
     /// The field managers, such as `kubectl-edit`. They name programs, and not users.
     pub managers: Vec<String>,
     /// The time by the API server's clock, in whole seconds.
@@ -138,7 +134,7 @@ pub(in crate::ctl) struct Author {
 ///
 /// Kubernetes records no manager for a deletion, for the binding of a pod, and for a write that
 /// only removes fields.
-pub(in crate::ctl) fn author(old: Option<&Object>, new: &Object) -> Author {
+pub fn author(old: Option<&Object>, new: &Object) -> Author {
     let entries = items(&new.metadata()["managedFields"]);
     let time = |entry: &Value| entry["time"].as_str().map(str::to_owned);
     let mut chosen: Vec<&Value> = match old {

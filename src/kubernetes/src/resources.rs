@@ -6,7 +6,7 @@ use super::key::{DEFAULT_ROOT, RENAMED};
 use super::{items, string};
 
 /// The folder of the CustomResourceDefinitions, below the root.
-pub(in crate::ctl) const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
+pub const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 
 /// The built-in resources, as `[GROUP/]PLURAL[,SHORT_NAME]`. Few of their keys have a group.
 const NAMESPACED: &str = "configmaps,cm controllerrevisions cronjobs,cj csistoragecapacities \
@@ -25,7 +25,7 @@ const CLUSTER_WIDE: &str = "apiextensions.k8s.io/customresourcedefinitions,crd,c
     validatingwebhookconfigurations volumeattachments volumeattributesclasses,vac";
 
 /// A type of objects.
-pub(in crate::ctl) struct Resource {
+pub struct Resource {
     /// The part of a key between the root and the namespace or name.
     folder: String,
     is_namespaced: bool,
@@ -33,7 +33,7 @@ pub(in crate::ctl) struct Resource {
 
 impl Resource {
     /// Finds a built-in resource by a name in lower case, such as `deploy` or `deployment.apps`.
-    pub(crate) fn built_in(name: &str) -> Option<Self> {
+    pub fn built_in(name: &str) -> Option<Self> {
         let (name, group) = name.split_once('.').unwrap_or((name, ""));
         if group.contains('.') && !group.ends_with(".k8s.io") {
             return None;
@@ -54,7 +54,7 @@ impl Resource {
     }
 
     /// Returns the resource of a CustomResourceDefinition's `spec`, if it has this name.
-    pub(crate) fn custom(name: &str, spec: &Value) -> Option<Self> {
+    pub fn custom(name: &str, spec: &Value) -> Option<Self> {
         let (names, group) = (&spec["names"], string(&spec["group"]));
         let name = name.strip_suffix(&format!(".{group}")).unwrap_or(name);
         let long = ["plural", "singular", "kind"].map(|field| &names[field]);
@@ -66,7 +66,7 @@ impl Resource {
     }
 
     /// Returns the key of an object. Like kubectl, it ignores the namespace of a cluster-wide one.
-    pub(crate) fn key(&self, namespace: &str, name: &str) -> String {
+    pub fn key(&self, namespace: &str, name: &str) -> String {
         match self.is_namespaced {
             true => format!("{DEFAULT_ROOT}{}/{namespace}/{name}", self.folder),
             false => format!("{DEFAULT_ROOT}{}/{name}", self.folder),

@@ -3,6 +3,8 @@
 //! A value is protobuf, JSON or CBOR, and it may be encrypted. [`decode`] gives the same tree for
 //! the first three: the JSON that `kubectl get -o json` shows, without the resource version, which
 //! is not stored. Nothing here encodes or decrypts a value.
+//!
+//! [`undelete`] plans how deleted objects come back. This crate does no I/O of its own.
 
 mod changes;
 mod key;
@@ -10,18 +12,20 @@ mod protobuf;
 mod resources;
 #[cfg(test)]
 mod tests;
+pub mod undelete;
 mod yaml;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use cbor4ii::core::Value as Cbor;
 use cbor4ii::core::dec::Decode as _;
 use cbor4ii::core::utils::SliceReader;
+use mainstay_metrics::stats::units::size;
 use serde_json::Value;
 
-pub(super) use self::changes::{Author, FieldChange, author, field_changes};
-pub(super) use self::key::{DEFAULT_ROOT, ObjectKey, root_of};
-pub(super) use self::resources::{DEFINITIONS, Resource};
-pub(super) use self::yaml::yaml;
-use super::text::{base64, size};
+pub use self::changes::{Author, FieldChange, author, field_changes};
+pub use self::key::{DEFAULT_ROOT, ObjectKey, root_of};
+pub use self::resources::{DEFINITIONS, Resource};
+pub use self::yaml::yaml;
 
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 const PROTOBUF: &[u8] = b"k8s\0";
@@ -30,7 +34,8 @@ const CBOR: &[u8] = b"\xd9\xd9\xf7";
 
 /// The content of a value.
 #[derive(Debug)]
-pub(super) enum Content {
+pub enum Content {
+    /// A readable object.
     Object(Object),
     /// An object that is encrypted at rest, with the provider and the name of its key.
     Encrypted(String),
@@ -42,14 +47,15 @@ pub(super) enum Content {
 
 /// A decoded object.
 #[derive(Debug)]
-pub(super) struct Object {
+pub struct Object {
     /// `protobuf`, `JSON` or `CBOR`.
     pub encoding: &'static str,
+    /// The fields, as kubectl shows them.
     pub tree: Value,
 }
 
 /// Decodes a value. It accepts any bytes.
-pub(super) fn decode(value: &[u8]) -> Content {
+pub fn decode(value: &[u8]) -> Content {
     if let Some(rest) = value.strip_prefix(ENCRYPTED) {
         // The prefix continues with `PROVIDER:VERSION:KEY:`.
         let mut parts = rest.splitn(4, |byte| *byte == b':').map(String::from_utf8_lossy);
@@ -78,7 +84,7 @@ pub(super) fn decode(value: &[u8]) -> Content {
 
 /// Tells whether a key and its value look like those of Kubernetes. Unlike [`decode`], it reads
 /// only the first bytes.
-pub(super) fn is_probable(key: &[u8], value: &[u8]) -> bool {
+pub fn is_probable(key: &[u8], value: &[u8]) -> bool {
     let starts: [&[u8]; 5] = [ENCRYPTED, PROTOBUF, CBOR, b"{\"apiVersion\":", b"{\"kind\":"];
     key.starts_with(DEFAULT_ROOT.as_bytes()) || starts.iter().any(|start| value.starts_with(start))
 }
@@ -105,7 +111,7 @@ fn from_cbor(item: Cbor) -> Value {
             map.into()
         }
         Cbor::Tag(tag, item) => match *item {
-            Cbor::Bytes(bytes) if tag == 22 => base64(&bytes).into(),
+            Cbor::Bytes(bytes) if tag == 22 => BASE64_STANDARD.encode(bytes).into(),
             item => from_cbor(item),
         },
         _ => Value::Null,
@@ -118,30 +124,31 @@ fn plain(value: &Value) -> String {
 }
 
 /// Returns the items of a list. Anything else has none.
-pub(super) fn items(value: &Value) -> &[Value] {
+fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Returns a string. Anything else is empty.
-pub(super) fn string(value: &Value) -> &str {
+fn string(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
 impl Content {
-    pub(crate) fn object(&self) -> Option<&Object> {
+    /// Returns the object, if it is readable.
+    pub fn object(&self) -> Option<&Object> {
         if let Self::Object(object) = self { Some(object) } else { None }
     }
 
     /// Tells whether the deletion of the object has begun. That is unknown for an encrypted one, so
     /// the result is `false`.
-    pub(crate) fn is_terminating(&self) -> bool {
+    pub fn is_terminating(&self) -> bool {
         self.object().is_some_and(|it| it.metadata()["deletionTimestamp"].is_string())
     }
 
     /// Returns the kind and the name with its namespace, such as `("Pod", "shop/db-0")`. If the
     /// value does not tell them, the result has the resource and the name from the key. For a value
     /// of another application, it is `None`.
-    pub(crate) fn title(&self, key: &[u8]) -> Option<(String, String)> {
+    pub fn title(&self, key: &[u8]) -> Option<(String, String)> {
         let qualified = |namespace: &str, name: &str| {
             if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
         };
@@ -158,15 +165,18 @@ impl Content {
 }
 
 impl Object {
-    pub(crate) fn kind(&self) -> &str {
+    /// Returns the kind, such as `Pod`.
+    pub fn kind(&self) -> &str {
         string(&self.tree["kind"])
     }
 
-    pub(crate) fn metadata(&self) -> &Value {
+    /// Returns the field `metadata`.
+    pub fn metadata(&self) -> &Value {
         &self.tree["metadata"]
     }
 
-    pub(crate) fn uid(&self) -> &str {
+    /// Returns the UID. It is empty unless an API server has stored the object.
+    pub fn uid(&self) -> &str {
         string(&self.metadata()["uid"])
     }
 
@@ -181,7 +191,7 @@ impl Object {
     }
 
     /// Returns the tree, in which the values of a Secret are replaced by their sizes.
-    pub(crate) fn redacted(&self) -> Value {
+    pub fn redacted(&self) -> Value {
         self.redacted_at(&mut Vec::new(), &self.tree)
     }
 

@@ -1,7 +1,7 @@
 //! The keys of objects: `ROOT[GROUP/]RESOURCE/[NAMESPACE/]NAME`.
 
 /// The root unless the API server has another `--etcd-prefix`.
-pub(in crate::ctl) const DEFAULT_ROOT: &str = "/registry/";
+pub const DEFAULT_ROOT: &str = "/registry/";
 
 /// The resources whose keys have another name, for historical reasons.
 pub(super) const RENAMED: [(&str, &str); 5] = [
@@ -14,18 +14,20 @@ pub(super) const RENAMED: [(&str, &str); 5] = [
 
 /// The parts of a key.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::ctl) struct ObjectKey<'a> {
+pub struct ObjectKey<'a> {
     /// The prefix of all keys of the cluster, with its last slash.
     pub root: &'a str,
     /// The name that kubectl knows, such as `pods` or `things.example.com`.
     pub resource: String,
+    /// The namespace, or `None` for a cluster-wide object.
     pub namespace: Option<&'a str>,
+    /// The name of the object.
     pub name: &'a str,
 }
 
 /// Returns the root of a key or a prefix. It ends with `/registry/`, or else after the first part
 /// of the path.
-pub(in crate::ctl) fn root_of(key: &[u8]) -> Option<&str> {
+pub fn root_of(key: &[u8]) -> Option<&str> {
     let key = std::str::from_utf8(key).ok()?;
     let registry = key.find(DEFAULT_ROOT).map(|at| at + DEFAULT_ROOT.len());
     Some(&key[..registry.or_else(|| Some(key.strip_prefix('/')?.find('/')? + 2))?])
@@ -33,7 +35,7 @@ pub(in crate::ctl) fn root_of(key: &[u8]) -> Option<&str> {
 
 impl<'a> ObjectKey<'a> {
     /// Splits a key. Returns `None` if it has another shape.
-    pub(crate) fn parse(key: &'a [u8]) -> Option<Self> {
+    pub fn parse(key: &'a [u8]) -> Option<Self> {
         let root = root_of(key)?;
         let rest = std::str::from_utf8(&key[root.len()..]).ok()?;
         let renamed = RENAMED
@@ -57,12 +59,12 @@ impl<'a> ObjectKey<'a> {
     }
 
     /// Tells whether this is the key of a Namespace object.
-    pub(crate) fn is_namespace(&self) -> bool {
+    pub fn is_namespace(&self) -> bool {
         self.resource == "namespaces" && self.namespace.is_none()
     }
 
     /// Returns the namespace that contains the object. A Namespace object belongs to itself.
-    pub(crate) fn home(&self) -> Option<&'a str> {
+    pub fn home(&self) -> Option<&'a str> {
         if self.is_namespace() { Some(self.name) } else { self.namespace }
     }
 }

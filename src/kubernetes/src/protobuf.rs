@@ -15,11 +15,10 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use chrono::{DateTime, SecondsFormat};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use serde_json::{Map, Value};
-
-use crate::ctl::text::base64;
 
 /// Messages are nested at most this deep. Real objects need about a dozen levels.
 const DEPTH_MAX: usize = 64;
@@ -197,7 +196,7 @@ fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, String> {
                 .map(|it| it.to_rfc3339_opts(format, true))
                 .into()
         }
-        _ => base64(bytes).into(),
+        _ => BASE64_STANDARD.encode(bytes).into(),
     })
 }
 
@@ -212,7 +211,7 @@ fn unknown(wire: Wire<'_>, depth: usize) -> Value {
         Ok(text) if !text.contains(char::is_control) => text.into(),
         _ if message("", bytes, depth + 1, &mut tree).is_ok() => tree.into(),
         Ok(text) => text.into(),
-        Err(_) => base64(bytes).into(),
+        Err(_) => BASE64_STANDARD.encode(bytes).into(),
     }
 }
 

@@ -18,21 +18,23 @@ use mainstay_metrics::stats::units::printable;
 use mainstay_proto::mvccpb::KeyValue;
 use serde_json::Value;
 
-use super::super::shown;
-use crate::ctl::kubernetes::{Content, ObjectKey, decode, items, string};
-use crate::ctl::text::columns;
+use crate::{Content, ObjectKey, decode, items, string};
 
 /// An old version of a key, and what happens to it.
-pub(super) struct Entry {
+pub struct Entry {
+    /// The key with its old value.
     pub kv: KeyValue,
+    /// The decoded value.
     pub content: Content,
-    /// For an encrypted object, only its dependents can tell this.
+    /// The UID. That of an encrypted object is known only from its dependents.
     pub uid: Option<String>,
+    /// What happens to the key.
     pub action: Action,
 }
 
+/// What the plan does with an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub enum Action {
     /// Write it if the key still has this revision, or is still missing if that is 0.
     Put(i64),
     /// It exists, or nobody wants it back. The text is for the plan, unless it is empty.
@@ -42,7 +44,8 @@ pub(super) enum Action {
 }
 
 impl Entry {
-    pub(crate) fn new(kv: KeyValue) -> Self {
+    /// Decodes an old version, and plans to put it back.
+    pub fn new(kv: KeyValue) -> Self {
         let content = decode(&kv.value);
         Self {
             uid: content.object().map(|it| it.uid().to_owned()),
@@ -53,33 +56,51 @@ impl Entry {
     }
 
     /// Makes an entry whose value is not decoded.
-    pub(crate) fn plain(kv: KeyValue) -> Self {
+    pub fn plain(kv: KeyValue) -> Self {
         Self { kv, content: Content::Other, uid: None, action: Action::Put(0) }
     }
 
-    pub(crate) fn is_put(&self) -> bool {
+    /// Tells whether the plan writes the entry.
+    pub fn is_put(&self) -> bool {
         matches!(self.action, Action::Put(_))
     }
 
     /// Returns the parts of the key, unless the value belongs to another application.
-    pub(crate) fn key(&self) -> Option<ObjectKey<'_>> {
+    pub fn key(&self) -> Option<ObjectKey<'_>> {
         ObjectKey::parse(&self.kv.key).filter(|_| !matches!(self.content, Content::Other))
     }
 
     /// Returns the kind and the name, fit for a terminal.
-    pub(crate) fn title(&self) -> (String, String) {
+    pub fn title(&self) -> (String, String) {
         let title = self
             .content
             .title(&self.kv.key)
             .map(|(kind, name)| (printable(&kind), printable(&name)));
-        title.unwrap_or_else(|| ("key".to_owned(), shown(&self.kv.key)))
+        title.unwrap_or_else(|| {
+            ("key".to_owned(), printable(&String::from_utf8_lossy(&self.kv.key)))
+        })
     }
 
-    pub(crate) fn owners(&self) -> &[Value] {
+    /// Returns the owner references of the object.
+    pub fn owners(&self) -> &[Value] {
         self.content.object().map_or(&[], |it| items(&it.metadata()["ownerReferences"]))
     }
 
-    pub(crate) fn is_encrypted(&self) -> bool {
+    /// Tells whether the plan writes the entry, and it belongs to this resource.
+    pub(super) fn is_put_of(&self, resource: &str) -> bool {
+        self.is_put() && self.key().is_some_and(|key| key.resource == resource)
+    }
+
+    /// Tells whether the object is short-lived. Events expire soon, and the other keys with leases
+    /// are the addresses of API servers.
+    pub fn is_expiring(&self) -> bool {
+        self.key().is_some_and(|key| {
+            self.kv.lease != 0 || ["events", "masterleases"].contains(&&*key.resource)
+        })
+    }
+
+    /// Tells whether the object is encrypted at rest.
+    pub fn is_encrypted(&self) -> bool {
         matches!(self.content, Content::Encrypted(_))
     }
 }
@@ -159,7 +180,7 @@ struct Rank {
 }
 
 /// Returns the waves, each with the groups that should share a transaction.
-pub(super) fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
+pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     let mut puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
     // An owner is usually older than its dependents, which helps with encrypted objects.
     puts.sort_by_key(|it| it.kv.create_revision);
@@ -215,53 +236,6 @@ pub(super) fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
                 .collect()
         })
         .collect()
-}
-
-pub(super) fn counted(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
-/// Shows the plan as a table. `noun` says what the entries are.
-pub(super) fn text(entries: &[Entry], revision: i64, noun: &str) -> String {
-    let (mut rows, mut unchanged) = (Vec::new(), 0);
-    for entry in entries {
-        let is_wide = entry.key().is_some_and(|it| it.home().is_none());
-        let (order, action, remark) = match &entry.action {
-            Action::Skip(reason) if reason.is_empty() => {
-                unchanged += 1;
-                continue;
-            }
-            Action::Put(revision) => {
-                let remarks = [
-                    is_wide.then_some("cluster-wide"),
-                    entry.is_encrypted().then_some("encrypted"),
-                    (entry.kv.lease != 0).then_some("with its lease"),
-                ];
-                (
-                    0,
-                    if *revision == 0 { "put back" } else { "overwrite" },
-                    remarks.into_iter().flatten().collect::<Vec<_>>().join(", "),
-                )
-            }
-            Action::Skip(reason) => (1, "skip", printable(reason)),
-            Action::LeaveOut(reason) => (2, "leave out", printable(reason)),
-        };
-        let (kind, name) = entry.title();
-        // The lines that need attention are last, next to the question.
-        rows.push(((order, is_wide), [format!("  {action}"), kind, name, remark]));
-    }
-    rows.sort();
-    let mut text = match rows.is_empty() {
-        true => format!("No {noun} of revision {revision} is missing.\n"),
-        false => format!(
-            "The plan, from revision {revision}:\n{}",
-            columns(rows.into_iter().map(|(_, row)| row), 0..0)
-        ),
-    };
-    text.extend(
-        (unchanged > 0).then(|| format!("Existing {noun}s, which stay as they are: {unchanged}\n")),
-    );
-    text
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 /// Returns one document without its leading `---`. It has no control characters other than line
 /// breaks.
-pub(in crate::ctl) fn yaml(tree: &Value) -> String {
+pub fn yaml(tree: &Value) -> String {
     let mut text = String::new();
     YamlEmitter::new(&mut text).dump(&node(tree)).expect("a string accepts any text");
     text.lines().skip(1).map(|line| printable(line) + "\n").collect()

@@ -1,0 +1,84 @@
+//! Tells whether an archive has the cluster's latest changes. They may still be on their way, or
+//! the archiver may have died.
+
+use std::time::Duration;
+
+use mainstay_proto::etcdserverpb::ResponseHeader;
+use mainstay_runtime::Runtime;
+
+use super::{Archive, RestorePoint};
+use crate::{Error, millis};
+
+/// An archiver writes at least this often, apart from its interval.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(12);
+
+/// Without a response from the cluster, an archive counts as current up to this age. An idle
+/// archiver writes every 10 s.
+const CURRENT_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// Why an archive may lack the latest changes of a cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum Staleness {
+    /// The archive is that of another cluster.
+    #[error("the endpoints belong to another cluster")]
+    OtherCluster,
+    /// The cluster has this revision, which is before the end of the archive.
+    #[error("the cluster has only revision {0}, so it was restored or replaced")]
+    ClusterWentBack(i64),
+    /// The cluster has this revision, which has not reached the archive.
+    #[error("the cluster is at revision {0}")]
+    Behind(i64),
+}
+
+impl Archive {
+    /// Waits a little for the revision that a cluster has reported. Returns `None` if the archive
+    /// has it. The caller must read `end_revision` from the archive before it asks the cluster.
+    ///
+    /// # Errors
+    /// If the bucket fails.
+    pub async fn staleness(
+        &self,
+        runtime: &Runtime,
+        end_revision: i64,
+        cluster: &ResponseHeader,
+    ) -> Result<Option<Staleness>, Error> {
+        let revision = cluster.revision;
+        if self.cluster_id() != Some(cluster.cluster_id) {
+            return Ok(Some(Staleness::OtherCluster));
+        } else if revision < end_revision {
+            return Ok(Some(Staleness::ClusterWentBack(revision)));
+        }
+        let has_arrived = revision == end_revision
+            || self.wait_for(runtime, RestorePoint::Revision(revision)).await?;
+        Ok((!has_arrived).then_some(Staleness::Behind(revision)))
+    }
+
+    /// Tells whether an archive that ends at this time counts as current, if the cluster cannot be
+    /// asked.
+    pub fn is_recent(&self, end_ms: u64, now: Duration) -> bool {
+        millis(now).abs_diff(end_ms) <= millis(CURRENT_AGE_MAX + self.interval())
+    }
+
+    /// Waits a little for a restore point that is still on its way into the archive. Returns
+    /// whether it has arrived.
+    ///
+    /// # Errors
+    /// If the bucket fails.
+    pub async fn wait_for(&self, runtime: &Runtime, point: RestorePoint) -> Result<bool, Error> {
+        let limit = ARRIVAL_LIMIT + self.interval();
+        let until = runtime.now() + limit;
+        loop {
+            let ((revision, complete_ms), now_ms) = (self.end().await?, millis(runtime.wall()));
+            match point {
+                RestorePoint::Time(time) if time > now_ms => return Ok(false),
+                RestorePoint::Time(time) if time > complete_ms => {}
+                RestorePoint::Revision(wanted) if wanted > revision => {}
+                _ => return Ok(true),
+            }
+            if runtime.now() > until || complete_ms + millis(limit) < now_ms {
+                return Ok(false);
+            }
+            runtime.sleep(Duration::from_millis(500)).await;
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Plans how deleted keys come back, so that the controllers of Kubernetes keep them.
+//!
+//! `versions` chooses the old objects and their versions, `rules` chooses an [`Action`] for each
+//! one, and `plan` orders the writes. The caller reads the history and writes the keys.
+
+mod plan;
+mod rules;
+mod versions;
+
+use bytes::Bytes;
+use mainstay_proto::mvccpb::KeyValue;
+
+pub use self::plan::{Action, Entry, waves};
+pub use self::rules::{
+    Cluster, LEASE_FLAGS, Leases, Options, Surroundings, decide_keys, decide_objects,
+};
+pub use self::versions::{IntactVersions, LastDeletion, add_dependents, scope_of_dependents};
+use crate::{Content, ObjectKey, decode};
+
+/// Tells whether an API server has stored a key. Other programs store manifests, which have no UID.
+pub fn is_object(kv: &KeyValue) -> bool {
+    ObjectKey::parse(&kv.key).is_some()
+        && match decode(&kv.value) {
+            Content::Object(object) => !object.uid().is_empty(),
+            content => !matches!(content, Content::Other),
+        }
+}
+
+/// Looks up a key in an ordered list.
+pub fn find<'a>(kvs: &'a [KeyValue], key: &[u8]) -> Option<&'a KeyValue> {
+    kvs.binary_search_by_key(&key, |it| &it.key).ok().map(|at| &kvs[at])
+}
+
+/// Returns the key of a Namespace object.
+pub fn namespace_key(root: &str, name: &str) -> Bytes {
+    format!("{root}namespaces/{name}").into()
+}

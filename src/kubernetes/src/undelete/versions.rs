@@ -1,0 +1,132 @@
+//! Chooses which old objects come back, and in which versions.
+//!
+//! Kubernetes marks an object as terminating before it removes the key. A version with that mark
+//! would be deleted again, so the last version from before the mark comes back.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use mainstay_proto::mvccpb::KeyValue;
+
+use super::{Action, Entry};
+use crate::{Content, DEFINITIONS, decode, string};
+
+/// Finds the start of the last deletion in the history of one object.
+#[derive(Default)]
+pub struct LastDeletion {
+    /// The revision at which the deletion began.
+    pub began: Option<i64>,
+    /// The time of that revision, by the API server's clock.
+    pub time: Option<String>,
+    /// Whether some version is encrypted, so that the deletion may have begun earlier.
+    pub is_encrypted: bool,
+    is_terminating: bool,
+}
+
+impl LastDeletion {
+    /// Takes the next change of the object.
+    pub fn note(&mut self, revision: i64, kv: &KeyValue) {
+        let content = decode(&kv.value);
+        if !self.is_terminating && (kv.version == 0 || content.is_terminating()) {
+            self.began = Some(revision);
+            self.time =
+                content.object().map(|it| string(&it.metadata()["deletionTimestamp"]).to_owned());
+        }
+        self.is_terminating = content.is_terminating();
+        self.is_encrypted |= matches!(content, Content::Encrypted(_));
+    }
+}
+
+/// Finds the last versions that terminating objects had before their deletion began.
+pub struct IntactVersions<'a> {
+    /// Each terminating entry with its last intact version so far, by its key.
+    wanted: BTreeMap<Bytes, (&'a mut Entry, Option<KeyValue>)>,
+    began: Option<i64>,
+}
+
+impl<'a> IntactVersions<'a> {
+    /// Begins a search for those entries that are terminating.
+    pub fn of(entries: &'a mut [Entry]) -> Self {
+        let terminating = entries.iter_mut().filter(|it| it.content.is_terminating());
+        let wanted = terminating.map(|it| (it.kv.key.clone(), (it, None))).collect();
+        Self { wanted, began: None }
+    }
+
+    /// Returns the revision of the oldest terminating entry, or `None` if no search is needed.
+    pub fn oldest_revision(&self) -> Option<i64> {
+        self.wanted.values().map(|(it, _)| it.kv.mod_revision).min()
+    }
+
+    /// Takes a change of any key. The changes of one key must come oldest first.
+    pub fn note(&mut self, revision: i64, kv: &KeyValue) {
+        let Some((entry, intact)) = self.wanted.get_mut(&kv.key) else { return };
+        if !(entry.kv.create_revision..=entry.kv.mod_revision).contains(&revision) {
+            return;
+        }
+        if !decode(&kv.value).is_terminating() {
+            let value = Bytes::copy_from_slice(&kv.value);
+            *intact = Some(KeyValue { value, mod_revision: revision, ..entry.kv.clone() });
+            // An earlier deletion of this object was stopped.
+            self.began = None;
+        } else if intact.is_some() {
+            self.began.get_or_insert(revision);
+        }
+    }
+
+    /// Gives each entry its intact version, or else leaves it out. Returns the revision at which
+    /// the last of the deletions began.
+    pub fn finish(self) -> Option<i64> {
+        let reason =
+            "the history has no version from before its deletion began; see --at and --archive";
+        for (entry, intact) in self.wanted.into_values() {
+            match intact {
+                Some(kv) => *entry = Entry::new(kv),
+                None => entry.action = Action::LeaveOut(reason.to_owned()),
+            }
+        }
+        self.began
+    }
+}
+
+/// Returns where the returning objects can have dependents: their root, and their namespace if
+/// they all share one.
+pub fn scope_of_dependents(entries: &[Entry]) -> Option<(&str, Option<&str>)> {
+    let keys = entries.iter().filter(|it| it.is_put()).filter_map(Entry::key);
+    let homes: BTreeSet<_> = keys.map(|key| (key.root, key.namespace)).collect();
+    homes.first().map(|&(root, namespace)| (root, namespace.filter(|_| homes.len() == 1)))
+}
+
+/// Adds the candidates that depend on returning objects. Otherwise, a StatefulSet would come back
+/// without its volume claims, and get empty ones. Returns whether there were any.
+pub fn add_dependents(entries: &mut Vec<Entry>, candidates: Vec<KeyValue>) -> bool {
+    let Some((root, _)) = scope_of_dependents(entries) else { return false };
+    let owners = || entries.iter().filter(|it| it.is_put());
+    let mut uids: BTreeSet<String> = owners().filter_map(|it| it.uid.clone()).collect();
+    // The deletion of a CustomResourceDefinition takes its objects along, although it owns none.
+    let definitions = format!("{root}{DEFINITIONS}/");
+    let resources: BTreeSet<Vec<u8>> = owners()
+        .filter_map(|it| Some(it.kv.key.strip_prefix(definitions.as_bytes())?.to_vec()))
+        .collect();
+    let is_defined =
+        |it: &Entry| it.key().is_some_and(|key| resources.contains(key.resource.as_bytes()));
+    let known: BTreeSet<Bytes> = entries.iter().map(|it| it.kv.key.clone()).collect();
+    let mut others: Vec<Entry> = candidates
+        .into_iter()
+        .filter(|kv| !known.contains(&kv.key))
+        .map(Entry::new)
+        .filter(|it| !it.owners().is_empty() || is_defined(it))
+        .collect();
+    loop {
+        let dependents: Vec<Entry> = others
+            .extract_if(.., |it| {
+                is_defined(it)
+                    || it.owners().iter().any(|owner| uids.contains(string(&owner["uid"])))
+            })
+            .collect();
+        if dependents.is_empty() {
+            return entries.len() > known.len();
+        }
+        uids.extend(dependents.iter().filter_map(|it| it.uid.clone()));
+        entries.extend(dependents);
+    }
+}
