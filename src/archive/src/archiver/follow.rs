@@ -46,8 +46,8 @@ pub(super) struct Probe {
 
 /// What an epoch has learnt and not stored yet.
 ///
-/// Invariant: the revisions are consecutive and end with `revision`. All waiting probes have later
-/// revisions.
+/// Invariant: the revisions are consecutive and end with `revision`. The first waiting probe has
+/// a later revision.
 #[derive(Default)]
 pub(super) struct Collected {
     /// The end of the stored log.
@@ -145,6 +145,13 @@ impl Collected {
     }
 
     fn add(&mut self, number: i64, events: &[Event], now_ms: u64) {
+        assert!(self.has_repeated, "revision {number} comes before the log was compared");
+        assert_eq!(number, self.revision + 1, "the revisions are not consecutive");
+        debug_assert!(!self.is_closed, "a closed epoch collects revision {number}");
+        debug_assert!(
+            self.probes.front().is_none_or(|probe| probe.revision >= number),
+            "revision {number} gets the time of a probe that has not found it"
+        );
         let seen_ms = self.probes.front().map_or(now_ms, |probe| probe.responded_ms);
         let revision =
             Revision { number, not_before_ms: self.complete_ms, seen_ms, events: events.to_vec() };

@@ -106,6 +106,7 @@ impl WriterEpoch<'_> {
         compare(&found, hash)?;
         {
             let mut collected = self.collected();
+            assert!(!collected.has_written, "the epoch has stored a segment before its proof");
             (collected.checkpoint, collected.has_equal_hash) = (Some(found), true);
         }
         std::future::pending().await

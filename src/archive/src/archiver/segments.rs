@@ -55,6 +55,9 @@ impl WriterEpoch<'_> {
                 return;
             }
             let mut collected = self.collected();
+            let before = &collected.head.position;
+            assert_eq!(position.sequence, before.sequence + 1, "the log has a hole");
+            assert_eq!(position.run, before.run, "a run begins within an epoch");
             if !std::mem::replace(&mut collected.has_written, true) {
                 info!(
                     revision = position.revision,
@@ -74,6 +77,7 @@ impl WriterEpoch<'_> {
 
     /// Sets the metrics that describe the stored archive.
     pub(super) fn publish(&self, collected: &Collected) {
+        debug_assert!(collected.is_surveyed, "the base and the losses are not known yet");
         let (metrics, end) = (&self.archiver.metrics, &collected.head.position);
         let has_losses =
             collected.has_losses || self.archiver.has_old_losses.load(Ordering::Relaxed);
@@ -111,6 +115,7 @@ impl Collected {
 
     /// Takes the content of the next segment.
     fn cut(&mut self, identity: Identity) -> Segment {
+        assert!(self.is_verified(), "the cluster has not shown that it continues the log");
         let (mut revisions, mut bytes, mut digest) =
             (Vec::new(), 0, self.head.position.digest.clone());
         while bytes < SEGMENT_BYTES
@@ -142,6 +147,14 @@ impl Collected {
             "revisions are missing after {}",
             stored.revision
         );
+        match self.revisions.front() {
+            Some((next, _)) => assert_eq!(next.number, end.revision + 1, "a revision is skipped"),
+            None => {
+                assert_eq!(end.revision, self.revision, "collected revisions are lost");
+                assert_eq!(end.digest, self.digest, "the digest is that of another revision");
+                debug_assert_eq!(self.bytes, 0, "bytes are counted without a revision");
+            }
+        }
         let span = end.spans.last_mut().expect("each epoch sets the clock");
         span.last_ms =
             revisions.iter().map(|it| it.seen_ms).fold(span.last_ms.max(end.complete_ms), u64::max);

@@ -99,7 +99,13 @@ impl Archive {
         point: RestorePoint,
         scratch: &Scratch,
     ) -> Result<State, Error> {
-        self.rebuild(&self.head().await?.position, point, scratch).await
+        let state = self.rebuild(&self.head().await?.position, point, scratch).await?;
+        match point {
+            RestorePoint::Latest => {}
+            RestorePoint::Revision(wanted) => assert_eq!(state.revision, wanted),
+            RestorePoint::Time(wanted) => assert_eq!(state.time_ms, wanted),
+        }
+        Ok(state)
     }
 
     /// Returns the bases that are not later than a restore point, and the segments whose times
@@ -265,6 +271,9 @@ impl State {
 
     /// Adds revisions that the archive does not have yet.
     pub(crate) fn extend(&mut self, revisions: Vec<Revision>) -> Result<(), Error> {
+        for (revision, distance) in revisions.iter().zip(1..) {
+            assert_eq!(revision.number, self.revision + distance, "the state would have a gap");
+        }
         self.add(Segment { revisions, ..Segment::default() }, RestorePoint::Latest).map(drop)
     }
 
