@@ -159,9 +159,10 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Returns whether there is no violation.
+    /// Tells whether the history passed. An undecided history does not pass, because the checks
+    /// that build on the replay, such as that of lease ends, could not run.
     pub fn is_ok(&self) -> bool {
-        self.violations.is_empty()
+        self.violations.is_empty() && self.undecided.is_empty()
     }
 
     /// Returns whether the named check found something.

@@ -49,7 +49,8 @@ impl Outcome {
     pub(crate) fn passes(&self) -> bool {
         match self.mutant {
             Some(_) => !self.findings.is_empty(),
-            None => self.store != Store::Mainstay || self.findings.is_empty(),
+            None if self.store != Store::Mainstay => true,
+            None => self.findings.is_empty() && self.undecided == 0,
         }
     }
 }

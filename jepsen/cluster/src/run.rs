@@ -168,7 +168,7 @@ async fn replacement(options: &Options, etcd: &Path, directory: &Path) -> Result
     std::fs::create_dir_all(&options.output)?;
     let assumed = checker::Options { initial, final_states, ..Default::default() };
     let verdict = load::judge(&records, &assumed, &options.output)?;
-    println!("{verdict}\n{}", if verdict.is_ok() { "nothing wrong" } else { "WRONG" });
+    println!("{verdict}\n{}", if verdict.is_ok() { "nothing wrong" } else { "FAILED" });
     if verdict.is_ok() {
         rollback::roll_back(&mut members, etcd, directory).await.context("the way back")?;
     }

@@ -1,6 +1,6 @@
-//! `sim mutation`: tests the mutants and keeps the table of what killed each.
+//! `sim mutation`: tests the mutants, prints what killed each, and fails if one survives.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,23 +20,20 @@ pub(crate) struct Mutation {
     #[arg(long, value_delimiter = ',', value_parser = ["L0", "L1", "unit"])]
     level: Vec<String>,
     /// Independent trials for each mutant and level.
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 1)]
     trials: u64,
     /// The maximum number of seeds per trial.
     #[arg(long, default_value_t = 20_000)]
     seeds: u64,
     /// Seconds of a core for each mutant and level, shared equally by its trials.
-    #[arg(long, default_value_t = 60)]
+    #[arg(long, default_value_t = 300)]
     seconds: u64,
     /// Threads.
     #[arg(long, default_value_t = 2)]
     threads: usize,
-    /// Put each result into this table at once. Rows of what is not tested now stay.
+    /// Skip the mutants that this output of an interrupted run lists as killed.
     #[arg(long)]
-    write: Option<PathBuf>,
-    /// Remove all rows from the table first.
-    #[arg(long, requires = "write")]
-    anew: bool,
+    resume: Option<PathBuf>,
 }
 
 /// Tests the mutants, and prints the table.
@@ -56,19 +53,18 @@ pub(crate) fn run(args: &Mutation) -> ExitCode {
     if mutants.is_empty() {
         mutants.extend(catalogue());
     }
-    let table = args.write.as_deref();
-    if let Some(path) = table.filter(|_| args.anew)
-        && let Err(error) = table::empty(path)
-    {
-        eprintln!("the table cannot be written: {error}");
-        return ExitCode::FAILURE;
-    }
+    let earlier = args.resume.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
+    let earlier = earlier.unwrap_or_default();
     let wanted =
         |level: Level| args.level.is_empty() || args.level.iter().any(|name| name == level.name());
     let all = mutants.iter().flat_map(|mutant| mutant.levels.iter().map(|level| (*mutant, *level)));
+    let (done, left): (Vec<_>, Vec<_>) = all
+        .filter(|(_, level)| wanted(*level))
+        .partition(|(mutant, level)| table::has_kill(&earlier, mutant, *level));
     let (tests, seeds): (Vec<_>, Vec<_>) =
-        all.filter(|(_, level)| wanted(*level)).partition(|(_, level)| *level == Level::Unit);
-    let found = Found { table, sums: Mutex::default() };
+        left.into_iter().partition(|(_, level)| *level == Level::Unit);
+    let found = Found { sums: Mutex::new((done.len(), done.len())) };
+    println!("{}", table::HEAD);
     if let Err(error) = run_tests(&tests, &found) {
         eprintln!("{error}");
         return ExitCode::FAILURE;
@@ -79,17 +75,16 @@ pub(crate) fn run(args: &Mutation) -> ExitCode {
     let _ = std::panic::take_hook();
     let (killed, all) = *found.lock();
     println!("{killed} of {all} killed");
-    ExitCode::SUCCESS
+    if killed == all { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Takes the rows of the trials as they end, so that an interrupted campaign keeps them.
-struct Found<'a> {
-    table: Option<&'a Path>,
+/// Prints the rows of the trials as they end, so that an interrupted campaign keeps them.
+struct Found {
     /// The number of rows with a kill, and of all rows.
     sums: Mutex<(usize, usize)>,
 }
 
-impl Found<'_> {
+impl Found {
     fn lock(&self) -> std::sync::MutexGuard<'_, (usize, usize)> {
         self.sums.lock().expect("nobody panics with it")
     }
@@ -98,16 +93,11 @@ impl Found<'_> {
         let mut sums = self.lock();
         *sums = (sums.0 + usize::from(row.killed), sums.1 + 1);
         println!("{} {} s", row.text, began.elapsed().as_secs());
-        if let Some(path) = self.table
-            && let Err(error) = table::write(path, vec![row])
-        {
-            eprintln!("the table cannot be written: {error}");
-        }
     }
 }
 
 /// Runs the tests that must fail with a mutant.
-fn run_tests(tested: &[(&'static Mutant, Level)], found: &Found<'_>) -> Result<(), String> {
+fn run_tests(tested: &[(&'static Mutant, Level)], found: &Found) -> Result<(), String> {
     if tested.is_empty() {
         return Ok(());
     }
@@ -127,7 +117,7 @@ fn run_tests(tested: &[(&'static Mutant, Level)], found: &Found<'_>) -> Result<(
     Ok(())
 }
 
-fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, found: &Found<'_>) {
+fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, found: &Found) {
     let effort = Effort { trials: args.trials.max(1), seeds: args.seeds, seconds: args.seconds };
     // CPU time bounds a trial, so that a busy machine makes it no shorter; what a seed does is
     // decided by the seed alone.

@@ -91,6 +91,10 @@ struct Work {
 }
 
 impl Sums {
+    fn all_held(&self) -> bool {
+        self.failed.is_empty() && self.raft_failed.is_empty() && self.undecided.is_empty()
+    }
+
     fn take(&mut self, report: &Report) {
         self.seeds += 1;
         self.mtls += u64::from(report.mtls);
@@ -170,9 +174,10 @@ impl Campaign {
         let result = run::run_plan(plan, &run::Options::default());
         let mut sums = self.sums.lock().expect("nobody panics while counting");
         match result {
-            Ok(report) => {
-                sums.take(&report);
-                sums.undecided.extend((report.undecided > 0).then_some(seed));
+            Ok(report) => sums.take(&report),
+            Err(failure) if failure.proven().is_none() => {
+                sums.take(&failure.report);
+                sums.undecided.push(seed);
             }
             Err(failure) => {
                 sums.take(&failure.report);
@@ -260,14 +265,14 @@ pub(crate) fn run(args: &Swarm) -> bool {
     let sums = campaign.sums.lock().expect("nobody panics while counting");
     let held = sums.seeds - (sums.failed.len() + sums.undecided.len()) as u64;
     println!("{held} whole-server seeds held; undecided: {:?}", sums.undecided);
-    for seed in &sums.failed {
+    for seed in sums.failed.iter().chain(&sums.undecided) {
         let limits = if campaign.has_limits(*seed) { " --limits" } else { "" };
         println!("failed; replay: cargo run --bin sim -- run{limits} --seed {seed}");
     }
     for seed in &sums.raft_failed {
         println!("failed; replay: cargo run --bin sim -- raft-sim --seed {seed}");
     }
-    sums.failed.is_empty() && sums.raft_failed.is_empty()
+    sums.all_held()
 }
 
 /// Runs a campaign until it is finished or Ctrl-C, and reports its progress.
@@ -350,7 +355,7 @@ pub(crate) fn buggify(from: u64, seeds: u64) -> bool {
     let sums = campaign.sums.lock().expect("nobody panics while counting");
     let all = print_sites(&sums);
     println!("{}", campaign_end(&campaign, &sums));
-    sums.failed.is_empty() && all
+    sums.all_held() && all
 }
 
 /// Prints how often each rare code path was passed and taken. Returns whether all were.
@@ -395,7 +400,7 @@ pub(crate) fn faults(from: u64, seeds: u64) -> bool {
     let sums = campaign.sums.lock().expect("nobody panics while counting");
     print_faults(&sums);
     println!("{}", campaign_end(&campaign, &sums));
-    sums.failed.is_empty()
+    sums.all_held()
 }
 
 /// Runs seeds of both levels once, and prints all statistics.
@@ -413,7 +418,7 @@ pub(crate) fn report(from: u64, seeds: u64, raft_seeds: u64) -> bool {
     }
     println!("\nchecks by place (`sim invariants` lists them): {places:?}");
     println!("{}", campaign_end(&campaign, &sums));
-    sums.failed.is_empty() && sums.raft_failed.is_empty() && all
+    sums.all_held() && all
 }
 
 fn print_faults(sums: &Sums) {

@@ -142,6 +142,7 @@ pub const CHECKS: &[Check] = &[
     check("L0", "calm", "Thesis, §4.2.3", "without a fault, nobody deposes the leader"),
     check("L0", "converged", RAFT, "without faults, all machines become equal"),
     check("L0", "does_not_end", "the simulator's own", "a run ends"),
+    check("L1", "undecided", "the run's own", "the checker decides the history within its budget"),
     check("L0, L1", "panic", "the code's assertions", "nothing panics"),
     check("L1", "one-leader-a-term", RAFT, "members name one leader for a term"),
     check(
@@ -165,6 +166,7 @@ pub const CHECKS: &[Check] = &[
         "no process ends or refuses to start by itself",
     ),
     check("L1", "does-not-end", "the run's own", "a run ends"),
+    check("L1", "undecided", "the run's own", "the checker decides the history within its budget"),
     check(
         "L1",
         "import-keeps-promises",

@@ -243,9 +243,9 @@ fn try_seed(
     }
     let options = crate::run::Options { mutants: vec![mutant.id.clone()], ..Default::default() };
     let failure = crate::run::run_plan(plan(mutant, seed), &options).err()?;
-    let first = failure.violations.into_iter().next().expect("a failure names a violation");
+
     let millis = u64::try_from(failure.report.simulated.as_millis()).unwrap_or(u64::MAX);
-    Some((first.checker, millis))
+    Some((failure.proven()?.checker.clone(), millis))
 }
 
 #[cfg(test)]

@@ -10,18 +10,15 @@ use std::process::Command;
 pub struct Tests(BTreeMap<String, PathBuf>);
 
 impl Tests {
-    /// Builds the test programs with the profile and the target folder of this program.
+    /// Builds the test programs in the target folder of this program.
     pub fn build() -> Result<Self, String> {
         let own = std::env::current_exe().map_err(|error| error.to_string())?;
         let folder = own.parent().ok_or("this program is in no folder")?;
-        let profile = match folder.file_name().and_then(|name| name.to_str()) {
-            None | Some("debug") => "dev",
-            Some(profile) => profile,
-        };
+
         let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         cargo.args(["test", "--no-run", "--workspace", "--lib"]);
-        cargo.args(["--test", "members", "--test", "interleavings", "--test", "scenarios"]);
-        cargo.args(["--profile", profile]);
+        cargo.args(["--test", "members", "--test", "interleavings", "--test", "simulation"]);
+
         cargo.args(["--manifest-path", concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml")]);
         cargo.arg("--target-dir").arg(folder.parent().unwrap_or(folder));
         let output = cargo.output().map_err(|error| format!("cargo does not start: {error}"))?;

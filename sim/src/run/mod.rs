@@ -11,23 +11,26 @@
 //! is a violation as well. At the end, all members are killed and their disks are checked
 //! ([`invariants::storage`](crate::invariants::storage)).
 
+mod late_snapshot;
 mod limits;
+mod liveness;
+mod observer;
 pub mod shrink;
 mod timeline;
 mod verdict;
 
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use checker::history::Record;
-use checker::verdict::{FinalState, Options as Judgement};
-use checker::wire;
+use checker::verdict::Options as Judgement;
 use madsim::runtime::Runtime;
-use mainstay_proto::etcdserverpb as pb;
 
+use self::late_snapshot::late_snapshot;
+pub(crate) use self::liveness::check_liveness;
+use self::observer::observe;
 use crate::invariants::leaders::Leaders;
 use crate::invariants::responses::late_response;
 use crate::invariants::{Found, Violation, message_of, monotonic, storage};
@@ -35,7 +38,7 @@ use crate::nemesis::{Fired, Nemesis};
 use crate::plan::{BackgroundLoad, Fault, FaultLevel, Kind, Load, Plan};
 use crate::runtime::logs::Logs;
 use crate::runtime::rng::Rng;
-use crate::runtime::time::{sleep, within};
+use crate::runtime::time::within;
 use crate::runtime::trace::lock;
 use crate::runtime::{disk, network, work};
 use crate::workload::abusive_client::AbusiveClient;
@@ -49,9 +52,9 @@ use crate::workload::users::auth_admin::AuthAdmin;
 use crate::workload::users::auth_user::AuthUser;
 use crate::workload::watcher::{Numbers, Watcher};
 use crate::workload::{self, ClientContext, Members, Score, users};
+use crate::world::World;
 use crate::world::admin::Admin;
 use crate::world::endpoint::RootToken;
-use crate::world::{Phase, World};
 
 /// Options of a run.
 #[derive(Clone, Debug, Default)]
@@ -103,8 +106,7 @@ pub struct Report {
     pub events: usize,
     /// Terms in which a leader was seen.
     pub terms: usize,
-    /// Questions that the checker could not decide.
-    pub undecided: usize,
+
     /// How much the checker judged.
     pub judged: checker::verdict::Stats,
     /// How severe the faults were.
@@ -128,6 +130,14 @@ pub struct Failure {
     pub states: Vec<String>,
     /// The command that replays the run.
     pub replay: String,
+}
+
+impl Failure {
+    /// Returns the first violation that is certain. Without one, the checker has given up on the
+    /// history, which proves neither a defect nor its absence.
+    pub fn proven(&self) -> Option<&Violation> {
+        self.violations.iter().find(|violation| violation.checker != "undecided")
+    }
 }
 
 /// Runs a seed on a fresh thread.
@@ -178,6 +188,7 @@ pub fn on_fresh_thread<F>(
 where
     F: FnOnce(Arc<World>, Base, Logs, Plan) -> Boxed<Outcome> + Send + 'static,
 {
+    crate::runtime::memory::disable_purging();
     let options = options.clone();
     let thread = std::thread::Builder::new()
         .name(format!("seed {}", plan.seed))
@@ -301,7 +312,7 @@ fn judge(outcome: &mut Outcome) {
     outcome.report.records = outcome.records.len();
     outcome.report.revision = verdict.stats.revision;
     outcome.report.events = verdict.stats.events;
-    outcome.report.undecided = verdict.undecided.len();
+
     outcome.report.judged = verdict.stats.clone();
     for violation in &verdict.violations {
         let mut text = violation.to_string();
@@ -312,6 +323,8 @@ fn judge(outcome: &mut Outcome) {
         }
         outcome.violations.push(Violation::new(violation.checker, text));
     }
+    let undecided = verdict.undecided.iter().take(3);
+    outcome.violations.extend(undecided.map(|open| Violation::new("undecided", open.to_string())));
 }
 
 pub(crate) fn report_of(world: &World) -> Report {
@@ -625,148 +638,6 @@ fn admit_users(
     tasks
 }
 
-/// The most entries that a member may miss to need a snapshot at the end of a run. If the log is
-/// kept for longer, there is no such snapshot.
-const LATE_ENTRIES_MAX: u64 = 300;
-
-/// How long these entries may take.
-const LATE_LIMIT: Duration = Duration::from_secs(30);
-
-/// Lets one member of a healed cluster miss so many entries that it needs a snapshot. Nobody
-/// compacts after that, because a later compaction could hide what the snapshot got wrong. Returns
-/// how many snapshots were sent.
-async fn late_snapshot(world: &Arc<World>, names: &[String], shared: ClientContext) -> u64 {
-    let plan = &world.plan;
-    let entries = plan.tuning.snapshot_count + plan.tuning.catchup + 20;
-    let compacts = plan.tuning.auto_compaction.is_some();
-    if names.len() < 3 || entries > LATE_ENTRIES_MAX || compacts {
-        return 0;
-    }
-    let mut rng = Rng::new(plan.seed, "late");
-    let mut admin = Admin::new(world.endpoint("late admin"), Duration::from_secs(1));
-    let until = world.time.elapsed() + LATE_LIMIT;
-    let leader = loop {
-        if let Some(leader) = admin.leader(names).await {
-            break leader;
-        }
-        if world.time.elapsed() > until {
-            // The following liveness checks report what is wrong.
-            return 0;
-        }
-        sleep(Duration::from_millis(100)).await;
-    };
-    let others: Vec<&String> = names.iter().filter(|name| **name != leader).collect();
-    let away = (*rng.pick(&others)).clone();
-    let Some(place) = world.slot(&away) else { return 0 };
-    world.kill(place).await;
-    let before = snapshots_sent(&admin, names).await;
-    let first = admin.status(&leader).await.map_or(0, |status| status.raft_applied_index);
-    *lock(&shared.members) = names.iter().filter(|name| **name != away).cloned().collect();
-    let mix = vec![(Kind::Put, 4), (Kind::Delete, 2), (Kind::Txn, 1), (Kind::Lease, 1)];
-    let load = Load { mix, lull: (0, 0), ..plan.load.clone() };
-    let draw = Draw::new(Rng::new(plan.seed, "load late"), load, LATE_CLIENT);
-    let client = madsim::task::spawn_local(workload::client(
-        LATE_CLIENT,
-        world.endpoint("late"),
-        draw,
-        (1, 5),
-        Duration::from_secs(5),
-        100_000,
-        shared.clone(),
-    ));
-    while world.time.elapsed() < until {
-        let applied = admin.status(&leader).await.map_or(0, |status| status.raft_applied_index);
-        if applied >= first + entries {
-            break;
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
-    shared.stop.store(true, Ordering::SeqCst);
-    // The client ends after its last operation.
-    let _ = client.await;
-    world.start(place).await;
-    while world.phase(place) != Phase::Serving && world.time.elapsed() < until {
-        sleep(Duration::from_millis(50)).await;
-    }
-    snapshots_sent(&admin, names).await.saturating_sub(before)
-}
-
-/// The process number of the client that writes while one member is away.
-const LATE_CLIENT: u64 = 600;
-
-/// Returns how many snapshots the members have sent since they started.
-async fn snapshots_sent(admin: &Admin, names: &[String]) -> u64 {
-    let mut sum = 0;
-    for name in names {
-        let Ok((_, body)) = admin.probe(name, "/metrics").await else { continue };
-        let sent =
-            body.lines().filter(|line| line.starts_with("etcd_network_snapshot_send_success"));
-        let counts = sent.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
-        sum += counts.sum::<u64>();
-    }
-    sum
-}
-
-/// Asks every member for its status, again and again, and compares the responses.
-async fn observe(
-    mut admin: Admin,
-    mut rng: Rng,
-    members: Members,
-    leaders: Arc<Mutex<Leaders>>,
-    found: Found,
-    healthy: bool,
-) {
-    loop {
-        sleep(Duration::from_millis(150)).await;
-        let names = lock(&members).clone();
-        if rng.below(8) == 0
-            && let Some(violation) = compare_hashes(&mut admin, &mut rng, &names).await
-        {
-            found.add(violation);
-        }
-        for name in &names {
-            let Ok(status) = admin.status(name).await else { continue };
-            let own = status.header.as_ref().map_or(0, |h| h.member_id);
-            let broken = lock(&leaders).see(own, status.raft_term, status.leader);
-            if let Some(violation) = broken {
-                found.add(violation);
-            }
-        }
-        let needless = lock(&leaders).end_healthy_round(names.len());
-        if let Some(violation) = needless.filter(|_| healthy) {
-            found.add(violation);
-        }
-    }
-}
-
-/// Asks two members for the hash of their keys while clients write. At the same revision and after
-/// the same compaction, the hashes must be equal.
-async fn compare_hashes(admin: &mut Admin, rng: &mut Rng, names: &[String]) -> Option<Violation> {
-    let (one, other) =
-        (names.get(rng.index(names.len().max(1)))?, names.get(rng.index(names.len()))?);
-    let newest = admin.status(one).await.ok()?.header?.revision;
-    let revision = (newest - i64::try_from(rng.below(5)).unwrap_or(0)).max(1);
-    let hash = admin.hash_kv(one, revision).await.ok()?;
-    let same = admin.hash_kv(other, revision).await.ok()?;
-    let alike = |a: &pb::HashKvResponse, b: &pb::HashKvResponse| {
-        (a.compact_revision, a.hash_revision) == (b.compact_revision, b.hash_revision)
-    };
-    if !alike(&hash, &same) || hash.hash == same.hash {
-        return None;
-    }
-    // NB: At exactly a compaction's revision, both responses may be right. A member that has
-    // applied the compaction returns the hash that it remembers from then, which still belongs to
-    // the compaction before (seed 31000194).
-    for name in [one, other] {
-        let now = admin.hash_kv(name, 0).await.ok()?;
-        if now.hash_revision <= revision || now.compact_revision != hash.compact_revision {
-            return None;
-        }
-    }
-    let text = format!("{one} and {other} at r{revision}: {hash:?}, {same:?}");
-    Some(Violation::new("equal-hash", text))
-}
-
 /// Returns one line about each member, and its newest log lines.
 pub(crate) async fn describe(world: &Arc<World>, members: &[String]) -> Vec<String> {
     let mut admin = Admin::new(world.endpoint("judge"), Duration::from_secs(2));
@@ -790,213 +661,4 @@ pub(crate) async fn describe(world: &Arc<World>, members: &[String]) -> Vec<Stri
         lines.extend(world.logs.recent(&slot.name).into_iter().map(|line| format!("    {line}")));
     }
     lines
-}
-
-/// Checks that a healed cluster works and that its members agree, within `limit`. Returns the
-/// members' states.
-pub(crate) async fn check_liveness(
-    world: &Arc<World>,
-    admin: &mut Admin,
-    names: &[String],
-    history: &History,
-    limit: Duration,
-) -> Result<Vec<FinalState>, Violation> {
-    LivenessChecks { world, admin, names, history }.all(limit).await
-}
-
-/// The liveness checks of a healed cluster.
-struct LivenessChecks<'a> {
-    world: &'a Arc<World>,
-    admin: &'a mut Admin,
-    names: &'a [String],
-    history: &'a History,
-}
-
-/// The process number of the client that runs the liveness checks.
-const JUDGE: u64 = 9_999;
-
-impl LivenessChecks<'_> {
-    async fn all(&mut self, limit: Duration) -> Result<Vec<FinalState>, Violation> {
-        let until = self.world.time.elapsed() + limit;
-        for name in self.names.to_vec() {
-            self.put_through(&name, until).await?;
-        }
-        let revision = self.converge(until).await?;
-        for name in self.names {
-            self.ready(name, until).await?;
-        }
-        self.equal_hashes(revision).await
-    }
-
-    /// A member reports that it is ready. It may be a learner.
-    async fn ready(&mut self, name: &str, until: Duration) -> Result<(), Violation> {
-        let mut last = String::new();
-        while self.world.time.elapsed() <= until {
-            match self.admin.probe(name, "/readyz?exclude=non_learner").await {
-                Ok((200, _)) => return Ok(()),
-                Ok((status, body)) => last = format!("{status} {body:?}"),
-                Err(error) => last = error,
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-        Err(Violation::new(
-            "ready",
-            format!("{name} is healed but does not report that it is ready: {last}"),
-        ))
-    }
-
-    /// Every member acknowledges a put.
-    async fn put_through(&mut self, name: &str, until: Duration) -> Result<(), Violation> {
-        use checker::history::What;
-        use checker::op::{Operation, Put};
-        let mut last = String::new();
-        for attempt in 0.. {
-            if self.world.time.elapsed() > until {
-                let text = format!("no put through {name} was acknowledged after healing: {last}");
-                return Err(Violation::new("liveness", text));
-            }
-            let value = format!("judge-{name}-{attempt}");
-            let put = Put { key: "k00".into(), value: value.clone().into(), ..Put::default() };
-            let node = workload::number(name);
-            self.history.record(JUDGE, node, What::Invoke(Operation::Put(put)));
-            match self.admin.put(name, "k00", &value).await {
-                Ok(reply) => {
-                    self.history.record(JUDGE, node, What::Ok(wire::put_reply(&reply)));
-                    return Ok(());
-                }
-                Err(text) => {
-                    self.history.record(JUDGE, node, What::Info(text.clone()));
-                    last = text;
-                }
-            }
-            // A request to raise an alarm may take effect late if nobody got its response.
-            if last.contains("database space exceeded") || last.contains("corrupt cluster") {
-                self.disarm(name).await;
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-        Ok(())
-    }
-
-    /// Removes every alarm that the nemesis may have raised.
-    async fn disarm(&mut self, name: &str) {
-        use pb::alarm_request::AlarmAction;
-        let none = pb::AlarmMember::default();
-        let alarms = self.admin.alarm(name, AlarmAction::Get, none).await.unwrap_or_default();
-        for on in
-            alarms.into_iter().filter(|on| crate::nemesis::ALARM_ABOUT.contains(&on.member_id))
-        {
-            // If this fails, the next rejected put tries again.
-            let _ = self.admin.alarm(name, AlarmAction::Deactivate, on).await;
-        }
-    }
-
-    /// All members reach the same applied index and have the same leader. Leases still expire
-    /// meanwhile.
-    async fn converge(&mut self, until: Duration) -> Result<i64, Violation> {
-        let mut last = String::new();
-        while self.world.time.elapsed() <= until {
-            let mut seen = Vec::new();
-            for name in self.names {
-                match self.admin.status(name).await {
-                    Ok(s) => seen.push((
-                        s.raft_applied_index,
-                        s.leader,
-                        s.header.map_or(0, |h| h.revision),
-                    )),
-                    Err(error) => last = format!("{name}: {error}"),
-                }
-            }
-            if seen.len() == self.names.len() && seen.iter().all(|s| *s == seen[0] && s.1 != 0) {
-                return Ok(seen[0].2);
-            }
-            last = format!("(applied, leader, revision) {seen:?} {last}");
-            sleep(Duration::from_millis(100)).await;
-        }
-        Err(Violation::new(
-            "convergence",
-            format!("the members do not reach the same state: {last}"),
-        ))
-    }
-
-    /// HashKV is equal on all members, at the last revision and at some earlier ones.
-    async fn equal_hashes(&mut self, revision: i64) -> Result<Vec<FinalState>, Violation> {
-        let mut states = Vec::new();
-        let mut compacted = 0;
-        for name in self.names {
-            let mut state =
-                FinalState { node: workload::number(name), revision, ..FinalState::default() };
-            let hash = self.ask(name, revision).await?;
-            state.hash = Some(hash.0);
-            state.compact_revision = hash.1;
-            compacted = compacted.max(hash.1);
-            let keys = self.admin.all_keys(name, revision).await.map_err(|error| {
-                Violation::new("liveness", format!("{name} does not return its keys: {error}"))
-            })?;
-            state.kvs = Some(keys.kvs.iter().map(wire::key_value).collect());
-            states.push(state);
-        }
-        let low = compacted.max(1);
-        let mut rng = Rng::new(self.world.plan.seed, "hashes");
-        let mut revisions = vec![revision];
-        for _ in 0..3 {
-            let span = u64::try_from(revision - low).unwrap_or(0);
-            revisions.push(low + i64::try_from(rng.below(span + 1)).unwrap_or(0));
-        }
-        for at in revisions {
-            self.equal_hashes_at(at).await?;
-        }
-        Ok(states)
-    }
-
-    /// Compares the hashes at one revision. Automatic compaction goes on meanwhile, so a member may
-    /// already have compacted what another one has not. Then the members are asked again.
-    async fn equal_hashes_at(&mut self, at: i64) -> Result<(), Violation> {
-        let mut text = String::new();
-        for _ in 0..5 {
-            let mut hashes = BTreeMap::new();
-            for name in self.names {
-                hashes.insert(name.clone(), self.ask_unless_compacted(name, at).await?);
-            }
-            let responses: Vec<_> = hashes.values().copied().collect();
-            if responses.iter().all(|response| *response == responses[0]) {
-                return Ok(());
-            }
-            text = format!("(hash, compact revision) at r{at} differ: {hashes:?}");
-            let by_compaction: BTreeMap<i64, u32> =
-                responses.iter().flatten().map(|(hash, compact)| (*compact, *hash)).collect();
-            if responses.iter().flatten().any(|(hash, compact)| by_compaction[compact] != *hash) {
-                break;
-            }
-            sleep(Duration::from_millis(200)).await;
-        }
-        Err(Violation::new("equal-hash", text))
-    }
-
-    async fn ask(&mut self, name: &str, revision: i64) -> Result<(u32, i64), Violation> {
-        let hash = self.ask_unless_compacted(name, revision).await?;
-        hash.ok_or_else(|| {
-            let text = format!("{name} has compacted its newest revision, r{revision}");
-            Violation::new("equal-hash", text)
-        })
-    }
-
-    /// Returns the hash and the compact revision, or `None` if the member has compacted the
-    /// revision.
-    async fn ask_unless_compacted(
-        &mut self,
-        name: &str,
-        revision: i64,
-    ) -> Result<Option<(u32, i64)>, Violation> {
-        let mut last = String::new();
-        for _ in 0..5 {
-            match self.admin.hash_kv(name, revision).await {
-                Ok(reply) => return Ok(Some((reply.hash, reply.compact_revision))),
-                Err(error) if error.contains("revision has been compacted") => return Ok(None),
-                Err(error) => last = error,
-            }
-            sleep(Duration::from_millis(200)).await;
-        }
-        Err(Violation::new("equal-hash", format!("{name} returns no hash at r{revision}: {last}")))
-    }
 }

@@ -10,7 +10,9 @@
 //! progress.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+
+use rustc_hash::FxHashMap;
 
 use crate::runtime::rng::Rng;
 
@@ -49,7 +51,7 @@ struct State {
     /// maps.
     by_name: BTreeMap<&'static str, usize>,
     /// By address and length, because the linker may store one name as a part of another.
-    by_address: HashMap<(usize, usize), usize>,
+    by_address: FxHashMap<(usize, usize), usize>,
 }
 
 thread_local! {
@@ -83,7 +85,7 @@ const WANTED_RATE: u32 = 500_000;
 pub fn begin(seed: u64, density: u32) {
     mainstay_runtime::buggify::install(decide);
     let (sites, by_name) = (Vec::new(), BTreeMap::new());
-    let by_address = HashMap::new();
+    let by_address = FxHashMap::default();
     STATE.set(Some(State {
         seed,
         density,
@@ -141,7 +143,7 @@ impl State {
         site.passes.reached += 1;
         let early = site.passes.reached <= EARLY_PASSES;
         let rate = if early { site.early_rate } else { site.rate };
-        let fires = !self.quiet && site.rng.chance(rate);
+        let fires = rate > 0 && !self.quiet && site.rng.chance(rate);
         site.passes.fired += u64::from(fires);
         fires
     }

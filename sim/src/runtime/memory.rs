@@ -1,17 +1,19 @@
 //! Counts the allocations of a run, so that it can see what a request costs the server.
 //!
-//! Every program that links the simulator uses this allocator. It passes each call on to the
-//! system's allocator, and adds a tag behind each block. The tag names the [`Heap`] that was
+//! Every program that links the simulator uses this allocator. It passes each call on to
+//! mimalloc, and adds a tag behind each block. The tag names the [`Heap`] that was
 //! [entered](Heap::enter) when the block was allocated. So each member has a heap of its own,
 //! whoever frees its blocks. A run has its own thread, so it sees only its own allocations.
 //!
 //! Left out: what LMDB allocates with `malloc`, its memory map, and the overhead of a real
 //! allocator.
 
-use std::alloc::{GlobalAlloc, Layout, System};
+use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
+
+use mimalloc::MiMalloc;
 
 /// The most heaps that a run can have.
 const HEAPS_MAX: usize = 8;
@@ -120,6 +122,15 @@ fn note(size: usize) {
     }
 }
 
+/// Makes mimalloc keep freed memory. Otherwise it would read the clock to schedule the release.
+/// madsim answers that call, and may be the very code that is freeing memory.
+pub(crate) fn disable_purging() {
+    const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    // SAFETY: The call stores one word, and each of its values is valid for concurrent readers.
+    ONCE.call_once(|| unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, -1) });
+}
+
 struct Counting;
 
 #[global_allocator]
@@ -146,7 +157,7 @@ unsafe fn tag(block: *mut u8, heap: Heap, from: usize, to: usize) -> *mut u8 {
     block
 }
 
-/// Returns the heap of a block, and the layout with which the system has allocated it.
+/// Returns the heap of a block, and the layout with which mimalloc has allocated it.
 ///
 /// # Safety
 /// This allocator has returned the block for this layout.
@@ -159,14 +170,14 @@ unsafe fn origin(block: *mut u8, layout: Layout) -> (Heap, Layout) {
     }
 }
 
-// SAFETY: each method passes its arguments on to the system's allocator, always with room for the
+// SAFETY: each method passes its arguments on to mimalloc, always with room for the
 // tag. The counting allocates nothing, and its thread-local values need neither initialisation nor
 // a destructor.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some(whole) = tagged(layout, layout.size()) else { return std::ptr::null_mut() };
         // SAFETY: the layout is not empty, and has room for the tag.
-        unsafe { tag(System.alloc(whole), ENTERED.get(), 0, layout.size()) }
+        unsafe { tag(MiMalloc.alloc(whole), ENTERED.get(), 0, layout.size()) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
@@ -174,14 +185,14 @@ unsafe impl GlobalAlloc for Counting {
         unsafe {
             let (heap, whole) = origin(block, layout);
             heap.resize(layout.size(), 0);
-            System.dealloc(block, whole);
+            MiMalloc.dealloc(block, whole);
         }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         let Some(whole) = tagged(layout, layout.size()) else { return std::ptr::null_mut() };
         // SAFETY: the layout is not empty, and has room for the tag.
-        unsafe { tag(System.alloc_zeroed(whole), ENTERED.get(), 0, layout.size()) }
+        unsafe { tag(MiMalloc.alloc_zeroed(whole), ENTERED.get(), 0, layout.size()) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
@@ -189,7 +200,7 @@ unsafe impl GlobalAlloc for Counting {
         // SAFETY: the caller's promise. The new size has room for the tag.
         unsafe {
             let (heap, whole) = origin(block, layout);
-            tag(System.realloc(block, whole, new.size()), heap, layout.size(), size)
+            tag(MiMalloc.realloc(block, whole, new.size()), heap, layout.size(), size)
         }
     }
 }

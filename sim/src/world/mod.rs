@@ -16,6 +16,7 @@
 
 pub mod admin;
 pub mod endpoint;
+mod process;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,18 +25,17 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use madsim::runtime::{Handle, NodeHandle};
+use madsim::runtime::Handle;
 use madsim::task::NodeId;
 use madsim::time::TimeHandle;
-use mainstay_config as config;
-use mainstay_runtime::{Executor, Runtime};
-use mainstay_server::{LocalMember, StartError, StopReason};
+use mainstay_runtime::Runtime;
+use mainstay_server::LocalMember;
 use mainstay_types::FormatLevel;
 use tokio::sync::oneshot;
 
-use self::endpoint::{CLIENT_PORT, Endpoint, PROBE_PORT, RootToken};
+use self::endpoint::{CLIENT_PORT, Endpoint, RootToken};
 use crate::plan::{Link, Plan};
-use crate::runtime::cpu::{self, Cpu};
+use crate::runtime::cpu::Cpu;
 use crate::runtime::crypto::Files;
 use crate::runtime::disk::{HostDisk, Persistence};
 use crate::runtime::logs::Logs;
@@ -145,10 +145,6 @@ pub struct World {
     _dir: tempfile::TempDir,
 }
 
-/// In one of this many runs, the members compare their data all the time. An alarm means that they
-/// differ.
-const COMPARING: u64 = 4;
-
 /// The remainder of the seeds of these runs. It is also such a seed itself.
 pub const COMPARING_SEED: u64 = 1;
 
@@ -160,9 +156,6 @@ pub(crate) const FOREIGN_MEMBERS: usize = 2;
 
 /// The files that LMDB has open for one environment: the data file twice, and the lock file.
 const STORE_DESCRIPTORS: usize = 3;
-
-/// How long it may take to close a dead process's LMDB environment, in simulated time.
-const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 
 impl World {
     /// Creates the machines of a plan, a spare one, and those of another cluster. No process runs
@@ -517,165 +510,6 @@ impl World {
         lock(&self.slots[i].machine).crash_at = Some((point.to_owned(), passes));
     }
 
-    /// Cleans up after a process that ended by itself. Like an init system, it starts the process
-    /// again if one should run. Returns how a process ended, if one did.
-    pub async fn supervise(&self, i: usize) -> Option<End> {
-        let slot = &self.slots[i];
-        let Phase::Ended(end) = self.phase(i) else { return None };
-        let Ok(_turn) = slot.turn.try_lock() else { return None };
-        let model = {
-            let mut state = lock(&slot.state);
-            if end == End::Crashed { state.crash_model.take() } else { None }
-        };
-        self.end(i, model).await;
-        if end == End::Removed {
-            lock(&slot.state).wanted = false;
-        }
-        if self.wanted(i) {
-            self.boot(i);
-        }
-        Some(end)
-    }
-
-    /// Starts a process. The caller holds the slot's lock, and no process runs there.
-    fn boot(&self, i: usize) {
-        let slot = &self.slots[i];
-        let (starts, initial_cluster, initial_state, stopped) = {
-            let mut state = lock(&slot.state);
-            state.starts += 1;
-            state.running = state.installed;
-            state.phase = Phase::Starting;
-            state.crash_model = None;
-            let (stop, stopped) = oneshot::channel();
-            state.stop = Some(stop);
-            (state.starts, state.initial_cluster.clone(), state.initial_state, stopped)
-        };
-        lock(&slot.machine).crash_at = None;
-        self.trace.note("start", [u64::from(slot.host.0), starts, 0]);
-        self.network.power_on(slot.host);
-        let port = self.network.boot(slot.host);
-        let disk = slot.disk.boot();
-        let rng = Rng::new(self.plan.seed, &format!("process {} {starts}", slot.name));
-        let runtime = SimRuntime::new(port, disk.clone(), slot.machine.clone(), rng);
-        let args = self.command_line(slot, &initial_cluster, initial_state);
-        let parsed = config::parse(&args, &BTreeMap::new());
-        let mut config = parsed.unwrap_or_else(|exit| panic!("the plan's flags: {exit:?}")).config;
-        config.log_segment_bytes = Some(self.plan.tuning.segment);
-        self.handle.restart(slot.node);
-        let node: NodeHandle = self.handle.get_node(slot.node).expect("it was made at the start");
-        let state = slot.state.clone();
-        let chance = Rng::new(self.plan.seed, &format!("member {} {starts}", slot.name));
-        let in_process = self.in_process;
-        drop(node.spawn(async move {
-            let thread = runtime.thread(Executor::Serve);
-            let serving = serve(config, Runtime::new(runtime), stopped, &state, in_process, chance);
-            let serving = cpu::run_on(thread, Box::pin(serving));
-            let end = crate::runtime::work::counted(serving).await;
-            let mut state = lock(&state);
-            // A scheduled crash has already set the phase. A dead process reports nothing.
-            if disk.alive() {
-                state.phase = Phase::Ended(end);
-            }
-        }));
-    }
-
-    /// Ends the process in a slot, whatever its state. The caller holds the slot's lock.
-    async fn end(&self, i: usize, model: Option<Persistence>) {
-        let slot = &self.slots[i];
-        self.trace.note("end", [u64::from(slot.host.0), u64::from(model.is_some()), 0]);
-        slot.disk.freeze();
-        match model {
-            Some(_) => self.network.power_off(slot.host),
-            None => self.network.kill(slot.host),
-        }
-        self.resume(i);
-        self.handle.kill(slot.node);
-        // The futures of a killed node are dropped when they would next have run.
-        sleep(Duration::from_millis(1)).await;
-        let closed = within(CLOSE_LIMIT, async {
-            while open_stores(slot.disk.root()) > 0 {
-                sleep(Duration::from_millis(5)).await;
-            }
-        });
-        assert!(closed.await.is_some(), "{}: the dead process keeps its store open", slot.name);
-        if let Some(model) = model {
-            let mut rng = Rng::new(self.plan.seed ^ lock(&slot.state).starts, &slot.name);
-            slot.disk.power_loss(model, &mut rng);
-        }
-        let mut state = lock(&slot.state);
-        state.phase = Phase::Down;
-        state.stop = None;
-        state.crash_model = None;
-    }
-
-    /// Returns the command line of a member, as a person would write it.
-    fn command_line(&self, slot: &Slot, initial_cluster: &str, state: &str) -> Vec<String> {
-        let (name, tuning) = (&slot.name, &self.plan.tuning);
-        let client = format!("{}://{name}:{CLIENT_PORT}", scheme(&self.plan));
-        let peer = self.peer_url(name);
-        let data_dir = slot.disk.root().join("data").display().to_string();
-        let join = lock(&slot.state).join;
-        let flags = [
-            ("join", join.to_string()),
-            ("name", name.clone()),
-            ("data-dir", data_dir),
-            ("listen-client-urls", client.replace(name, "0.0.0.0")),
-            ("advertise-client-urls", client),
-            ("listen-metrics-urls", format!("http://0.0.0.0:{PROBE_PORT}")),
-            ("listen-peer-urls", peer.replace(name, "0.0.0.0")),
-            ("initial-advertise-peer-urls", peer),
-            ("initial-cluster", initial_cluster.to_owned()),
-            ("initial-cluster-state", state.to_owned()),
-            ("initial-cluster-token", token(&self.plan)),
-            ("heartbeat-interval", tuning.heartbeat.to_string()),
-            ("election-timeout", tuning.election.to_string()),
-            ("snapshot-count", tuning.snapshot_count.to_string()),
-            ("snapshot-catchup-entries", tuning.catchup.to_string()),
-            ("backend-batch-interval", format!("{}ms", tuning.batch_interval)),
-            ("compaction-batch-limit", tuning.compaction_rows.to_string()),
-            ("compaction-sleep-interval", format!("{}ms", tuning.compaction_pause)),
-            ("watch-progress-notify-interval", format!("{}ms", tuning.progress_interval)),
-            ("quota-backend-bytes", tuning.quota.to_string()),
-            ("pre-vote", tuning.pre_vote.to_string()),
-            ("read-replica", self.has_read_replicas().to_string()),
-            ("strict-reconfig-check", "true".to_owned()),
-            ("format-level-max", lock(&slot.state).running.to_string()),
-        ];
-        let mut args = vec!["mainstay".to_owned()];
-        args.extend(flags.map(|(flag, value)| format!("--{flag}={value}")));
-        args.push(format!("--auto-repair={}", lock(&slot.state).auto_repair));
-        if let Some((mode, retention)) = &tuning.auto_compaction {
-            args.push(format!("--auto-compaction-mode={mode}"));
-            args.push(format!("--auto-compaction-retention={retention}"));
-        }
-        if self.plan.rare.users {
-            // Hashing a password costs real time, and the lowest cost is enough here.
-            args.push("--bcrypt-cost=4".to_owned());
-            args.push(format!("--auth-token-ttl={}", self.plan.rare.token_ttl));
-        }
-        if let Some(limits) = &self.plan.limits {
-            args.push(format!("--memory-budget-bytes={}", limits.budget));
-            args.push(format!("--max-request-bytes={}", limits.request_max));
-            args.push("--bcrypt-cost=4".to_owned());
-            // Tokens outlast the run.
-            args.push("--auth-token-ttl=86400".to_owned());
-        } else if self.plan.seed % COMPARING == COMPARING_SEED {
-            let gate = "--feature-gates=CompactHashCheck=true";
-            let flags = ["--corrupt-check-time=2s", "--compact-hash-check-time=3s", gate];
-            args.extend(flags.map(str::to_owned));
-            args.push("--scrub-interval=4s".to_owned());
-        }
-        if let Some(files) = &self.tls {
-            for side in ["", "peer-"] {
-                args.push(format!("--{side}cert-file={}", files.certificate.display()));
-                args.push(format!("--{side}key-file={}", files.key.display()));
-                args.push(format!("--{side}trusted-ca-file={}", files.authority.display()));
-                args.push(format!("--{side}client-cert-auth"));
-            }
-        }
-        args
-    }
-
     /// Ends everything.
     pub async fn finish(&self) {
         for i in 0..self.slots.len() {
@@ -697,57 +531,6 @@ impl World {
             slot.disk.forget();
         }
         self.clients_disk.forget();
-    }
-}
-
-/// Runs the production server as a process of its own, until it ends.
-async fn serve(
-    config: config::Config,
-    runtime: Runtime,
-    stopped: oneshot::Receiver<()>,
-    state: &Mutex<State>,
-    in_process: InProcess,
-    chance: Rng,
-) -> End {
-    let starting = mainstay_server::start(config, runtime);
-    let mut stopped = std::pin::pin!(async {
-        // If the world drops the sender, the process must not stop for that reason.
-        if stopped.await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    });
-    let mut server = tokio::select! {
-        biased;
-        () = &mut stopped => return End::Stopped,
-        started = starting => match started {
-            Ok(server) => server,
-            Err(StartError::Stopped(StopReason::Repair(why))) => return End::Repair(why),
-            Err(error) => return End::Rejected(error.to_string()),
-        },
-    };
-    {
-        let mut state = lock(state);
-        if state.phase == Phase::Starting {
-            state.phase = Phase::Serving;
-        }
-    }
-    let inside = in_process(server.local().clone(), chance);
-    tokio::select! {
-        biased;
-        () = &mut stopped => {
-            server.stop().await;
-            End::Stopped
-        }
-        () = inside => unreachable!("it goes on for as long as the member"),
-        reason = server.stopped() => match reason {
-            StopReason::Removed => {
-                server.stop().await;
-                End::Removed
-            }
-            StopReason::Failed(error) => End::Failed(error),
-            StopReason::Repair(why) => End::Repair(why),
-            StopReason::Stopped => End::Stopped,
-        },
     }
 }
 

@@ -9,7 +9,7 @@ fn options(revision: i64) -> Options {
 }
 
 fn assert_clean(verdict: &Verdict, plan: &Plan) {
-    assert!(verdict.is_ok() && verdict.undecided.is_empty(), "{plan:?}\n{verdict}");
+    assert!(verdict.is_ok(), "{plan:?}\n{verdict}");
 }
 
 #[test]
@@ -33,7 +33,8 @@ fn right_histories_with_many_unknown_outcomes_pass() {
         let verdict = check(&run.records, &options);
         unclaimed += verdict.stats.unclaimed;
         undecided += usize::from(!verdict.undecided.is_empty());
-        assert!(verdict.is_ok(), "{plan:?}\n{verdict}");
+        assert_eq!(verdict.is_ok(), verdict.undecided.is_empty());
+        assert!(verdict.violations.is_empty(), "{plan:?}\n{verdict}");
     }
     assert!(unclaimed > 1_200, "the histories had gaps to explain: {unclaimed}");
     // Half of all operations have an unknown outcome here, so a small budget is not enough for some

@@ -53,9 +53,12 @@ impl HostDisk {
     pub fn corrupt_log(&self, noise: u64) {
         let Some(path) = self.a_segment(noise) else { return };
         let bytes = std::fs::read(&path).expect("a segment is read");
-        let said: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+        // Most of a segment is preallocated zeros, which are faster to skip by the page.
+        let last_page = bytes.chunks(4096).rposition(|page| page != [0; 4096]).unwrap_or(0);
+        let end = bytes.len().min((last_page + 1) * 4096);
+        let nonzero: Vec<usize> = (0..end).filter(|at| bytes[*at] != 0).collect();
         if let Some(at) =
-            said.get(usize::try_from(noise / 7 % said.len().max(1) as u64).expect("an index"))
+            nonzero.get(usize::try_from(noise / 7 % nonzero.len().max(1) as u64).expect("an index"))
         {
             let bit = u8::try_from(noise % 8).expect("below eight");
             self.flip(&path, *at as u64, bit).expect("a segment is written");

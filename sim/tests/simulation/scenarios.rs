@@ -1,8 +1,4 @@
 //! The situations written by hand, each a test of its own.
-//!
-//! NB: Tests that run members belong in this folder. As unit tests, they make the compiler
-//! translate the simulator twice.
-#![cfg(madsim)]
 
 use sim::crash_matrix::{self, Effort};
 use sim::run::Options;

@@ -3,7 +3,6 @@
 //! Each seed must hold. Together, the seeds must also reach LMDB and its syncs, speak only HTTP/2,
 //! do enough work, elect leaders, watch, and meet every fault. The seeds are the same in each run,
 //! so the result is deterministic.
-#![cfg(madsim)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -108,11 +107,7 @@ fn the_fixed_seeds_hold() {
         );
     }
     let hours: f64 = reports.iter().map(|report| report.simulated.as_secs_f64() / 3600.0).sum();
-    let undecided = share(|report| report.undecided > 0);
-    println!(
-        "{} seeds held, {hours:.1} simulated hours, {undecided} with open questions",
-        reports.len()
-    );
+    println!("the seeds 0..{FIXED} held, in {hours:.1} simulated hours");
 }
 
 #[test]

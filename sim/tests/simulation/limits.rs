@@ -1,5 +1,4 @@
 //! Runs a few fixed seeds with limits. `sim swarm --limits` runs more.
-#![cfg(madsim)]
 
 use sim::plan::{Abuse, FleetLoad, Plan};
 use sim::run::{self, Options, Report};
@@ -14,9 +13,12 @@ fn run(seed: u64) -> Report {
 
 #[test]
 fn the_fixed_seeds_with_limits_hold_and_replay() {
-    // The first run of a program fills static variables, which must not change its course.
     let reports = FIXED.map(run);
-    assert_eq!(reports[0].hash, run(FIXED[0]).hash);
+    // The first run of a process fills static variables, which must not change its course.
+    let mut replay = std::process::Command::new(env!("CARGO_BIN_EXE_sim"));
+    let replay = replay.args(["run", "--limits", "--seed", &FIXED[1].to_string()]).output();
+    let replay = String::from_utf8(replay.expect("it starts").stdout).expect("text");
+    assert!(replay.contains(&format!("hash {:016x}", reports[1].hash.0)), "{replay}");
     for Report { seed, heap_peak, .. } in reports {
         assert!(heap_peak > Some(1 << 20), "seed {seed}: the heaps are not counted");
     }
