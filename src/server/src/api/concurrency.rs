@@ -123,7 +123,7 @@ pub(super) fn put(key: &Bytes, value: Bytes, lease: LeaseId) -> Put {
 }
 
 /// The first key of a read.
-fn first_key(outcome: &OpOutcome) -> Option<&KeyValue> {
+pub(super) fn first_key(outcome: &OpOutcome) -> Option<&KeyValue> {
     match outcome {
         OpOutcome::Range(range) => range.kvs.first(),
         _ => None,
@@ -270,7 +270,7 @@ impl Api {
             Err(status) => return drop(tell.send(Err(status))),
         };
         // The caller's token may expire while it waits.
-        let caller = self.handle.lasting(&caller, &queue.range()).unwrap_or(caller);
+        let caller = self.handle.pin_user(&caller, &queue.range()).unwrap_or(caller);
         let mut waited = false;
         let owned = tokio::select! {
             biased;

@@ -16,12 +16,12 @@ use tonic::Status;
 
 use super::status::rejected;
 
-type Checked<T> = Result<T, Box<Status>>;
+type Checked<T> = Result<T, Status>;
 
 const CHECKED: &str = "the request was checked before";
 
 fn reject<T>(rejection: &Rejection) -> Checked<T> {
-    Err(Box::new(rejected(rejection)))
+    Err(rejected(rejection))
 }
 
 /// Converts a range request.

@@ -10,19 +10,20 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 
+use mainstay_net::grpc::no_memory;
 use mainstay_proto::v3electionpb as pb;
 use mainstay_proto::v3electionpb::election_server::Election;
 use mainstay_runtime::Executor;
-use mainstay_store::command::{Event, KeyRange, KeyValue, Rejection, TxnOp};
+use mainstay_store::command::{Event, KeyRange, KeyValue, Rejection, Txn, TxnOp};
 use mainstay_types::Revision;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::concurrency::{Changes, Queue, delete, if_created_at, put, relayed};
+use super::concurrency::{Changes, Queue, delete, first_key, if_created_at, put, relayed};
 use super::{Api, ServedBy, convert, fail, status, wants_leader};
 use crate::common::ServeError;
-use crate::frontend::Caller;
+use crate::frontend::{CHUNK_BYTES, Caller};
 
 const NOT_LEADER: &str = "election: not leader";
 
@@ -137,9 +138,14 @@ impl Api {
         caller: &Caller,
         queue: &Queue,
     ) -> Result<(Revision, Option<KeyValue>), Status> {
-        self.handle.read_barrier(caller).await.map_err(fail)?;
-        let read = self.handle.page(caller, &queue.first()).await.map_err(fail)?;
-        Ok((read.revision, read.kvs.into_iter().next()))
+        let success = vec![TxnOp::Range(queue.first())];
+        let read = Txn { compares: Vec::new(), success, failure: Vec::new() };
+        let (read, mut charge) = self.handle.txn(caller, read, true).await.map_err(fail)?;
+        charge.cover(if read.has_later() { CHUNK_BYTES } else { 0 }).await.map_err(no_memory)?;
+        let read = self.settled(caller, read).await?;
+        let leader = first_key(&read.responses[0]).cloned();
+        charge.set(KeyValue::weight(leader.as_slice()));
+        Ok((read.revision, leader.map(|kv| KeyValue { value: charge.attach(kv.value), ..kv })))
     }
 
     /// Sends each leader and each of its proposals, until there is an error.
@@ -151,7 +157,7 @@ impl Api {
     ) -> Result<Infallible, Status> {
         // This member must know the current users before it recognises the caller.
         self.handle.read_barrier(caller).await.map_err(fail)?;
-        let caller = &self.handle.lasting(caller, &queue.range()).map_err(fail)?;
+        let caller = &self.handle.pin_user(caller, &queue.range()).map_err(fail)?;
         loop {
             let (mut revision, mut leader) = self.leader_of(caller, queue).await?;
             if leader.is_none() {

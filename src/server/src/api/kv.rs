@@ -54,7 +54,7 @@ impl Kv for Api {
         let kind = if serializable { ServedBy::Anyone } else { ServedBy::Voter };
         let began = self.handle.runtime().now();
         let caller = self.admit(&request, kind).await?;
-        let range = convert::range(request.into_inner()).map_err(|status| *status)?;
+        let range = convert::range(request.into_inner())?;
         let response = match self.handle.range(&caller, &range, !serializable).await {
             Ok((Read::Done(outcome), charge)) => {
                 let header = self.header(outcome.revision);
@@ -94,7 +94,7 @@ impl Kv for Api {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         let serializable = request.serializable;
-        let range = convert::range(request).map_err(|status| *status)?;
+        let range = convert::range(request)?;
         // As in etcd, the order `None` is valid with every target.
         let (order, target) = range.sort;
         let allowed =
@@ -132,7 +132,7 @@ impl Kv for Api {
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        let put = convert::put(request.into_inner()).map_err(|status| *status)?;
+        let put = convert::put(request.into_inner())?;
         match self.handle.propose(&caller, Op::Put(put)).await.map_err(fail)? {
             Outcome::Put { revision, prev } => Ok(Response::new(pb::PutResponse {
                 header: self.header(revision),
@@ -150,7 +150,7 @@ impl Kv for Api {
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        let delete = convert::delete_range(request.into_inner()).map_err(|status| *status)?;
+        let delete = convert::delete_range(request.into_inner())?;
         match self.handle.propose(&caller, Op::DeleteRange(delete)).await.map_err(fail)? {
             Outcome::DeleteRange { revision, deleted, prevs } => {
                 self.delete_response(&caller, self.header(revision), deleted, prevs).await

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use mainstay_net::grpc::no_memory;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_server::Maintenance;
 use mainstay_store::cluster::Alarm;
@@ -138,7 +139,7 @@ impl Maintenance for Api {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let caller = self.admit(&request, ServedBy::Anyone).await?;
         let guard = self.handle.stream_guard(&caller).map_err(fail)?;
-        self.handle.reserve(&caller, 2 * crate::frontend::CHUNK_BYTES).await.map_err(fail)?.keep();
+        caller.claim.reserve(2 * crate::frontend::CHUNK_BYTES).await.map_err(no_memory)?.keep();
         let backup = self.handle.backup(&caller).await.map_err(fail)?;
         Ok(Response::new(Box::pin(super::backup::stream(&self.handle, backup, guard))))
     }

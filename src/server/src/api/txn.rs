@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use mainstay_net::grpc::no_memory;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::KvServer;
 use mainstay_proto::{TXN_DEPTH_MAX, Undecoded, decode};
@@ -136,12 +137,12 @@ impl Api {
             handle.chunk(&caller, count).await.map_err(fail)?
         };
         let charge =
-            handle.reserve(&caller, count.saturating_mul(OPERATION_BYTES)).await.map_err(fail)?;
+            caller.claim.reserve(count.saturating_mul(OPERATION_BYTES)).await.map_err(no_memory)?;
         let ops_max = handle.limits().txn_ops_max;
         let convert = move || {
             let request = decode::<pb::TxnRequest>(message)?;
             let is_linearizable = !super::kv::is_serializable(&request);
-            let txn = super::convert::txn(request, ops_max).map_err(|status| *status)?;
+            let txn = super::convert::txn(request, ops_max)?;
             Ok::<_, Status>((txn, is_linearizable, charge))
         };
         let (txn, is_linearizable, charge) = if counted.is_some() {

@@ -43,10 +43,10 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
 use super::Settings;
-use super::compaction_turn::Backlog;
 use super::event::{CopyReply, Event};
 use super::snapshots::Opened;
 use super::store_writer::StoreWriter;
+use super::transfer_pause::Backlog;
 use crate::common::apply_metrics;
 
 /// A task that needs the machine.

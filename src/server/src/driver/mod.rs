@@ -42,12 +42,11 @@
 //! - [`stalls`] lets a leader give way if it applies nothing.
 //! - [`snapshots`] transfers snapshots between members. [`defragment`] replaces the store with a
 //!   compact copy.
-//! - [`compaction_turn`] keeps those transfers from filling the store.
+//! - [`transfer_pause`] keeps those transfers from filling the store.
 //! - [`imported`] brings members that were taken over from etcd to one state.
 
 mod applying;
 mod checkpoints;
-mod compaction_turn;
 mod consensus;
 mod defragment;
 mod dispatch;
@@ -75,6 +74,7 @@ mod stalls;
 mod store_writer;
 mod sync_pacer;
 mod transfer;
+mod transfer_pause;
 mod wal_writer;
 
 use std::collections::VecDeque;

@@ -21,7 +21,7 @@
 //! - An arriving snapshot does not take the disk space that the log needs.
 //! - Each peer gets one transfer at a time. It ends when it stalls, or when this member does not
 //!   lead any more.
-//! - Each peer gets one copy at a time. No transfer or copy runs during a [`CompactionTurn`].
+//! - Each peer gets one copy at a time. No transfer or copy runs during a [`TransferPause`].
 //!
 //! [`consensus`](super::consensus) keeps the entries after a sent snapshot, and lets the log start
 //! again after an installed one.
@@ -44,9 +44,9 @@ use tracing::{info, warn};
 use super::Settings;
 use super::applying::{Applier, Task};
 use super::checkpoints::{Checkpoints, Label};
-use super::compaction_turn::CompactionTurn;
 use super::consensus::Consensus;
 use super::event::{CopyReply, Event, StateCopy};
+use super::transfer_pause::TransferPause;
 use crate::common::Repairs;
 use crate::common::store_cleanup::remove_when_closed;
 use crate::transport::snapshot;
@@ -90,8 +90,8 @@ pub(super) struct Snapshots {
     sending: BTreeMap<NodeId, Option<oneshot::Sender<()>>>,
     /// The same for the copies that peers have asked for, each with its last index.
     copies: BTreeMap<NodeId, (Index, oneshot::Sender<()>)>,
-    turn: CompactionTurn,
-    /// The transfers and copies that wait for the end of the turn.
+    pause: TransferPause,
+    /// The transfers and copies that wait for the end of the pause.
     deferred: Vec<Task>,
     problems: Arc<LogLimit>,
     staged: Option<Staged>,
@@ -113,7 +113,7 @@ impl Snapshots {
             metrics,
             sending: BTreeMap::new(),
             copies: BTreeMap::new(),
-            turn: CompactionTurn::default(),
+            pause: TransferPause::default(),
             deferred: Vec::new(),
             problems: Arc::new(LogLimit::new(runtime, WARN_INTERVAL)),
             staged: None,
@@ -195,12 +195,12 @@ impl Snapshots {
         }
     }
 
-    /// Tells whether the deletion of compacted rows has its turn. If so, all transfers end.
+    /// Tells whether transfers must pause while compacted rows are deleted. If so, it ends them.
     pub(super) fn yields(&mut self, applier: &Applier, settings: &Settings) -> bool {
         self.copies.retain(|_, (_, cancel)| !cancel.is_closed());
         let is_sending = !self.copies.is_empty() || self.sending.values().any(Option::is_some);
-        let yields = (is_sending || self.turn.is_pending())
-            && self.turn.update(applier.backlog(settings), is_sending, self.runtime.now());
+        let yields = (is_sending || self.pause.is_pending())
+            && self.pause.update(applier.backlog(settings), is_sending, self.runtime.now());
         if yields && is_sending {
             warn!("cancelled the snapshots for peers, because compacted rows must be deleted");
             self.copies.clear();
@@ -209,13 +209,13 @@ impl Snapshots {
         yields
     }
 
-    /// Lets a transfer or a copy wait for the end of the turn.
+    /// Lets a transfer or a copy wait for the end of the pause.
     pub(super) fn defer(&mut self, task: Task) {
         self.deferred.retain(|task| !matches!(task, Task::Copy(_, reply) if reply.is_closed()));
         self.deferred.push(task);
     }
 
-    /// Begins or ends a turn, if that is due.
+    /// Begins or ends a pause, if that is due.
     pub(super) fn tick(&mut self, applier: &mut Applier, settings: &Settings) {
         if !self.yields(applier, settings) {
             self.deferred.drain(..).for_each(|task| applier.add(task));

@@ -17,8 +17,8 @@ use mainstay_store::command::Rejection;
 use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision, Term};
 use tokio::sync::oneshot;
 
+use super::context::MemberContext;
 use super::driver_link::DriverLink;
-use super::facts::MemberContext;
 use crate::common::error::ServeError;
 use crate::driver::{CHANGE_TIMEOUT, Event};
 
@@ -98,7 +98,7 @@ pub(crate) trait PeerCalls: Send + Sync {
 /// The link from one serving thread to the leader and the other members.
 pub(crate) struct ClusterLink {
     driver: DriverLink,
-    facts: Arc<MemberContext>,
+    context: Arc<MemberContext>,
     peers: Arc<dyn PeerCalls>,
     runtime: Runtime,
     /// The renewals for the next call to each leader.
@@ -108,11 +108,11 @@ pub(crate) struct ClusterLink {
 impl ClusterLink {
     pub(super) fn new(
         runtime: Runtime,
-        facts: Arc<MemberContext>,
+        context: Arc<MemberContext>,
         driver: DriverLink,
         peers: Arc<dyn PeerCalls>,
     ) -> Self {
-        Self { driver, facts, peers, runtime, renewals: Arc::default() }
+        Self { driver, context, peers, runtime, renewals: Arc::default() }
     }
 
     /// Returns the peers that this member is connected to, and the start of each connection.
@@ -147,13 +147,13 @@ impl ClusterLink {
         let batch = waiting.entry(leader).or_default();
         batch.push((id, reply));
         if batch.len() == 1 {
-            let (waiting, facts, peers) =
-                (self.renewals.clone(), self.facts.clone(), self.peers.clone());
+            let (waiting, context, peers) =
+                (self.renewals.clone(), self.context.clone(), self.peers.clone());
             drop(self.runtime.spawn(Executor::Serve, "forward renewals", async move {
                 let batch =
                     waiting.lock().expect("nobody panics with this lock held").remove(&leader);
                 // The driver publishes a term before its vote or acknowledgement in it can leave.
-                let via = (facts.id, facts.status.borrow().term);
+                let via = (context.id, context.status.borrow().term);
                 peers.renew_leases(leader, via, batch.unwrap_or_default());
             }));
         }
@@ -171,14 +171,14 @@ impl ClusterLink {
         let renew = || self.driver.renew(id, arrived, via);
         let mut renewed = renew().await;
         if renewed == Err(ServeError::NotPrimaryLessor)
-            && self.facts.status.borrow().leader == Some(self.facts.id)
+            && self.context.status.borrow().leader == Some(self.context.id)
         {
             // The clock of a new leader starts when it has applied the entries of its predecessors.
             self.driver.read_barrier().await?;
             renewed = renew().await;
         }
         if renewed.as_ref().is_ok_and(|ttl| *ttl > 0) {
-            self.facts.metrics.leases_renewed.inc();
+            self.context.metrics.leases_renewed.inc();
         }
         renewed
     }
@@ -212,14 +212,14 @@ impl ClusterLink {
     where
         F: Future<Output = Result<T, ServeError>>,
     {
-        let deadline = self.runtime.now() + self.facts.limits.request_timeout;
+        let deadline = self.runtime.now() + self.context.limits.request_timeout;
         loop {
-            let leader = self.facts.status.borrow().leader;
+            let leader = self.context.status.borrow().leader;
             let outcome = match leader {
                 _ if mainstay_runtime::buggify!("handle_knows_no_leader") => {
                     Err(ServeError::NoLeader)
                 }
-                Some(leader) if leader == self.facts.id => here().await,
+                Some(leader) if leader == self.context.id => here().await,
                 Some(leader) => tokio::select! {
                     biased;
                     outcome = there(leader) => outcome,
@@ -229,10 +229,10 @@ impl ClusterLink {
                 None => Err(ServeError::NoLeader),
             };
             match outcome {
-                Err(_) if self.facts.reader.is_fenced() => {
+                Err(_) if self.context.reader.is_fenced() => {
                     return Err(ServeError::Rejected(
                         Rejection::Fenced,
-                        self.facts.reader.revision(),
+                        self.context.reader.revision(),
                     ));
                 }
                 Err(
@@ -247,7 +247,7 @@ impl ClusterLink {
 
     /// Completes when this member knows that `leader` has lost its leadership.
     async fn no_longer_leads(&self, leader: NodeId) {
-        let mut status = self.facts.status.clone();
+        let mut status = self.context.status.clone();
         while status.borrow_and_update().leader == Some(leader) {
             if status.changed().await.is_err() {
                 // This member stops, and its callers get an error.
@@ -279,7 +279,7 @@ impl ClusterLink {
             .filter(|(_, since)| now - **since >= Duration::from_secs(5))
             .map(|(id, _)| *id)
             .collect();
-        Reachable { own: self.facts.id, settled, connected: connected.into_keys().collect() }
+        Reachable { own: self.context.id, settled, connected: connected.into_keys().collect() }
     }
 
     /// Proposes a membership change. Returns all members afterwards.
@@ -298,8 +298,8 @@ impl ClusterLink {
     ) -> Result<Vec<Member>, ServeError> {
         let deadline = self.runtime.now() + CHANGE_TIMEOUT;
         loop {
-            if self.facts.limits.strict_reconfig {
-                check(&self.facts.reader.members()).map_err(ServeError::UnsafeChange)?;
+            if self.context.limits.strict_reconfig {
+                check(&self.context.reader.members()).map_err(ServeError::UnsafeChange)?;
             }
             let (change, by) = (change.clone(), by.cloned());
             if let Some(members) =
@@ -324,7 +324,7 @@ impl ClusterLink {
     /// Promotes a learner at this member, which must lead.
     pub(crate) async fn promote_here(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
         let promoted = self.try_promote(id, by).await;
-        let metrics = &self.facts.metrics;
+        let metrics = &self.context.metrics;
         match &promoted {
             Ok(()) => metrics.promotions.inc(),
             Err(ServeError::NotLeader) => {}
@@ -342,10 +342,10 @@ impl ClusterLink {
             // whole log, and the change is rejected because the leader is a voter.
             let member = members.members().find(|member| member.id == id);
             let absent = member.map(|member| if member.learner { Index(0) } else { commit });
-            let strict = self.facts.limits.strict_reconfig;
+            let strict = self.context.limits.strict_reconfig;
             cluster::may_promote(members, matched.or(absent), commit, strict)
         };
-        check(&self.facts.reader.members()).map_err(ServeError::UnsafeChange)?;
+        check(&self.context.reader.members()).map_err(ServeError::UnsafeChange)?;
         self.change_members(&Change::Promote(id), Some(by), check).await.map(drop)
     }
 }

@@ -9,7 +9,7 @@
 //! pauses keeps it. When nobody reads, the deletion has [`TURN_MAX`]. If that is not enough, for
 //! example because the disk is full, backups go on.
 //!
-//! Left out: snapshots for other members. `driver/compaction_turn.rs` has their limits.
+//! Left out: snapshots for other members. `driver/transfer_pause.rs` has their limits.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

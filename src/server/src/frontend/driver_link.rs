@@ -13,7 +13,7 @@ use mainstay_store::wal::Wal;
 use mainstay_types::{Index, LeaseId, NodeId, Origin, Term};
 use tokio::sync::{mpsc, oneshot};
 
-use super::facts::MemberContext;
+use super::context::MemberContext;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::driver::event::StateCopy;
@@ -33,7 +33,7 @@ pub(crate) struct DriverLink {
     /// The renewals of this thread's clients, on their way to `events`.
     renewals: mpsc::UnboundedSender<Event>,
     ids: Arc<RequestIds>,
-    facts: Arc<MemberContext>,
+    context: Arc<MemberContext>,
     runtime: Runtime,
     /// The number of the thread, see [`Runtime::for_clients`].
     thread: usize,
@@ -42,7 +42,7 @@ pub(crate) struct DriverLink {
 impl DriverLink {
     pub(crate) fn new(
         runtime: &Runtime,
-        facts: Arc<MemberContext>,
+        context: Arc<MemberContext>,
         events: mpsc::UnboundedSender<Event>,
         requests: mpsc::UnboundedSender<Event>,
         ids: Arc<RequestIds>,
@@ -52,7 +52,7 @@ impl DriverLink {
             events,
             requests,
             ids,
-            facts,
+            context,
             runtime: runtime.clone(),
             thread: 0,
         }
@@ -92,7 +92,7 @@ impl DriverLink {
 
     /// Rejects a write that the store's quota or the disk has no space for.
     pub(super) async fn check_space(&self, op: &Op) -> Result<(), ServeError> {
-        super::quota::check_write(&self.facts, self, op).await
+        super::quota::check_write(&self.context, self, op).await
     }
 
     /// Makes a command with a new id. The machine checks the permissions of a client.
@@ -121,13 +121,13 @@ impl DriverLink {
         let kind = op.kind();
         // An operator must be able to list and clear alarms in an overloaded cluster.
         let is_alarm = matches!(op, Op::Alarm { .. });
-        if data.len() > self.facts.limits.request_bytes_max {
+        if data.len() > self.context.limits.request_bytes_max {
             return Err(ServeError::TooLarge);
         }
         let began = self.runtime.now();
         let of = if is_alarm { Origin::Internal } else { of };
         let queue = if of == Origin::Internal { &self.events } else { &self.requests };
-        let deadline = began + self.facts.limits.request_timeout;
+        let deadline = began + self.context.limits.request_timeout;
         let propose = |reply| {
             let proposed =
                 Proposed { id, data, charge, urgent, deadline, reply: self.reply(reply) };
@@ -137,7 +137,7 @@ impl DriverLink {
         let took = self.runtime.now() - began;
         // As in etcd, a request that has a result is successful, even if the result is a rejection.
         let has_result = matches!(outcome, Ok(_) | Err(ServeError::Rejected(..)));
-        self.facts.metrics.requests.observe(kind, has_result, took);
+        self.context.metrics.requests.observe(kind, has_result, took);
         outcome
     }
 
@@ -149,7 +149,7 @@ impl DriverLink {
     /// Like [`DriverLink::read_barrier`], for a read of a client. In a cluster of one, it usually
     /// need not ask the driver.
     pub(super) async fn read_barrier_for_client(&self) -> Result<(), ServeError> {
-        if self.facts.status.borrow().barrier_is_open {
+        if self.context.status.borrow().barrier_is_open {
             return Ok(());
         }
         call(&self.requests, |reply| Event::Read { reply: self.reply(reply) }).await
@@ -160,8 +160,8 @@ impl DriverLink {
     /// # Errors
     /// When the member stops, or when its state is known to be wrong.
     pub(crate) async fn copy_state(&self, to: NodeId) -> Result<StateCopy, ServeError> {
-        let is_damaged = self.facts.reader.store().storage().damage().is_some();
-        if is_damaged || self.facts.status.borrow().is_corrupt {
+        let is_damaged = self.context.reader.store().storage().damage().is_some();
+        if is_damaged || self.context.status.borrow().is_corrupt {
             return Err(ServeError::CorruptMember);
         }
         self.ask(|reply| Event::CopyState { to, reply }).await

@@ -24,8 +24,8 @@ use tracing::info;
 
 use super::client_resources::ClientResources;
 use super::cluster_link::{ClusterLink, PeerCalls};
+use super::context::{Limits, MemberContext};
 use super::driver_link::DriverLink;
-use super::facts::{Limits, MemberContext};
 use super::stream_waker::{StreamWaker, wake_round_robin};
 use crate::common::{DiskSpace, NodeStatus, Repairs, ServeError};
 use crate::driver::Event;
@@ -47,7 +47,7 @@ pub struct LocalMember(Arc<Parts>);
 
 struct Parts {
     driver: DriverLink,
-    facts: Arc<MemberContext>,
+    context: Arc<MemberContext>,
     cluster: ClusterLink,
     resources: Arc<ClientResources>,
     runtime: Runtime,
@@ -70,7 +70,7 @@ impl LocalMember {
     /// first one.
     pub(crate) fn for_threads(
         runtime: &Runtime,
-        facts: &Arc<MemberContext>,
+        context: &Arc<MemberContext>,
         driver: &DriverLink,
         peers: &Arc<dyn PeerCalls>,
         resources: &Arc<ClientResources>,
@@ -79,10 +79,10 @@ impl LocalMember {
             let (streams_due, due) = mpsc::unbounded_channel();
             drop(runtime.spawn(Executor::Serve, "watch streams", wake_round_robin(due)));
             let driver = driver.for_thread(thread, runtime.clone());
-            let (facts, resources) = (facts.clone(), resources.clone());
+            let (context, resources) = (context.clone(), resources.clone());
             let cluster =
-                ClusterLink::new(runtime.clone(), facts.clone(), driver.clone(), peers.clone());
-            Self(Arc::new(Parts { driver, facts, cluster, resources, runtime, streams_due }))
+                ClusterLink::new(runtime.clone(), context.clone(), driver.clone(), peers.clone());
+            Self(Arc::new(Parts { driver, context, cluster, resources, runtime, streams_due }))
         };
         runtime.for_clients().into_iter().enumerate().map(connect).collect()
     }
@@ -91,8 +91,8 @@ impl LocalMember {
         WeakMember(Arc::downgrade(&self.0))
     }
 
-    pub(crate) fn facts(&self) -> &MemberContext {
-        &self.0.facts
+    pub(crate) fn context(&self) -> &MemberContext {
+        &self.0.context
     }
 
     pub(crate) fn driver(&self) -> &DriverLink {
@@ -114,27 +114,27 @@ impl LocalMember {
 
     /// Returns this member's id.
     pub fn id(&self) -> NodeId {
-        self.facts().id
+        self.context().id
     }
 
     /// Returns the cluster's id.
     pub fn cluster_id(&self) -> ClusterId {
-        self.facts().cluster_id
+        self.context().cluster_id
     }
 
     /// Returns the machine's reading side.
     pub fn reader(&self) -> &Reader {
-        &self.facts().reader
+        &self.context().reader
     }
 
     /// Returns the limits.
     pub fn limits(&self) -> &Limits {
-        &self.facts().limits
+        &self.context().limits
     }
 
     /// Returns the counters of this member.
     pub fn metrics(&self) -> &Arc<Metrics> {
-        &self.facts().metrics
+        &self.context().metrics
     }
 
     /// Runs long work for a client's connection on a background thread.
@@ -148,16 +148,16 @@ impl LocalMember {
 
     /// Returns the memory budget.
     pub fn budget(&self) -> &Budget {
-        &self.facts().budget
+        &self.context().budget
     }
 
     /// Returns the state of the disk space.
     pub fn disk_space(&self) -> &Arc<DiskSpace> {
-        &self.facts().disk_space
+        &self.context().disk_space
     }
 
     pub(crate) fn repairs(&self) -> &Arc<Repairs> {
-        &self.facts().repairs
+        &self.context().repairs
     }
 
     /// Tells whether this member's data is known to be damaged or wrong.
@@ -172,13 +172,13 @@ impl LocalMember {
 
     /// Returns the last published status.
     pub fn status(&self) -> NodeStatus {
-        self.facts().status.borrow().clone()
+        self.context().status.borrow().clone()
     }
 
     /// Returns a receiver that is notified of another leader, another role, and the end of this
     /// member.
     pub fn watch_status(&self) -> latest::Receiver<NodeStatus> {
-        self.facts().status.clone()
+        self.context().status.clone()
     }
 
     /// Returns a member's version of Mainstay, if that member has told it.
@@ -223,7 +223,7 @@ impl LocalMember {
         let Some(target) = self.reader().store().compact_revision() else { return Ok(()) };
         let mut held = Duration::ZERO;
         while self.reader().store().finished_compaction() < Some(target) {
-            if self.facts().status.borrow().stopped.is_some() {
+            if self.context().status.borrow().stopped.is_some() {
                 return Err(ServeError::Stopped);
             }
             if self.reader().store().storage().damage().is_some() {

@@ -131,7 +131,7 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
         reader.auth_bytes(),
         authentication.token_bytes(Some(local.runtime().now())),
     ];
-    let limit = local.facts().budget.limit(Pool::Tables);
+    let limit = local.context().budget.limit(Pool::Tables);
     let fills = |level| used.iter().sum::<usize>() >= level && used[kind] >= limit / 8;
     if fills(limit) {
         claim.note_rejection("too many leases, users, roles or tokens");

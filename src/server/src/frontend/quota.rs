@@ -10,9 +10,9 @@ use crate::common::ServeError;
 
 /// Returns the size at which the store accepts no further data: its quota, or the end of its
 /// address space.
-pub(crate) fn quota(facts: &MemberContext) -> u64 {
-    let most = facts.reader.store().storage().bytes_max();
-    facts.limits.quota_bytes.map_or(most, |quota| quota.min(most))
+pub(crate) fn quota(context: &MemberContext) -> u64 {
+    let most = context.reader.store().storage().bytes_max();
+    context.limits.quota_bytes.map_or(most, |quota| quota.min(most))
 }
 
 /// The bytes that a put counts against the quota in addition to its key and value. The number is
@@ -53,12 +53,12 @@ fn txn_cost(txn: &Txn) -> u64 {
 /// Rejects a write that would exceed the store's quota, or that this member's disk has no space
 /// for. In both cases, it also raises the alarm, so that every member rejects writes.
 pub(super) async fn check_write(
-    facts: &MemberContext,
+    context: &MemberContext,
     driver: &DriverLink,
     op: &Op,
 ) -> Result<(), ServeError> {
-    let disk_space = &facts.disk_space;
-    let rejected = Err(ServeError::Rejected(Rejection::NoSpace, facts.reader.revision()));
+    let disk_space = &context.disk_space;
+    let rejected = Err(ServeError::Rejected(Rejection::NoSpace, context.reader.revision()));
     if disk_space.is_out() {
         return rejected;
     }
@@ -66,14 +66,14 @@ pub(super) async fn check_write(
     if bytes == 0 {
         return Ok(());
     }
-    let (quota, used) = (quota(facts), facts.reader.store().storage().quota_bytes());
+    let (quota, used) = (quota(context), context.reader.store().storage().quota_bytes());
     let over = used + bytes >= quota;
     if !over && !disk_space.rejects() {
         return Ok(());
     }
-    let own = facts.id.0;
+    let own = context.id.0;
     // NB: The alarm is raised once. Raising it with each rejected write would fill the log.
-    if facts.reader.alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
+    if context.reader.alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
         return rejected;
     }
     if over {

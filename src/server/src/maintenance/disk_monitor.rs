@@ -96,7 +96,7 @@ impl Watched {
     /// Warns if the data fits the quota only because it is compressed. Returns whether it has.
     fn warn_of_backups(&self) -> bool {
         let Some(local) = self.member.upgrade() else { return false };
-        let (store, quota) = (local.reader().store(), quota(local.facts()));
+        let (store, quota) = (local.reader().store(), quota(local.context()));
         let storage = store.storage();
         let bytes = storage.logical_bytes();
         let is_larger = bytes > quota && storage.used_bytes() < quota;
@@ -143,7 +143,7 @@ impl Watched {
             let used = local.reader().store().storage().quota_bytes();
             // After a restart, the entries that are not applied yet may contain an operator's
             // alarm.
-            if used < clear_below(quota(local.facts()))
+            if used < clear_below(quota(local.context()))
                 && local.read_barrier().await.is_ok()
                 && is_automatic()
                 && set(&local, AlarmAction::Deactivate, own.0).await

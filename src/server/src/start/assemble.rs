@@ -171,7 +171,7 @@ pub(super) fn assemble(
         status,
     )?;
     let status = published.clone();
-    let facts = Arc::new(MemberContext {
+    let context = Arc::new(MemberContext {
         id,
         cluster_id,
         reader,
@@ -182,10 +182,10 @@ pub(super) fn assemble(
         budget,
         metrics,
     });
-    let link = DriverLink::new(runtime, facts.clone(), events.clone(), requests, driver.ids());
+    let link = DriverLink::new(runtime, context.clone(), events.clone(), requests, driver.ids());
     let peers: Arc<dyn PeerCalls> = Arc::new(Forward::new(transport.clone()));
     let resources = Arc::new(ClientResources::new(runtime, hub, authentication));
-    let local = LocalMember::for_threads(runtime, &facts, &link, &peers, &resources);
+    let local = LocalMember::for_threads(runtime, &context, &link, &peers, &resources);
     let member = Assembled { local, events, status: published, transport, inbox, lock, stores };
     Ok((member, driver))
 }

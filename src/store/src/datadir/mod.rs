@@ -65,6 +65,8 @@
 //! If another process uses the directory, the lock makes the start fail. etcd waits for ever in
 //! this case, without a message.
 
+mod creation;
+mod error;
 pub mod force_new_cluster;
 pub mod import;
 pub mod log_folder;
@@ -76,139 +78,25 @@ pub mod repair;
 pub mod salvage;
 pub mod takeover;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use mainstay_raft::{self as raft, HardState, Restored};
+use mainstay_raft::{self as raft, Restored};
 use mainstay_runtime::files::read_error;
 use mainstay_runtime::{Disk, Lock, OpenMode};
-use mainstay_types::{ClusterId, FormatLevel, Index, LogPosition, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, LogPosition, NodeId};
 use tracing::{info, warn};
 
+pub(crate) use self::creation::sync_above;
+pub use self::creation::{
+    OLD_MEMBER, check_fresh, create, is_restorable, is_unused, remove_unrestored, restore,
+};
+pub use self::error::BootError;
 use crate::cluster::{Member, Membership, level};
-use crate::codec::{messages, records};
-use crate::machine::{Machine, MachineError, MachineOptions, UnknownEntry};
+use crate::codec::records;
+use crate::machine::{Machine, MachineOptions};
 use crate::storage::{Storage, StorageError, StorageOptions, generations};
-use crate::wal::{self, Wal, WalBatch, WalError, WalOptions};
-
-/// Why a member cannot start from its disk.
-#[derive(Debug, thiserror::Error)]
-pub enum BootError {
-    /// Another process uses the data directory.
-    #[error("the data directory {} is in use by another process", .0.display())]
-    Locked(PathBuf),
-    /// The file system returned an error.
-    #[error("{path}: {error}")]
-    Io {
-        /// The path of the file or directory.
-        path: PathBuf,
-        /// The error.
-        error: std::io::Error,
-    },
-    /// The log is damaged or cannot be read.
-    #[error(transparent)]
-    Log(#[from] WalError),
-    /// The store is damaged or cannot be read.
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    /// The machine's tables are damaged.
-    #[error(transparent)]
-    Machine(#[from] MachineError),
-    /// The directory belongs to another member.
-    #[error(
-        "the data directory {} belongs to member {id:x} (\"{name}\" at {}), and the flags are \
-         those of member {other:x} of the same cluster, at {}: every member has a data directory \
-         of its own",
-        path.display(), own_urls.join(","), given_urls.join(",")
-    )]
-    OtherMember {
-        /// The directory.
-        path: PathBuf,
-        /// The id of the member that owns it.
-        id: u64,
-        /// That member's name.
-        name: String,
-        /// The peer URLs of that member.
-        own_urls: Vec<String>,
-        /// The member that has the peer URLs in the flags.
-        other: u64,
-        /// The peer URLs in the flags.
-        given_urls: Vec<String>,
-    },
-    /// The log and the store do not belong together.
-    #[error(transparent)]
-    Restore(#[from] raft::RestoreError),
-    /// An entry of the log has an unknown format.
-    #[error("log entry {0}: {1}")]
-    Entry(Index, messages::CodecError),
-    /// The log has an entry of a newer release.
-    #[error(transparent)]
-    UnknownEntry(#[from] UnknownEntry),
-    /// The log has lost entries that were durable in it.
-    #[error(
-        "the log ends at {log}, and the store has applied {store}: the log has lost its end, with \
-         promises in it. A copy of a directory that was in use can look like this"
-    )]
-    LostTail {
-        /// The last position that the store has applied.
-        store: LogPosition,
-        /// The last position in the log.
-        log: LogPosition,
-    },
-    /// The directory belonged to a member, and the log of that member is missing.
-    #[error(
-        "the data directory {} has had a member, whose log should be in {} and is not: is \
-         --wal-dir the \
-         one it was started with? If it is, the log is lost",
-        data_dir.display(), log.display()
-    )]
-    LogGone {
-        /// The data directory.
-        data_dir: PathBuf,
-        /// The directory that should contain the log.
-        log: PathBuf,
-    },
-    /// A restore was interrupted, or is running.
-    #[error(
-        "the data directory {} holds a part of a backup, because a restore has not finished: run \
-         `mainstayutl snapshot restore` again", .0.display()
-    )]
-    Unrestored(PathBuf),
-    /// The member has no keys to start a cluster with.
-    #[error(
-        "this member has not received the keys since its import from etcd. Use a member that left \
-         etcd later"
-    )]
-    Placeholder,
-    /// etcd may have run on the directory after its data was taken over.
-    #[error(
-        "{}: the files of etcd have changed since this member was taken over from it. If etcd has \
-         run here \
-         meanwhile, it has voted as this member", .0.display()
-    )]
-    Revived(PathBuf),
-    /// etcd has created a cluster of its own in the directory of a member.
-    #[error(
-        "etcd has run in the data directory of this member and has written its own data. To \
-         continue without \
-         that data, stop etcd and run `mv {path} {path}.etcd`", path = .0.display()
-    )]
-    SharedWithEtcd(PathBuf),
-    /// The store ends before the log begins.
-    #[error(
-        "database file ({path} index {store}) does not match with snapshot (index {log}): the \
-         entries in between are gone"
-    )]
-    Gap {
-        /// The store's directory.
-        path: PathBuf,
-        /// The last index that the store has applied.
-        store: Index,
-        /// The index before the first entry of the log.
-        log: Index,
-    },
-}
+use crate::wal::{self, Wal, WalBatch, WalOptions};
 
 /// The paths in a data directory.
 #[derive(Clone, Debug)]
@@ -285,176 +173,6 @@ pub fn take(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
 /// Tells whether the disk holds a member.
 pub fn exists(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     disk.list(&paths.log).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
-}
-
-/// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime. The
-/// first result of `random` becomes the store id.
-pub fn create(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    new_member: &NewMember,
-    log_options: WalOptions,
-    mut random: impl FnMut() -> u64,
-    crash_point: impl Fn(&'static str),
-) -> Result<(), BootError> {
-    write_store_id(disk, paths, random(), NO_MARK)?;
-    let empty = |dir: &Path| Ok(Storage::create(dir, level::store_options(new_member.level))?);
-    create_with(disk, paths, new_member, log_options, random, crash_point, empty)
-}
-
-/// The beginning of the name under which a restore keeps the folder `member` that it replaces.
-pub const OLD_MEMBER: &str = "member.old.";
-
-/// Names that file systems put into the root of a volume. Members do not use them.
-const VOLUME_NAMES: [&str; 6] =
-    ["lost+found", ".snap", ".snapshot", ".snapshots", ".trashcan", ".zfs"];
-
-/// Tells whether there is nothing in a directory but what belongs to its file system, and names
-/// that `expected` accepts.
-pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -> bool {
-    let known = |name: &String| VOLUME_NAMES.contains(&name.as_str()) || expected(name);
-    !disk.exists(dir) || disk.list(dir).is_ok_and(|names| names.iter().all(known))
-}
-
-/// Tells whether a backup can be restored here, because no data would be lost. A start or a restore
-/// that was interrupted may have left files without data.
-pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
-    let own =
-        ["lock", log_folder::OLD, log_folder::NEW, "store", "store-id", FIRST_LEVEL, repair::FILE];
-    Ok(is_unused(disk, &paths.member, |name| own.contains(&name))
-        && is_unused(disk, &paths.log, wal::is_without_data)
-        && read_mark(disk, paths)? != *LOG_MARK)
-}
-
-/// Creates a new member from a backup. `fill` builds the store in a directory. The store's position
-/// must be before the first entry. The caller must hold the lock.
-///
-/// Both directories can be the roots of volumes, so they are not replaced by complete ones in the
-/// end. Instead, a start rejects them until the member is complete.
-///
-/// # Errors
-/// If the member could not be created. Its files are removed then.
-pub fn restore<E: From<BootError>>(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    new_member: &NewMember,
-    log_options: WalOptions,
-    mut random: impl FnMut() -> u64,
-    crash_point: impl Fn(&'static str),
-    fill: impl FnOnce(&Path) -> Result<Storage, E>,
-) -> Result<(), E> {
-    let store_id = random();
-    let restored = write_store_id(disk, paths, store_id, RESTORE_MARK)
-        .and_then(|()| repair::forget(disk, paths))
-        .and_then(|()| remove_store(disk, paths))
-        .map_err(E::from)
-        .and_then(|()| create_with(disk, paths, new_member, log_options, random, crash_point, fill))
-        // From now on, a start without the right `--wal-dir` is rejected.
-        .and_then(|()| Ok(mark_log(disk, paths)?))
-        .and_then(|()| Ok(markers::place(disk, paths)?));
-    restored.inspect_err(|_| {
-        // If this fails too, a start rejects the rest, and the next restore removes it.
-        let _ = remove_unrestored(disk, paths);
-    })
-}
-
-fn remove_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    let stores = &paths.stores;
-    let made = disk.remove_dir_all(stores).and_then(|()| disk.create_dir_all(stores));
-    made.and_then(|()| disk.sync_dir(&paths.member)).map_err(io(stores))
-}
-
-/// Removes all that a restore has made. The caller must hold the lock.
-///
-/// NB: The store id goes last, because its mark prevents a start.
-pub fn remove_unrestored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    for name in disk.list(&paths.log).map_err(io(&paths.log))? {
-        if !VOLUME_NAMES.contains(&name.as_str()) {
-            let path = paths.log.join(name);
-            disk.remove_file(&path).map_err(io(&path))?;
-        }
-    }
-    disk.sync_dir(&paths.log).map_err(io(&paths.log))?;
-    remove_store(disk, paths)?;
-    disk.remove_dir_all(&paths.member).map_err(io(&paths.member))
-}
-
-/// Creates the store and the log of a new member, whose store id is written already.
-fn create_with<E: From<BootError>>(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    new_member: &NewMember,
-    log_options: WalOptions,
-    mut random: impl FnMut() -> u64,
-    crash_point: impl Fn(&'static str),
-    fill: impl FnOnce(&Path) -> Result<Storage, E>,
-) -> Result<(), E> {
-    crash_point("store_id_written");
-    set_first_level(disk, paths, new_member.level)?;
-    sync_above(disk, paths)?;
-    let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
-    let storage = fill(&dir)?;
-    // The initial members' entries are applied here and never replicated. So every initial member
-    // starts as if it had installed a snapshot of them. A member that joins later has an empty log,
-    // so it gets these entries in a snapshot too.
-    if !new_member.entries.is_empty() {
-        let options = MachineOptions { cluster_id: new_member.cluster_id };
-        Machine::open(storage.clone(), options)
-            .map_err(BootError::from)?
-            .apply(&new_member.entries);
-        if let Some(job) = storage.begin_flush() {
-            job.run().map_err(BootError::from)?;
-        }
-    }
-    storage.close().wait();
-    generations::switch(disk, &paths.stores, &dir).map_err(io(&paths.stores))?;
-    crash_point("store_created");
-    let (cluster, member) = (new_member.cluster_id.0, new_member.id.0);
-    let salt = random();
-    let begin = new_member.entries.last().map(|last| {
-        let hard_state = HardState { term: last.term, vote: None, commit: last.index };
-        (last.position(), records::stored(hard_state))
-    });
-    let owner = (cluster, member);
-    let log = Wal::create(disk, &paths.log, log_options, owner, salt, begin);
-    log.and_then(Wal::close).map_err(BootError::from)?;
-    Ok(())
-}
-
-/// Refuses to create a member in a directory that had one. Otherwise, a forgotten flag would delete
-/// the old member's store and votes. The same holds for a directory with a part of a backup.
-pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    let data_dir = paths.member.parent().unwrap_or(&paths.member).to_path_buf();
-    if disk.exists(&paths.log) {
-        // A log that cannot be listed is not lost.
-        disk.list(&paths.log).map_err(io(&paths.log))?;
-    }
-    match &read_mark(disk, paths)? {
-        LOG_MARK => Err(BootError::LogGone { data_dir, log: paths.log.clone() }),
-        RESTORE_MARK => Err(BootError::Unrestored(data_dir)),
-        _ => Ok(()),
-    }
-}
-
-/// Syncs the directories that contain the data directory and the log, up to the root. Without this,
-/// a power loss could remove a newly created directory together with its content.
-pub(super) fn sync_above(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    let data_dir = paths.member.parent();
-    let dirs: BTreeSet<&Path> =
-        [&paths.member, &paths.log].into_iter().flat_map(|dir| dir.ancestors().skip(1)).collect();
-    for dir in dirs {
-        let path = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-        match disk.sync_dir(path) {
-            Ok(()) => {}
-            // This process may lack the permission for a directory further up. Such a directory
-            // existed before, so it needs no sync.
-            Err(error)
-                if error.kind() == std::io::ErrorKind::PermissionDenied
-                    && Some(dir) != data_dir => {}
-            Err(error) => return Err(io(path)(error)),
-        }
-    }
-    Ok(())
 }
 
 /// Reads a member from its disk. `seed` is fresh randomness for the core (see [`Restored::seed`]).

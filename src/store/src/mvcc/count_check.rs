@@ -1,7 +1,7 @@
 //! Compares a walk over the keys with the counts.
 //!
 //! If LMDB loses a key because of a damaged page, the table itself does not show it. But
-//! `counts.rs` knows how many keys exist between two fences. When a walk has passed a whole bucket,
+//! `counts` knows how many keys exist between two fences. When a walk has passed a whole bucket,
 //! it must have found as many existing keys as are counted. This holds for any revision that the
 //! walk reads, because the newest states are counted. Otherwise, it is [`Corruption`], and the
 //! result of the walk is not used.

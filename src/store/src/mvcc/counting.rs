@@ -1,6 +1,6 @@
 //! Counts the keys of a range at a revision, without a walk over all of them if possible.
 //!
-//! The buckets of `counts.rs` give the current count. The changes since the requested revision lead
+//! The buckets of `counts` give the current count. The changes since the requested revision lead
 //! from there to the count at that revision. `recent.rs` remembers the latest changes. Older ones
 //! are in the rows. If the range has fewer keys than there were revisions, a walk over the keys is
 //! faster.

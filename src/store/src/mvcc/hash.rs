@@ -28,7 +28,7 @@
 //! that has not restarted since and whose compactions did not overlap.
 //!
 //! A hash also finds missing rows. The scan continues to the newest revision, and the number of
-//! keys that exist according to the rows must be equal to the counted number (see `counts.rs`).
+//! keys that exist according to the rows must be equal to the counted number (see `counts`).
 //! Otherwise, it is [`Corruption`].
 
 use std::ops::Bound;

@@ -72,11 +72,13 @@ mod long_key_list;
 mod long_keys;
 pub(crate) mod map_size;
 mod neighbours;
+mod opening;
 mod outcome;
 mod overlay;
 mod packed;
 pub(crate) mod pages;
 pub mod schema;
+mod sizes;
 mod view;
 mod writeback;
 
@@ -85,10 +87,8 @@ pub(crate) mod tests;
 
 use std::any::Any;
 use std::fmt;
-use std::fs::OpenOptions;
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::ops::Bound;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -100,22 +100,17 @@ pub use deferred::{Deferred, Part};
 pub use defrag::Copied;
 use defrag::Defrag;
 pub use error::{Damage, StorageError};
-use file_length::check_length;
 pub use flush::FlushJob;
 pub use lmdb::{Closing, closing};
-use lmdb::{Found, Lmdb, RawTxn};
+use lmdb::{Lmdb, RawTxn};
 use mainstay_runtime::buggify;
 use mainstay_types::{Index, LogPosition};
 use outcome::Running;
 pub use outcome::TxnOutcome;
 pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
-use packed::{Packed, PhysicalRows, Sizes};
+use packed::{Packed, Sizes};
 pub use packed::{SentBlock, Space, UserKey, WriteTxn};
-use schema::{
-    FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING,
-    PACKED_VERSION, format_row,
-};
 pub use schema::{RowKey, Table};
 pub(crate) use view::is_crossed;
 pub use view::{KeptView, View};
@@ -247,130 +242,6 @@ pub enum Prepared {
 }
 
 impl Storage {
-    /// Opens the store in a directory. It reads a few rows, but never a whole table that can be
-    /// large.
-    ///
-    /// Returns an error if the directory does not contain a complete store of this format version.
-    /// If there is no store at all, the error is [`StorageError::Missing`]. The caller has to
-    /// interpret it: if the log has entries, the store was lost. If the file lacks pages, the error
-    /// is [`StorageError::CutOff`].
-    pub fn open(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
-        Self::open_with(dir, options, false)
-    }
-
-    fn open_with(dir: &Path, options: StorageOptions, loading: bool) -> Result<Self, StorageError> {
-        if !Self::exists(dir) {
-            return Err(StorageError::Missing(dir.to_owned()));
-        }
-        check_length(&data_file(dir))?;
-        pages::check_trees(&data_file(dir))?;
-        allocate_lock_file(dir, options.max_readers)?;
-        match Lmdb::open(dir, &options)? {
-            Found::Tables(lmdb) => Self::from_tables(dir, *lmdb, options, loading),
-            Found::Empty(_) => Err(StorageError::Missing(dir.to_owned())),
-            Found::Foreign => Err(StorageError::NotMainstay(dir.to_owned())),
-        }
-    }
-
-    /// Creates an empty store, and its directory if necessary. Its position is before the first
-    /// entry.
-    pub fn create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
-        Self::create_with(dir, options, false)
-    }
-
-    /// Opens the store in a directory, creating it if there is none.
-    pub fn open_or_create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
-        if Self::exists(dir) { Self::open(dir, options) } else { Self::create(dir, options) }
-    }
-
-    /// Tells whether a directory contains an LMDB environment of any kind.
-    pub fn exists(dir: &Path) -> bool {
-        data_file(dir).try_exists().unwrap_or(true)
-    }
-
-    fn create_with(
-        dir: &Path,
-        options: StorageOptions,
-        loading: bool,
-    ) -> Result<Self, StorageError> {
-        std::fs::create_dir_all(dir)?;
-        allocate_lock_file(dir, options.max_readers)?;
-        let Found::Empty(blank) = Lmdb::open(dir, &options)? else {
-            return Err(StorageError::Exists(dir.to_owned()));
-        };
-        let format = format_row(FORMAT_VERSION);
-        let mut meta = vec![(META_FORMAT, &format[..])];
-        if loading {
-            meta.push((META_LOADING, b"1"));
-        }
-        let lmdb = blank.create_tables(&meta)?;
-        let is_packed = options.is_packed;
-        let storage = Self::from_tables(dir, lmdb, options, loading)?;
-        if is_packed {
-            storage.pack();
-            storage.maintenance(|_| ())?;
-        }
-        Ok(storage)
-    }
-
-    fn from_tables(
-        dir: &Path,
-        lmdb: Lmdb,
-        options: StorageOptions,
-        loading: bool,
-    ) -> Result<Self, StorageError> {
-        let reader = lmdb.reader()?;
-        let packed = match lmdb.get(&reader, Table::Meta, META_FORMAT)?.map(version_of) {
-            Some(Some(FORMAT_VERSION)) => None,
-            Some(Some(PACKED_VERSION)) => {
-                Some(Arc::new(Packed::load(PhysicalRows::new(&lmdb, &reader))?))
-            }
-            Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
-            _ => return Err(StorageError::NotMainstay(dir.to_owned())),
-        };
-        for table in Table::SMALL.into_iter().chain([Table::Rows]) {
-            lmdb.verify(&reader, table)?;
-        }
-        let meta = |key| lmdb.get(&reader, Table::Meta, key);
-        if meta(META_LOADING)?.is_some() && !loading {
-            return Err(StorageError::Incomplete(dir.to_owned()));
-        }
-        let positions = |key| match meta(key)?.map(flush::parse_positions) {
-            None => Ok(None),
-            Some(Some(positions)) => Ok(Some(positions)),
-            Some(None) => Err(StorageError::Corruption("a position cannot be decoded".into())),
-        };
-        let (durable, before) = positions(META_APPLIED)?.unwrap_or_default();
-        let loaded = positions(META_LOADED)?.map(|(position, _)| position);
-        lmdb.give_back(reader);
-        let state = State {
-            overlay: Overlay::default(),
-            applied: durable,
-            durable,
-            before,
-            loaded,
-            used_bytes: lmdb.used_bytes()?,
-            packed,
-            lmdb: Arc::new(lmdb),
-            keep: options.keep,
-        };
-        let shared = OpenStore {
-            state: RwLock::new(state),
-            poisoned: OnceLock::new(),
-            damage: OnceLock::new(),
-            crash_point: options.crash_point,
-            defrag: Mutex::default(),
-            unfinished: Unfinished::default(),
-            block_bytes: AtomicUsize::new(packed::BLOCK_BYTES),
-            cache_bytes: AtomicUsize::default(),
-            space: Mutex::default(),
-            user_key: OnceLock::new(),
-        };
-        let storage = Self { shared: Arc::new(shared) };
-        storage.fit_caches(options.cache_bytes);
-        Ok(storage)
-    }
-
     /// Makes the store a packed one with its next commit. From then on, each commit converts some
     /// old rows. There is no way back.
     pub fn pack(&self) {
@@ -406,37 +277,6 @@ impl Storage {
     /// some.
     pub fn is_converting(&self) -> bool {
         self.shared.read().packed.as_deref().is_some_and(Packed::is_converting)
-    }
-
-    /// Estimates the size of the committed data without compression. A backup has about this size.
-    pub fn logical_bytes(&self) -> u64 {
-        let state = self.shared.read();
-        state.packed.as_ref().map_or(0, |packed| packed.row_bytes).max(state.used_bytes)
-    }
-
-    /// Sets [`StorageOptions::cache_bytes`]. Call it regularly, because a snapshot replaces the
-    /// caches.
-    pub fn fit_caches(&self, bytes: usize) {
-        self.shared.cache_bytes.store(bytes, Ordering::Relaxed);
-        let cache = self.shared.read().packed.as_ref().map(|packed| packed.cache.clone());
-        cache.iter().for_each(|cache| cache.resize(bytes / 2));
-    }
-
-    /// Returns the last size from [`Storage::fit_caches`].
-    pub fn cache_bytes_max(&self) -> usize {
-        self.shared.cache_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Sets the limits for the next commits. A conversion of rows waits while the disk is nearly
-    /// full.
-    pub fn fit_space(&self, space: Space) {
-        *self.shared.space.lock().expect("it is only copied") = space;
-    }
-
-    /// Returns the memory of the decompressed rows and of the change buffer.
-    pub fn cache_bytes(&self) -> u64 {
-        let state = self.shared.read();
-        state.packed.as_ref().map_or(0, |it| it.cache.bytes() + it.buffer.memory() as u64)
     }
 
     /// Returns the position of the newest change set, including those in the overlay.
@@ -601,24 +441,6 @@ impl Storage {
         state.overlay.unwritten(state.lmdb.index_bytes() + key_bytes)
     }
 
-    /// Returns the size of the tables that find keys and leases without compression, as of the last
-    /// commit.
-    pub fn index_bytes(&self) -> usize {
-        let state = self.shared.read();
-        let packed = |it: &Packed| it.buffer.memory() + it.key_bytes.expanded as usize;
-        state.lmdb.index_bytes() + state.packed.as_deref().map_or(0, packed)
-    }
-
-    /// Turns the kernel's read-ahead off if the data does not fit into a page cache of this size.
-    /// Call it regularly, because the data grows, and a defragmentation replaces the file.
-    ///
-    /// The kernel reads up to several megabytes around each missing page. That warms a large cache
-    /// quickly. In a small cache, it evicts the pages that the same request needs next.
-    pub fn fit_read_ahead(&self, cache_bytes: usize) {
-        let state = self.shared.read();
-        state.lmdb.advise(state.used_bytes > cache_bytes as u64);
-    }
-
     /// Freezes the overlay and returns the job that writes it. Returns `None` if there is nothing
     /// to write, or if the previous job is not finished. If the store is poisoned, the job returns
     /// the error.
@@ -682,37 +504,6 @@ impl Storage {
         state.before = before;
         state.loaded = loaded;
         state.used_bytes = used_bytes;
-    }
-
-    /// Returns the bytes that count for the quota. Data counts with its compressed size, but with
-    /// at least a fiftieth of its full size. So the quota also bounds backups, restores and hashes.
-    pub fn quota_bytes(&self) -> u64 {
-        self.occupied_bytes().max(self.logical_bytes() / mainstay_types::QUOTA_COMPRESSION_MAX)
-    }
-
-    /// Returns the bytes of the pages in use, and of the data that the next commits will add.
-    pub fn occupied_bytes(&self) -> u64 {
-        let state = self.shared.read();
-        state.used_bytes + u64::try_from(state.overlay.bytes()).expect("a size in memory fits")
-    }
-
-    /// Returns the bytes of the pages that were in use at the last commit.
-    pub fn used_bytes(&self) -> u64 {
-        self.shared.read().used_bytes
-    }
-
-    /// Returns the bytes in use from which on the store accepts no further data, because its
-    /// address space ends. The rest is for deletions, and for old pages that are not free yet.
-    pub fn bytes_max(&self) -> u64 {
-        let map = self.shared.read().lmdb.map_bytes();
-        map - map / 8
-    }
-
-    /// Returns the size of the data file.
-    pub fn file_bytes(&self) -> u64 {
-        let state = self.shared.read();
-        // This size is only shown to operators, so an error is no reason to fail.
-        state.lmdb.file_bytes().unwrap_or(state.used_bytes)
     }
 
     /// Returns the number of read transactions of the data file that are in use.
@@ -902,34 +693,6 @@ impl OpenStore {
         let old = state.announce(committed);
         drop(state);
         drop(old);
-    }
-}
-
-/// Reads the format version from its row. Returns `None` if the row is not from Mainstay.
-fn version_of(row: &[u8]) -> Option<u32> {
-    Some(u32::from_be_bytes(row.strip_prefix(FORMAT_MAGIC)?.try_into().ok()?))
-}
-
-/// The length of a reader's slot in LMDB's lock file, and the most that precedes the slots.
-const LOCK_READER_BYTES: usize = 64;
-const LOCK_HEADER_BYTES_MAX: usize = 4096;
-
-/// Creates LMDB's lock file if there is none, with disk space for every reader.
-///
-/// LMDB writes to this file through a memory map, and creates it without any space. On a full disk,
-/// the first write to a page of the map would end the process with a signal. This function returns
-/// an error instead.
-fn allocate_lock_file(dir: &Path, max_readers: u32) -> Result<(), StorageError> {
-    let path = dir.join("lock.mdb");
-    let len = LOCK_HEADER_BYTES_MAX + max_readers as usize * LOCK_READER_BYTES;
-    // Like the data, nobody else may read it.
-    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
-        Ok(mut file) => Ok(file.write_all(&vec![0; len]).inspect_err(|_| {
-            let _ = std::fs::remove_file(&path);
-        })?),
-        // Another environment may use the file.
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        Err(error) => Err(error.into()),
     }
 }
 

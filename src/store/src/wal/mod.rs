@@ -84,6 +84,7 @@ mod read_back;
 mod record;
 mod recover;
 mod scrub;
+mod segment;
 mod skip;
 #[cfg(test)]
 mod tests;
@@ -94,18 +95,19 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use self::segment::is_segment;
+use self::segment::{Begin, begin_segment, reopen, segment_number, segment_numbers, segment_path};
 use bytes::Bytes;
 use error::At;
 pub use error::WalError;
-use mainstay_runtime::{Disk, DiskFile, FileId, Lock, OpenMode, buggify};
+use mainstay_runtime::{Disk, DiskFile, FileId, Lock, buggify};
 use mainstay_types::{Index, LogPosition};
 pub use preallocate::PreallocateJob;
 use preallocate::PreallocatedFiles;
 pub use read_back::ReadJob;
 use read_back::Spans;
-use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, SegmentHeader, TERMINATOR};
+use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, TERMINATOR};
 pub use record::{HardState, Mark, Metadata, WalRecord, unreadable_segment};
-use recover::Tail;
 pub use recover::{Recovered, salvage};
 pub use scrub::ScrubJob;
 pub use skip::Suffix;
@@ -700,106 +702,6 @@ impl Wal {
 
 const SEAL_BYTES: u64 = (BATCH_HEADER + TERMINATOR.len()) as u64;
 
-/// The state at the beginning of a new segment.
-struct Begin<'a> {
-    number: u64,
-    salt: u64,
-    metadata: Metadata,
-    first_seq: u64,
-    chain: u32,
-    head: &'a Head,
-}
-
-struct Begun {
-    current: Current,
-    chain: u32,
-}
-
-/// Writes the header and the first batch to a preallocated file, syncs it, and then gives it its
-/// name.
-fn begin_segment(
-    disk: &dyn Disk,
-    dir: &Path,
-    options: WalOptions,
-    preallocated: &PreallocatedFiles,
-    begin: Begin<'_>,
-    pending: &[u8],
-    pending_records: u32,
-) -> Result<Begun, WalError> {
-    // Encode the header after the records. It contains the length of the file, and all checksums
-    // depend on it.
-    let mut bytes = vec![0; SEGMENT_HEADER + BATCH_HEADER];
-    let mut records = pending_records + 1;
-    record::put_metadata(&mut bytes, &begin.metadata);
-    if let Some(mark) = &begin.head.mark {
-        record::put_mark(&mut bytes, mark);
-        records += 1;
-    }
-    if let Some(hard_state) = &begin.head.hard_state {
-        record::put_hard_state(&mut bytes, hard_state);
-        records += 1;
-    }
-    bytes.extend_from_slice(&pending[BATCH_HEADER..]);
-    let tail = u64::try_from(bytes.len()).expect("fits");
-    let end = options.segment_bytes.max(tail + TERMINATOR.len() as u64);
-    let header = SegmentHeader {
-        number: begin.number,
-        salt: begin.salt,
-        boot: begin.metadata.boot,
-        first_seq: begin.first_seq,
-        last_index: begin.head.last,
-        chain: begin.chain,
-        units: u32::try_from(end / ALIGN as u64).unwrap_or(u32::MAX),
-    };
-    let (header, seed) = header.encode();
-    bytes[..SEGMENT_HEADER].copy_from_slice(&header);
-    let (first, batch) = (SEGMENT_HEADER as u64, &mut bytes[SEGMENT_HEADER..]);
-    let chain = BatchHeader::fill(batch, seed, begin.first_seq, first, begin.chain, records);
-    bytes.extend_from_slice(&TERMINATOR);
-
-    let (from, fresh) = match preallocated.take() {
-        Some(ready_file) => (ready_file, false),
-        None => (preallocated.new_name(dir), true),
-    };
-    let how = if fresh { OpenMode::Create } else { OpenMode::Write };
-    let file = disk.open(&from, how).at(&from)?;
-    file.write_at(&bytes, 0).at(&from)?;
-    if fresh {
-        file.set_len(end).at(&from)?;
-    }
-    if !options.unsynced {
-        file.sync_data().at(&from)?;
-    }
-    let path = segment_path(dir, begin.number);
-    disk.rename(&from, &path).at(&path)?;
-    if !options.unsynced {
-        disk.sync_dir(dir).at(dir)?;
-    }
-    let id = disk.file_id(&path).at(&path)?;
-    Ok(Begun { current: Current { file, path, id, seed, tail, end, evicted: 0 }, chain })
-}
-
-/// Opens the last segment for writing at its end, and makes the data durable that was read.
-///
-/// NB: A sync alone would not be enough. If an earlier process failed to sync the last batch, the
-/// kernel still returns the batch, but considers its pages clean and syncs nothing. So the batch is
-/// written again. All earlier batches were durable before the next one was written.
-fn reopen(
-    disk: &dyn Disk,
-    dir: &Path,
-    options: WalOptions,
-    tail: &Tail,
-) -> Result<Current, WalError> {
-    let path = segment_path(dir, tail.number);
-    let file = disk.open(&path, OpenMode::Write).at(&path)?;
-    file.write_at(&tail.batch, tail.offset - tail.batch.len() as u64).at(&path)?;
-    file.sync_data().at(&path)?;
-    disk.sync_dir(dir).at(dir)?;
-    let end = options.segment_bytes.max(tail.offset);
-    let id = disk.file_id(&path).at(&path)?;
-    Ok(Current { file, path, id, seed: tail.seed, tail: tail.offset, end, evicted: 0 })
-}
-
 /// Adds an entry to the list of the first positions of each term.
 fn note_term(terms: &mut VecDeque<LogPosition>, entry: &WalRecord) {
     if terms.back().is_none_or(|run| run.term != entry.term) {
@@ -823,28 +725,4 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Lock, WalError> {
 /// a segment later.
 pub fn is_without_data(name: &str) -> bool {
     name == "lock" || name.starts_with("new.") || name.starts_with("spare.")
-}
-
-fn segment_path(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{number:016x}{SUFFIX}"))
-}
-
-/// The end of a segment's name. Log cleaners and the usual exclusions of backups do not match it.
-const SUFFIX: &str = ".raft";
-
-fn segment_number(name: &str) -> Option<u64> {
-    u64::from_str_radix(name.strip_suffix(SUFFIX).filter(|hex| hex.len() == 16)?, 16).ok()
-}
-
-/// Tells whether a file is a segment.
-pub fn is_segment(name: &str) -> bool {
-    segment_number(name).is_some()
-}
-
-/// Returns the numbers of the segments in a directory in ascending order.
-fn segment_numbers(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
-    let mut numbers: Vec<u64> =
-        disk.list(dir).at(dir)?.iter().filter_map(|name| segment_number(name)).collect();
-    numbers.sort_unstable();
-    Ok(numbers)
 }

@@ -2,13 +2,13 @@
 //!
 //! The store deletes nothing while a transfer reads it. A limit for each transfer is not enough,
 //! because transfers overlap and are repeated. So the limits belong to the deletion that waits.
-//! It gets a *turn*, in which no transfer runs:
+//! All transfers pause for that deletion:
 //! - at once, if the store has used half of the room that it had when the wait began;
 //! - between two transfers, if it has waited for [`WAIT_MAX`].
 //!
 //! So a slow transfer may take any time, unless it would cause the alarm NOSPACE.
 //!
-//! A turn ends when the rows are deleted. It also ends if the deletion makes no progress for
+//! A pause ends when the rows are deleted. It also ends if the deletion makes no progress for
 //! [`IDLE_MAX`], because then something else is in its way, such as a backup or a full disk.
 
 use std::time::Duration;
@@ -39,10 +39,10 @@ pub(super) struct Backlog {
 
 /// See the module docs.
 #[derive(Default)]
-pub(super) struct CompactionTurn {
+pub(super) struct TransferPause {
     state: State,
-    /// After a useless turn, a store without any room gets no further one before this time.
-    pause_until: Instant,
+    /// After a useless pause, a store without any room gets no further one before this time.
+    not_before: Instant,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -54,42 +54,42 @@ enum State {
         since: Instant,
         room: u64,
     },
-    Turn {
+    Paused {
         upto: Option<Revision>,
         since: Instant,
     },
 }
 
-impl CompactionTurn {
-    /// Tells whether a deletion waits or has its turn.
+impl TransferPause {
+    /// Tells whether a deletion waits, or transfers pause for it.
     pub(super) fn is_pending(&self) -> bool {
         !matches!(self.state, State::Free)
     }
 
-    /// Follows the store. Returns whether the deletion has its turn.
+    /// Follows the store. Returns whether transfers must pause.
     pub(super) fn update(&mut self, backlog: Backlog, is_sending: bool, now: Instant) -> bool {
         let Backlog { newest, finished, moved, room: left } = backlog;
         self.state = match self.state {
             State::Free if is_sending && finished < newest => {
                 State::Waiting { upto: newest, since: now, room: left }
             }
-            State::Waiting { upto, .. } | State::Turn { upto, .. } if finished >= upto => {
+            State::Waiting { upto, .. } | State::Paused { upto, .. } if finished >= upto => {
                 State::Free
             }
             State::Waiting { since, room, .. }
                 if left < room / 2
-                    || (left == 0 && now >= self.pause_until)
+                    || (left == 0 && now >= self.not_before)
                     || (!is_sending && now - since >= WAIT_MAX) =>
             {
-                State::Turn { upto: newest, since: now }
+                State::Paused { upto: newest, since: now }
             }
-            State::Turn { since, .. } if now - since.max(moved) >= IDLE_MAX => {
-                self.pause_until = now + STALL_MAX;
+            State::Paused { since, .. } if now - since.max(moved) >= IDLE_MAX => {
+                self.not_before = now + STALL_MAX;
                 State::Free
             }
             state => state,
         };
-        matches!(self.state, State::Turn { .. })
+        matches!(self.state, State::Paused { .. })
     }
 }
 
@@ -108,31 +108,31 @@ mod tests {
 
     #[test]
     fn a_transfer_may_take_any_time_but_only_half_of_the_room() {
-        let mut turn = CompactionTurn::default();
-        assert!(!turn.update(backlog(1, 1, 0), true, at(0)), "nothing can be deleted");
-        assert!(!turn.update(backlog(1, 2, 100), true, at(1)));
-        assert!(!turn.update(backlog(1, 8, 50), true, at(9000)));
-        assert!(turn.update(backlog(1, 9, 49), true, at(9001)));
+        let mut pause = TransferPause::default();
+        assert!(!pause.update(backlog(1, 1, 0), true, at(0)), "nothing can be deleted");
+        assert!(!pause.update(backlog(1, 2, 100), true, at(1)));
+        assert!(!pause.update(backlog(1, 8, 50), true, at(9000)));
+        assert!(pause.update(backlog(1, 9, 49), true, at(9001)));
         let slow = Backlog { moved: at(9099), ..backlog(8, 10, 90) };
-        assert!(turn.update(slow, false, at(9100)));
-        assert!(!turn.update(backlog(9, 11, 90), false, at(9101)));
+        assert!(pause.update(slow, false, at(9100)));
+        assert!(!pause.update(backlog(9, 11, 90), false, at(9101)));
     }
 
     #[test]
     fn repeated_transfers_share_their_limits() {
         for (room, second) in [(49, 3), (100, 60)] {
-            let mut turn = CompactionTurn::default();
-            assert!(!turn.update(backlog(1, 2, 100), true, at(0)));
-            assert!(!turn.update(backlog(1, 2, 70), false, at(1)));
-            assert!(!turn.update(backlog(1, 2, 60), true, at(2)));
-            assert!(turn.update(backlog(1, 2, room), false, at(second)));
+            let mut pause = TransferPause::default();
+            assert!(!pause.update(backlog(1, 2, 100), true, at(0)));
+            assert!(!pause.update(backlog(1, 2, 70), false, at(1)));
+            assert!(!pause.update(backlog(1, 2, 60), true, at(2)));
+            assert!(pause.update(backlog(1, 2, room), false, at(second)));
         }
     }
 
     #[test]
     fn a_deletion_that_cannot_proceed_does_not_prevent_transfers() {
-        let mut turn = CompactionTurn::default();
-        let turns = (0..300).filter(|second| turn.update(backlog(1, 2, 0), true, at(*second)));
-        assert!(turns.eq(1..=IDLE_MAX.as_secs()));
+        let mut pause = TransferPause::default();
+        let paused = (0..300).filter(|second| pause.update(backlog(1, 2, 0), true, at(*second)));
+        assert!(paused.eq(1..=IDLE_MAX.as_secs()));
     }
 }

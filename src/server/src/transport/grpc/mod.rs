@@ -27,8 +27,9 @@
 //! Left out: a second way for calls to a peer ([`Transport::client`]) and for snapshots. They only
 //! work if this member can dial the peer.
 
+mod exchange;
+
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -42,30 +43,23 @@ use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
 use mainstay_raft::{Envelope, Message, Rejection};
 use mainstay_runtime::{
-    Address, BoxFuture, Executor, Instant, LogLimit, Runtime, TaskHandle, buggify, timeout,
+    Address, Executor, Instant, LogLimit, Runtime, TaskHandle, buggify, timeout,
 };
 use mainstay_store::cluster::level;
 use mainstay_store::codec::messages::{self, CodecError};
 use mainstay_types::{ClusterId, NodeId};
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
-use tonic::codegen::tokio_stream::Stream;
-use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status, Streaming};
-use tracing::{info, warn};
+use tonic::{Response, Status};
+use tracing::warn;
 
+pub(super) use self::exchange::Batches;
+use self::exchange::Dialer;
+pub(crate) use self::exchange::{Back, serve_exchange};
 use super::queue::{self, Lane, Queues, WINDOW_BYTES_MAX};
 use super::watermarks::Watermarks;
-use super::{
-    Hello, Inbox, OTHER_STORE, PeerAddress, REMOVED, SIGN_OF_LIFE_INTERVAL, STALL_MAX, protocol,
-};
+use super::{Hello, Inbox, PeerAddress, SIGN_OF_LIFE_INTERVAL, STALL_MAX, protocol};
 use crate::common::hex;
-
-/// The header that names the lane of a stream.
-const LANE_HEADER: &str = "mainstay-lane";
-
-/// The maximum number of batches that wait in one connection.
-const CONNECTION_BATCHES_MAX: usize = 2;
 
 /// The pause before a lost connection is dialled again: the first value, and the maximum.
 pub(crate) const REDIAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -101,12 +95,6 @@ impl Silence {
         http2.keepalive_timeout = self.respond_within;
     }
 }
-
-/// How often a member that cannot dial a peer checks for a stream that the peer has opened.
-const BACK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// How often the round-trip time to a peer is measured.
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum size of a message. Peers may allow larger requests than this member.
 pub(crate) const PEER_MESSAGE_BYTES_MAX: usize = 512 << 20;
@@ -579,321 +567,4 @@ impl Transport {
         };
         peers.iter().filter_map(|(id, peer)| Some((*id, since(id, peer)?))).collect()
     }
-}
-
-/// Maintains one outgoing connection.
-struct Dialer {
-    inner: Arc<Inner>,
-    id: NodeId,
-    lane: Lane,
-    urls: Vec<String>,
-    link: Arc<Mutex<Option<Link>>>,
-    peer_metrics: Arc<PeerMetrics>,
-    /// An idle bulk lane would notice the restart of its peer only by losing a message. So it ends
-    /// with the control lane.
-    control_lost: Arc<Notify>,
-    messages: queue::Receiver,
-    /// The log lines about failed connections.
-    problems: LogLimit,
-}
-
-impl Dialer {
-    async fn run(mut self) {
-        let (mut pause, mut attempt) = (REDIAL.0, 0);
-        if self.lane == Lane::Control {
-            self.peer_metrics.dialled.set(0);
-        }
-        while !self.urls.is_empty() {
-            let url = self.urls[attempt % self.urls.len()].clone();
-            attempt += 1;
-            let is_control = self.lane == Lane::Control;
-            let ended = self.exchange(&url).await;
-            if is_control {
-                *lock(&self.link) = None;
-                self.peer_metrics.dialled.set(0);
-            }
-            match &ended {
-                Ok(()) => {
-                    pause = REDIAL.0;
-                    if is_control {
-                        self.peer_metrics.disconnected.inc();
-                        self.control_lost.notify_waiters();
-                    }
-                    self.inner.broken(self.id, self.lane);
-                }
-                Err(status) => {
-                    // If both lanes fail, one line is enough.
-                    if is_control || lock(&self.link).is_some() {
-                        self.warn(&url, status);
-                    }
-                    match (status.code(), status.message()) {
-                        (tonic::Code::FailedPrecondition, REMOVED) => self.inner.inbox.removed(),
-                        (tonic::Code::FailedPrecondition, OTHER_STORE) => {
-                            self.inner.inbox.disputed(&url)
-                        }
-                        _ => {}
-                    }
-                }
-            }
-            // The messages that waited for the lost connection are outdated. Others may wait for
-            // the peer's stream.
-            let is_outdated = ended.is_ok() || self.inner.back(self.id, self.lane).is_none();
-            while is_outdated && self.messages.discard() {
-                self.peer_metrics.sent_failures.inc();
-            }
-            let wait = self.inner.runtime.sleep(pause);
-            self.meanwhile(wait).await;
-            pause = buggify!("transport_dials_late", REDIAL.1, (pause * 2).min(REDIAL.1));
-        }
-    }
-
-    /// Logs why there is no stream to the peer. The message for a peer that does not respond is
-    /// etcd's.
-    fn warn(&self, url: &str, status: &Status) {
-        let (remote_peer_id, error) = (hex(self.id), status.message());
-        self.problems.log(url, error, |since, left_out| match status.code() {
-            tonic::Code::Unavailable => {
-                warn!(
-                    remote_peer_id,
-                    url, error, since, left_out, "prober detected unhealthy status"
-                );
-            }
-            _ => warn!(remote_peer_id, url, error, since, left_out, "peer rejected the stream"),
-        });
-    }
-
-    /// Waits for `work`. Until then, this member has no connection of its own to the peer. So it
-    /// sends messages on the stream that the peer has opened, if there is one.
-    async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
-        loop {
-            let back = self.inner.back(self.id, self.lane);
-            let Some(back) = back else {
-                match timeout(&self.inner.runtime, BACK_INTERVAL, &mut work).await {
-                    Ok(done) => return done,
-                    Err(_) => continue,
-                }
-            };
-            tokio::select! {
-                biased;
-                done = &mut work => return done,
-                next = next_batch(&mut self.messages, &back) => match next {
-                    Some((place, mut batch)) => {
-                        batch.hello = Some(self.inner.hello(self.id));
-                        batch.durable_index = self.inner.watermarks.own();
-                        self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
-                        place.send(Ok(batch));
-                    }
-                    None if back.is_closed() => {}
-                    None => return work.await,
-                },
-            }
-        }
-    }
-
-    /// Dials the peer and sends messages until the connection breaks. Returns an error if no stream
-    /// could be opened.
-    async fn exchange(&mut self, url: &str) -> Result<(), Status> {
-        let runtime = self.inner.runtime.clone();
-        let channel = dial(
-            &runtime,
-            url,
-            self.inner.tls.as_ref(),
-            self.inner.silence,
-            self.inner.queues.window_bytes(),
-        )?;
-        let room = buggify!("transport_waits_for_each_batch", 1, CONNECTION_BATCHES_MAX);
-        let (batches, stream) = mpsc::channel(room);
-        let hello =
-            wire::PeerBatch { hello: Some(self.inner.hello(self.id)), ..Default::default() };
-        batches.try_send(hello).expect("the channel is new");
-        let client = limited(PeerClient::new(channel.clone()));
-        let mut opener = client.clone();
-        let mut request = Request::new(Batches(stream));
-        request.metadata_mut().insert(LANE_HEADER, MetadataValue::from_static(self.lane.name()));
-        let open = timeout(&runtime, CALL_TIMEOUT, opener.exchange(request));
-        let opened = self.meanwhile(open).await;
-        let mut back = opened
-            .map_err(|_| Status::unavailable("the stream was not opened in time"))??
-            .into_inner();
-        self.problems.clear();
-        let is_control = self.lane == Lane::Control;
-        if is_control {
-            self.peer_metrics.dialled.set(1);
-            // The message is etcd's, because Bitnami's start script waits for it.
-            info!(
-                peer = hex(self.id),
-                url, "established TCP streaming connection with remote peer"
-            );
-            *lock(&self.link) = Some(Link { since: runtime.now(), url: url.to_owned(), channel });
-        }
-        let mut sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);
-        let control_lost = self.control_lost.clone();
-        let mut control_lost = std::pin::pin!(control_lost.notified());
-        let mut probing: Option<Probe> = None;
-        let mut probe_at = Box::pin(runtime.sleep(PROBE_INTERVAL));
-        loop {
-            tokio::select! {
-                biased;
-                // The peer uses this direction if it cannot dial this member.
-                said = back.message() => match said {
-                    Ok(Some(batch)) => self.hear(batch),
-                    end => {
-                        let reason = end.err().map(|status| status.message().to_owned());
-                        let (peer, lane) = (hex(self.id), self.lane.name());
-                        info!(peer, url, lane, error = reason, "lost the stream to a peer");
-                        return Ok(());
-                    }
-                },
-                () = &mut control_lost => return Ok(()),
-                next = next_batch(&mut self.messages, &batches) => {
-                    let next = next.filter(|_| !buggify!("transport_hangs_up"));
-                    let Some((place, mut batch)) = next else { return Ok(()) };
-                    batch.durable_index = self.inner.watermarks.own();
-                    self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
-                    place.send(batch);
-                }
-                () = &mut sign_of_life, if !is_control => {
-                    // If the stream is full, its data is the sign.
-                    let _ = batches.try_send(wire::PeerBatch::default());
-                    sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);
-                }
-                took = async { probing.as_mut().expect("the arm's condition").await },
-                    if probing.is_some() =>
-                {
-                    if let Some(took) = took {
-                        self.peer_metrics.round_trip.observe(took);
-                    }
-                    probing = None;
-                    let pause = Duration::from_millis(20);
-                    let pause = buggify!("transport_probes_early", pause, PROBE_INTERVAL);
-                    probe_at = Box::pin(runtime.sleep(pause));
-                }
-                () = &mut probe_at, if is_control && probing.is_none() => {
-                    probing = Some(probe(&runtime, client.clone(), self.inner.own.cluster_id));
-                }
-            }
-        }
-    }
-
-    /// Handles messages from the peer on the stream that this member has opened. Each such batch
-    /// has a hello.
-    fn hear(&self, mut batch: wire::PeerBatch) {
-        // NB: A member that lost its data is rejected when it dials. Reject its messages here too.
-        if let Some(hello) = batch.hello.take()
-            && hello.member_id == self.id.0
-            && self.inner.admit(&hello).is_ok()
-        {
-            self.inner.deliver(&hello, &self.peer_metrics, batch);
-        }
-    }
-}
-
-/// Waits until a stream has room and there are messages for it. Returns `None` if the stream or the
-/// queue has ended. The wait can be cancelled without a loss.
-async fn next_batch<'a, T>(
-    messages: &mut queue::Receiver,
-    stream: &'a mpsc::Sender<T>,
-) -> Option<(mpsc::Permit<'a, T>, wire::PeerBatch)> {
-    let place = stream.reserve().await.ok()?;
-    tokio::select! {
-        biased;
-        () = stream.closed() => None,
-        batch = messages.batch() => Some((place, encode_batch(&batch?))),
-    }
-}
-
-/// A running measurement of the round-trip time. Returns `None` if there was no response.
-type Probe = Pin<Box<dyn Future<Output = Option<Duration>> + Send>>;
-
-/// Sends a small request to a peer over the connection that also transports the messages.
-fn probe(runtime: &Runtime, mut client: PeerClient<Channel>, cluster_id: ClusterId) -> Probe {
-    let runtime = runtime.clone();
-    Box::pin(async move {
-        let began = runtime.now();
-        let request = wire::DescribeRequest { cluster_id: cluster_id.0, subject_id: 0 };
-        client.describe(request).await.ok().map(|_| runtime.now() - began)
-    })
-}
-
-/// Turns the receiver of a channel into the stream that tonic requires.
-pub(super) struct Batches<T>(pub(super) mpsc::Receiver<T>);
-
-impl<T> Stream for Batches<T> {
-    type Item = T;
-
-    fn poll_next(
-        mut self: Pin<&mut Self>,
-        cx: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Option<T>> {
-        self.0.poll_recv(cx)
-    }
-}
-
-/// The opposite direction of a stream that a peer has opened. This member uses it if it cannot dial
-/// the peer.
-pub(crate) type Back = Pin<Box<dyn Stream<Item = Result<wire::PeerBatch, Status>> + Send>>;
-
-/// Handles an incoming stream. It checks the hello and then passes all messages to the inbox.
-pub(crate) async fn serve_exchange(
-    transport: &Transport,
-    request: Request<Streaming<wire::PeerBatch>>,
-) -> Result<Response<Back>, Status> {
-    let named = request.metadata().get(LANE_HEADER);
-    let lane = Lane::BOTH.into_iter().find(|lane| named.is_some_and(|name| name == lane.name()));
-    let lane = lane.ok_or_else(|| Status::invalid_argument("the stream names no lane"))?;
-    let mut batches = request.into_inner();
-    let first = batches.message().await?;
-    let hello = first.and_then(|batch| batch.hello);
-    let hello =
-        hello.ok_or_else(|| Status::invalid_argument("the stream begins without a hello"))?;
-    let from = transport.inner.admit(&hello)?;
-    transport.introduce(from, hello.peer_urls.clone());
-    let peer_metrics = transport.inner.metrics.peer(from);
-    let (alive, back) = mpsc::channel(CONNECTION_BATCHES_MAX);
-    let inner = transport.inner.clone();
-    let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
-    lock(&inner.backs).insert((from, lane), link);
-    let reader: BoxFuture<'static, ()> = Box::pin(async move {
-        let mut changes = inner.changes.load(Ordering::Acquire);
-        let mut sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
-        loop {
-            let batch = tokio::select! {
-                biased;
-                () = alive.closed() => break,
-                () = &mut sign_of_life, if lane == Lane::Bulk => {
-                    // If the stream is full, its data is the sign.
-                    let _ = alive.try_send(Ok(wire::PeerBatch::default()));
-                    sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
-                    continue;
-                }
-                batch = batches.message() => batch,
-            };
-            let batch = match batch {
-                Ok(Some(batch)) => batch,
-                Ok(None) => break,
-                Err(_) => {
-                    peer_metrics.received_failures.inc();
-                    break;
-                }
-            };
-            if buggify!("transport_stops_listening") {
-                break;
-            }
-            // NB: A removed member that does not know of its removal continues to send on its
-            // existing stream. End this stream, because the member is only told about its removal
-            // when it dials again (scenario removed-while-away).
-            let now = inner.changes.load(Ordering::Acquire);
-            if std::mem::replace(&mut changes, now) != now && inner.admit(&hello).is_err() {
-                break;
-            }
-            inner.deliver(&hello, &peer_metrics, batch);
-        }
-        // The peer may have opened a newer stream in the meantime.
-        lock(&inner.backs).retain(|_, back| !back.batches.same_channel(&alive));
-        inner.broken(from, lane);
-        drop(alive);
-    });
-    drop(transport.runtime().spawn(Executor::Serve, "peer stream", reader));
-    Ok(Response::new(Box::pin(Batches(back))))
 }

@@ -60,7 +60,7 @@ pub(super) struct Availability {
     pub(super) has_leader: bool,
 }
 
-/// The facts that all serving threads share.
+/// The state that all serving threads share.
 pub(crate) struct MemberContext {
     pub(crate) id: NodeId,
     pub(crate) cluster_id: ClusterId,

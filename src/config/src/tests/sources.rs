@@ -1,0 +1,202 @@
+//! Settings from environment variables and from the configuration file.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{config, fields, reason, run_in, short};
+use crate::*;
+
+#[test]
+fn variables_stand_for_flags() {
+    let env = [
+        ("ETCD_NAME", "m1"),
+        ("ETCD_DATA_DIR", ""),
+        ("ETCD_HEARTBEAT_INTERVAL", "0x10"),
+        ("ETCD_AUTO_TLS", "true"),
+        ("ETCD_VERSION", "v3.4.0"),
+        ("ETCD_FOO", "1"),
+        ("ETCDCTL_API", "3"),
+        ("HOME", "/root"),
+    ];
+    let parsed = run_in(&env, "--log-level=error").expect("the variables are fine");
+    assert_eq!(parsed.config.name, "m1");
+    assert_eq!(parsed.config.data_dir.to_str(), Some("m1.etcd"));
+    assert_eq!(parsed.config.heartbeat_interval, Duration::from_millis(16));
+    assert!(parsed.config.client_tls.auto_tls);
+    let lines: Vec<String> = parsed.log.iter().map(short).collect();
+    assert_eq!(
+        lines,
+        [
+            "warn cannot set special environment variable key=\"ETCD_VERSION\" value=\"v3.4.0\"",
+            "info recognized and used environment variable variable-name=\"ETCD_AUTO_TLS\" \
+             variable-value=\"true\"",
+            "info recognized and used environment variable \
+             variable-name=\"ETCD_HEARTBEAT_INTERVAL\" variable-value=\"0x10\"",
+            "info recognized and used environment variable variable-name=\"ETCD_NAME\" \
+             variable-value=\"m1\"",
+            "warn unrecognized environment variable environment-variable=\"ETCD_DATA_DIR=\"",
+            "warn unrecognized environment variable environment-variable=\"ETCD_FOO=1\"",
+        ]
+    );
+    let names: BTreeSet<String> =
+        flags::FLAGS.iter().map(|flag| environment::variable(flag.name)).collect();
+    assert!(names.contains("ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION"));
+    assert_eq!(names.len(), flags::FLAGS.len());
+}
+
+#[test]
+fn a_setting_given_twice_is_a_conflict_even_where_it_agrees() {
+    for value in ["m1", "m2", ""] {
+        let exit = run_in(&[("ETCD_NAME", value)], "--name=m1").expect_err("they conflict");
+        assert_eq!((exit.code, exit.stderr.as_str()), (1, ""));
+        assert_eq!(
+            short(exit.log.last().expect("the conflict is told")),
+            "fatal conflicting environment variable is shadowed by corresponding command-line \
+             flag (either unset environment variable or disable flag)) \
+             environment-variable=\"ETCD_NAME\""
+        );
+    }
+}
+
+#[test]
+fn a_bad_variable_ends_with_exit_1_and_the_last_one_is_told() {
+    let env = [("ETCD_AUTO_TLS", "yes"), ("ETCD_SNAPSHOT_COUNT", "x")];
+    let exit = run_in(&env, "").expect_err("both are bad");
+    assert_eq!(exit.code, 1);
+    let told = "invalid value \"x\" for ETCD_SNAPSHOT_COUNT: parse error";
+    assert_eq!(reason(&exit), format!("warn failed to verify flags: {told}"));
+    let exit = run_in(&[("ETCD_FEATURE_GATES", "X=true")], "").expect_err("it is unknown");
+    let told = "invalid value \"X=true\" for ETCD_FEATURE_GATES: unrecognized feature gate: X";
+    assert_eq!(reason(&exit), format!("warn failed to verify flags: {told}"));
+}
+
+/// Parses the flag `--config-file` for a file with this content. More variables and flags may
+/// follow.
+fn run_file(text: &str, env: &[(&str, &str)], line: &str) -> Result<Parsed, Exit> {
+    let file = tempfile::NamedTempFile::new().expect("a file can be made");
+    std::fs::write(file.path(), text).expect("it can be written");
+    run_in(env, &format!("--config-file={} {line}", file.path().display()))
+}
+
+#[test]
+fn a_configuration_file_replaces_all_other_sources() {
+    let text = "name: m1\nheartbeat-interval: 50\n";
+    let env = [("ETCD_NAME", "m2"), ("ETCD_ELECTION_TIMEOUT", "7000")];
+    let parsed = run_file(text, &env, "--name=m3 --snapshot-count=7").expect("the file is fine");
+    let c = parsed.config;
+    assert_eq!((c.name.as_str(), c.snapshot_count), ("m1", 10_000));
+    assert_eq!(c.heartbeat_interval, Duration::from_millis(50));
+    assert_eq!(c.election_timeout, Duration::from_secs(1));
+    assert!(short(&parsed.log[0]).starts_with("info loaded server configuration, other"));
+    let exit = run_in(&[("ETCD_CONFIG_FILE", "/none")], "").expect_err("the file is missing");
+    let told = "warn failed to verify flags: open /none: no such file or directory";
+    assert_eq!(reason(&exit), told);
+}
+
+#[test]
+fn every_setting_of_a_configuration_file_has_the_same_effect_as_its_flag() {
+    let text = r#"
+        # Unknown keys are ignored.
+        proxy: off
+        proxy-failure-wait: 5000
+        name: 1234
+        wal-dir:
+        data-dir: /d
+        quota-backend-bytes: -1
+        pre-vote: no
+        warning-apply-duration: 2000000000
+        listen-client-urls: http://10.0.0.1:1,https://[::1]:2
+        advertise-client-urls: https://h:3
+        initial-cluster: "1234=http://localhost:2380"
+        initial-cluster-state: existing
+        strict-reconfig-check: false
+        feature-gates: InitialCorruptCheck=true
+        log-outputs: [stdout]
+        cipher-suites:
+          - TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256
+        socket-options:
+          reuse-port: true
+        client-transport-security:
+          cert-file: c
+          key-file: k
+          client-cert-auth: on
+          trusted-ca-file: ca
+          allowed-cn: ["a,b"]
+        peer-transport-security:
+          cert-file: pc
+          key-file: pk
+          client-cert-auth: true
+          allowed-hostname: [h1, h2]
+          skip-client-san-verification: true
+    "#;
+    let from_file = run_file(text, &[], "").expect("the file is fine").config;
+    let mut from_flags = config(
+        "--name 1234 --data-dir /d --quota-backend-bytes -1 --pre-vote=false \
+         --warning-apply-duration 2s --listen-client-urls http://10.0.0.1:1,https://[::1]:2 \
+         --advertise-client-urls https://h:3 --initial-cluster 1234=http://localhost:2380 \
+         --initial-cluster-state existing --strict-reconfig-check=false --log-outputs stdout \
+         --feature-gates InitialCorruptCheck=true --socket-reuse-port \
+         --cipher-suites TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256 --cert-file c --key-file k \
+         --client-cert-auth --trusted-ca-file ca --peer-cert-file pc --peer-key-file pk \
+         --peer-client-cert-auth --peer-cert-allowed-hostname h1,h2 \
+         --peer-skip-client-san-verification",
+    );
+    // No flag exists for this list. The comma is part of the name.
+    from_flags.client_tls.allowed_cns = vec!["a,b".to_owned()];
+    assert_eq!(fields(&from_file), fields(&from_flags));
+}
+
+#[test]
+fn every_flag_has_at_most_one_place_in_a_configuration_file() {
+    let places: Vec<_> = flags::FLAGS.iter().filter_map(|flag| file::place(flag.name)).collect();
+    let distinct: BTreeSet<_> = places.iter().collect();
+    assert_eq!(distinct.len(), places.len());
+    // An empty file and a file of defaults make the same configuration.
+    for text in ["", "---", "name: default\nlisten-peer-urls: ''"] {
+        let parsed = run_file(text, &[], "").expect("the file is fine");
+        assert_eq!(fields(&parsed.config), fields(&Config::default()), "{text}");
+    }
+}
+
+#[test]
+fn bad_configuration_files_end_with_etcds_messages() {
+    let cannot = "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal";
+    for (text, message) in [
+        (
+            "heartbeat-interval: 100ms",
+            "string into Go struct field configYAML.Config.heartbeat-interval of type uint",
+        ),
+        (
+            "corrupt-check-time: 5s",
+            "string into Go struct field configYAML.Config.corrupt-check-time of type \
+             time.Duration",
+        ),
+        (
+            "snapshot-count: -1",
+            "number -1 into Go struct field configYAML.Config.snapshot-count of type uint",
+        ),
+        (
+            "log-outputs: stdout",
+            "string into Go struct field configYAML.Config.log-outputs of type []string",
+        ),
+        (
+            "client-transport-security: {auto-tls: maybe}",
+            "string into Go struct field configYAML.Config.client-transport-security.auto-tls of \
+             type bool",
+        ),
+        ("just words", "string into Go value of type embed.configYAML"),
+    ] {
+        let said = reason(&run_file(text, &[], "").expect_err(text));
+        assert_eq!(said, format!("warn failed to verify flags: {cannot} {message}"), "{text}");
+    }
+    let said = reason(&run_file("name: [", &[], "").expect_err("it is no YAML"));
+    assert!(said.contains("error converting YAML to JSON: yaml: "), "{said}");
+    let said = reason(&run_file("initial-cluster-state: old", &[], "").expect_err("it is bad"));
+    assert_eq!(said, "warn failed to verify flags: unexpected clusterState \"old\"");
+    let said = reason(&run_file("heartbeat-interval: 500", &[], "").expect_err("it is too long"));
+    assert!(said.contains("should be at least as 5 times as"), "{said}");
+    let exit = run_file("listen-peer-urls: h", &[], "").expect_err("it is no URL");
+    let scheme = "URL scheme must be http, https, unix, or unixs: h";
+    let told = format!("unexpected error setting up listen-peer-urls: {scheme}\n");
+    assert_eq!((exit.code, exit.stderr), (1, told));
+}

@@ -1,0 +1,271 @@
+//! Admits requests, identifies their callers, and checks their permissions.
+
+use std::sync::Arc;
+
+use mainstay_budget::Claim;
+use mainstay_runtime::timeout;
+use mainstay_store::auth::{Auth, Identity, Principal};
+use mainstay_store::command::LongRange;
+use mainstay_store::command::{KeyRange, Rejection};
+use mainstay_types::Origin;
+
+use super::Handle;
+use crate::common::authentication::Credentials;
+use crate::common::error::ServeError;
+use crate::frontend::admin::Admin;
+use crate::frontend::context::Availability;
+
+/// The sender of a request that passed [`Handle::admit`].
+///
+/// A caller has credentials instead of an identity. A stream may stay open for a long time, so each
+/// of its requests is checked against the user's current permissions.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    pub(super) credentials: Credentials,
+    /// Where requests have to wait, their origins are served round-robin.
+    pub(in crate::frontend) origin: Origin,
+    /// The memory of the request.
+    pub(crate) claim: Claim,
+}
+
+/// The properties of a request that are checked before its content.
+#[derive(Clone, Debug)]
+pub(crate) struct Admission {
+    /// Learners reject the method, unless they are read replicas.
+    pub voters_only: bool,
+    /// The client version in the request's header is not readable text.
+    pub garbled_version: bool,
+    /// The client prefers an error to a response from a member without a leader.
+    pub wants_leader: bool,
+    /// The client's credentials.
+    pub credentials: Credentials,
+    /// The connection of the client.
+    pub origin: Origin,
+    /// The memory of the request.
+    pub claim: Claim,
+}
+
+impl Handle {
+    /// Performs the checks that come before every request, in etcd's order.
+    ///
+    /// # Errors
+    /// The first check that fails.
+    pub(crate) async fn admit(&self, request: Admission) -> Result<Caller, ServeError> {
+        let Availability { stopped, is_learner, has_leader } = self.local.context().availability();
+        if stopped {
+            return Err(ServeError::Stopped);
+        }
+        if request.voters_only && is_learner && !self.limits().read_replica {
+            return Err(ServeError::NotForLearner);
+        }
+        if request.garbled_version {
+            return Err(ServeError::GarbledVersion);
+        }
+        if request.wants_leader && !has_leader && !self.election_succeeds().await {
+            return Err(ServeError::NoLeader);
+        }
+        let authentication = self.local.resources().authentication();
+        let (credentials, auth) = (&request.credentials, || self.local.reader().auth());
+        // The store may be ahead of the last entry that the driver has finished.
+        let finished = || self.local.context().status.borrow().applied.index;
+        let is_new = authentication.made_at(credentials).is_some_and(|at| at > finished())
+            || authentication.is_ahead(credentials, || auth().revision());
+        if is_new && auth().is_enabled() {
+            // Another member issued this token a moment ago, and the driver here has not caught up
+            // yet.
+            self.local.read_barrier().await?;
+        }
+        Ok(Caller {
+            credentials: request.credentials,
+            origin: request.origin,
+            claim: request.claim,
+        })
+    }
+
+    /// Waits for a new leader, until one election timeout has passed since this member lost the
+    /// last one.
+    ///
+    /// NB: A leader that stops sends its clients away just before it transfers leadership. So they
+    /// arrive at the other members during that election. If its watch is rejected, kube-apiserver
+    /// drops its cache and ends the watches of all its clients.
+    async fn election_succeeds(&self) -> bool {
+        let mut status = self.watch_status();
+        let Some(lost) = status.borrow().leader_lost else { return false };
+        let left = (lost + self.limits().election_timeout).saturating_since(self.runtime().now());
+        let elected = async {
+            while status.borrow_and_update().leader.is_none() {
+                if status.changed().await.is_err() {
+                    return false;
+                }
+            }
+            true
+        };
+        // The box keeps the future of every other request small.
+        Box::pin(mainstay_runtime::timeout(self.runtime(), left, elected)).await.unwrap_or(false)
+    }
+
+    /// Identifies the caller with a table of users.
+    pub(in crate::frontend) fn identify(
+        &self,
+        caller: &Caller,
+        auth: &Auth,
+    ) -> Result<Identity, ServeError> {
+        let authentication = self.local.resources().authentication();
+        authentication.identify(&caller.credentials, auth, self.local.runtime())
+    }
+
+    /// Returns a caller that remains the same user for the rest of a long call about a range. A
+    /// token may expire while the call waits. The user's permissions still apply to each operation.
+    ///
+    /// # Errors
+    /// When the caller's token is not valid, or the caller may not read the range.
+    pub(crate) fn pin_user(&self, caller: &Caller, range: &KeyRange) -> Result<Caller, ServeError> {
+        let auth = self.local.reader().auth();
+        let who = self.identify(caller, &auth)?;
+        let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
+        // A certificate does not depend on the password.
+        let known = known.filter(|_| !matches!(caller.credentials, Credentials::Certificate(_)));
+        let credentials = known.map_or_else(|| caller.credentials.clone(), Credentials::Known);
+        Ok(Caller { credentials, ..caller.clone() })
+    }
+
+    /// Rejects a caller without permission. Returns the users and roles that the decision is based
+    /// on, for [`Handle::recheck_permission`].
+    pub(super) fn permit(
+        &self,
+        caller: &Caller,
+        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
+    ) -> Result<Arc<Auth>, ServeError> {
+        let auth = self.local.reader().auth();
+        let who = self.identify(caller, &auth)?;
+        check(&auth, &who).map_err(|rejection| self.rejected(rejection))?;
+        Ok(auth)
+    }
+
+    /// Checks the caller again after a read if users or roles have changed since the first check.
+    /// The read may have returned data that was written after the change. A caller who has the
+    /// permission now could read the same data again, so the read need not be repeated.
+    pub(super) fn recheck_permission(
+        &self,
+        caller: &Caller,
+        auth: &Auth,
+        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
+    ) -> Result<(), ServeError> {
+        if self.local.reader().auth().version() == auth.version() {
+            return Ok(());
+        }
+        self.permit(caller, check).map(drop)
+    }
+
+    /// Returns the operations for administrators. This check uses the users that this member knows,
+    /// which may be outdated. So each operation is authorised again in log order.
+    ///
+    /// # Errors
+    /// When the caller is not an administrator.
+    pub(crate) fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, ServeError> {
+        let by = self.principal(caller, Auth::permits_admin)?;
+        Ok(Admin::new(self, caller, by))
+    }
+
+    /// Like [`Handle::permit`], but returns the user for later checks.
+    fn principal(
+        &self,
+        caller: &Caller,
+        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
+    ) -> Result<Principal, ServeError> {
+        let auth = self.local.reader().auth();
+        let who = self.identify(caller, &auth)?;
+        check(&auth, &who).map_err(|rejection| self.rejected(rejection))?;
+        Ok(auth.principal(who.user))
+    }
+
+    /// Authorises an administrator's operation that does not go through the log. The result is that
+    /// of [`Handle::permit`].
+    ///
+    /// The read barrier makes the check see every acknowledged change of users. But an operator
+    /// must be able to examine and back up a cluster that has lost its quorum. So a member with
+    /// authentication off continues if no leader responds. Until that member learns of a change,
+    /// anybody can read its keys with a serializable request anyway.
+    pub(in crate::frontend) async fn permit_local_admin(
+        &self,
+        caller: &Caller,
+    ) -> Result<Arc<Auth>, ServeError> {
+        let local = &self.local;
+        if self.permit(caller, Auth::permits_admin)?.is_enabled() {
+            self.read_barrier(caller).await?;
+        } else if local.status().leader.is_some() {
+            let limit = 2 * self.limits().election_timeout;
+            let _ = timeout(self.runtime(), limit, self.read_barrier(caller)).await;
+        }
+        self.permit(caller, Auth::permits_admin)
+    }
+
+    /// Returns a guard for a response that is sent in many messages.
+    ///
+    /// # Errors
+    /// When the caller's token is not valid.
+    pub(crate) fn stream_guard(&self, caller: &Caller) -> Result<StreamGuard, ServeError> {
+        let user = self.principal(caller, |_, _| Ok(()))?;
+        Ok(StreamGuard { handle: self.clone(), caller: caller.clone(), user })
+    }
+
+    /// Tells whether this member knows that authentication is on.
+    pub(crate) fn is_auth_enabled(&self) -> bool {
+        self.local.reader().is_auth_enabled()
+    }
+
+    /// Returns the user of credentials, as far as this member knows. Use it only for accounting.
+    pub(crate) fn user(&self, credentials: &Credentials) -> Option<String> {
+        let (auth, authentication) =
+            (self.local.reader().auth(), self.local.resources().authentication());
+        let who = authentication.identify(credentials, &auth, self.local.runtime()).ok()?;
+        auth.user(&who.user).map(|_| who.user)
+    }
+
+    /// Rejects a caller who has not authenticated, before costly work. This member may lag, so it
+    /// catches up before it rejects.
+    ///
+    /// # Errors
+    /// When authentication is on and the caller has not authenticated.
+    pub(crate) async fn authenticated(&self, caller: &Caller) -> Result<(), ServeError> {
+        if self.require_user(caller).is_ok() {
+            return Ok(());
+        }
+        self.read_barrier(caller).await?;
+        self.require_user(caller)
+    }
+
+    /// Rejects a caller who has not authenticated.
+    pub(super) fn require_user(&self, caller: &Caller) -> Result<(), ServeError> {
+        self.permit(caller, |auth, who| auth.permits_anybody(who)).map(drop)
+    }
+}
+
+/// Checks the permission again before each message of a long response.
+///
+/// The response outlives the expiry of its token and changes to other users. It ends when its user
+/// is deleted, gets another password, or loses the permission.
+pub(crate) struct StreamGuard {
+    handle: Handle,
+    caller: Caller,
+    user: Principal,
+}
+
+impl StreamGuard {
+    /// Checks the user against the current users and roles.
+    ///
+    /// # Errors
+    /// When the response must end.
+    pub(crate) fn check(
+        &self,
+        check: impl Fn(&Auth, &Identity) -> Result<(), Rejection>,
+    ) -> Result<(), ServeError> {
+        let auth = self.handle.local.reader().auth();
+        if auth.verify(&self.user).and_then(|who| check(&auth, &who)).is_ok() {
+            return Ok(());
+        }
+        // A certificate may still identify the caller, for example if authentication was off at the
+        // start.
+        self.handle.permit(&self.caller, check).map(drop)
+    }
+}

@@ -1,0 +1,215 @@
+//! Reads and writes keys for clients.
+//!
+//! A range begins on the serving thread, and most ranges end there. If it has more keys than one
+//! batch, a background thread reads the rest in chunks (`api/large_response.rs`). A range that
+//! must first complete a deferred deletion also begins on a background thread.
+
+use std::sync::Arc;
+
+use mainstay_budget::Charge;
+use mainstay_store::auth::{Auth, Identity};
+use mainstay_store::command::{
+    KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Sender, Txn, TxnOutcome,
+};
+use mainstay_store::command::{KeyValue, LongRange};
+use mainstay_store::mvcc::{CostWalk, Read};
+
+use super::access::Caller;
+use super::{CHUNK_BYTES, Handle};
+use crate::common::apply_metrics::count_read_only;
+use crate::common::authentication::Credentials;
+use crate::common::error::ServeError;
+use crate::frontend::proposing;
+
+/// A transaction that reads at most this many keys takes a few milliseconds.
+const CHUNK_KEYS: u64 = 4096;
+
+impl Handle {
+    /// Reads a range. A linearizable read first waits until this member has applied everything that
+    /// was committed when the read came in.
+    ///
+    /// The size of a result is unknown before it is read. So if its first batch does not fit into
+    /// the budget, that is dropped, and read again when there is room. The charge covers the
+    /// result, or the first chunk of a long one.
+    ///
+    /// # Errors
+    /// When the store rejects the range, or when the wait fails.
+    pub(crate) async fn range(
+        &self,
+        caller: &Caller,
+        range: &Range,
+        linearizable: bool,
+    ) -> Result<(Read, Charge), ServeError> {
+        if linearizable {
+            self.read_barrier(caller).await?;
+        }
+        self.check_serves_keys()?;
+        self.local.metrics().ranges.inc();
+        let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
+        let auth = self.permit(caller, check)?;
+        let store = self.local.reader().store();
+        let mut charge = caller.claim.charge(0);
+        loop {
+            let read = match store.try_read(range).transpose() {
+                Some(read) => read,
+                None => {
+                    charge.cover(CHUNK_BYTES).await?;
+                    let (store, range) = (store.clone(), range.clone());
+                    self.job(caller, move || store.read(&range)).await?
+                }
+            };
+            let read =
+                read.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
+            let bytes = match &read {
+                Read::Done(outcome) => 2 * KeyValue::weight(&outcome.kvs),
+                Read::Long(read) => read.working_bytes() + CHUNK_BYTES,
+            };
+            if charge.try_cover(bytes) {
+                // The result stays at its revision, so later changes of permissions do not matter.
+                self.recheck_permission(caller, &auth, check)?;
+                if linearizable && let Read::Done(outcome) = &read {
+                    self.push_progress(range, outcome);
+                }
+                return Ok((read, charge));
+            }
+            drop(read);
+            charge.cover(bytes).await?;
+        }
+    }
+
+    /// Recognises the read with which Kubernetes learns the current revision, and reports this
+    /// revision to the watcher that will be awaited next. That watcher may be on any member,
+    /// because clients spread their calls over all endpoints.
+    ///
+    /// The read asks for one missing key with a limit of 1. Other clients set no limit for one key,
+    /// so their reads cost nothing extra.
+    fn push_progress(&self, range: &Range, outcome: &RangeOutcome) {
+        const KEY_BYTES_MAX: usize = 512;
+        if let Range { range: KeyRange::One(key), limit: 1, revision: ..=0, .. } = range
+            && outcome.count == 0
+            && key.len() <= KEY_BYTES_MAX
+        {
+            self.local.resources().hub().push_progress(key, outcome.revision);
+            self.local.cluster().push_progress(key, outcome.revision);
+        }
+    }
+
+    /// Carries out a transaction. A transaction that only reads uses this member's store and does
+    /// not go through the log.
+    ///
+    /// # Errors
+    /// As for [`Handle::propose`] and [`Handle::range`].
+    pub(crate) async fn txn(
+        &self,
+        caller: &Caller,
+        txn: Txn,
+        linearizable: bool,
+    ) -> Result<(TxnOutcome, Charge), ServeError> {
+        let mut charge = caller.claim.charge(0);
+        if !txn.is_read_only() {
+            return match self.propose(caller, Op::Txn(txn)).await? {
+                Outcome::Txn(outcome) => Ok((outcome, charge)),
+                other => unreachable!("a transaction came to {other:?}"),
+            };
+        }
+        if linearizable {
+            self.read_barrier(caller).await?;
+        }
+        self.check_serves_keys()?;
+        // A transaction without writes does not affect leases, so the check needs no lease keys.
+        let txn = Arc::new(txn);
+        let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
+        let auth = self.permit(caller, check)?;
+        let store = self.local.reader().store();
+        let reading = || (store.clone(), txn.clone());
+        let walk = CostWalk::of_compares(&txn);
+        if !walk.is_done() {
+            Box::pin(proposing::afford(&self.local, caller, walk)).await?;
+        }
+        loop {
+            let prompt = if txn.has_only_single_keys() {
+                store.try_txn_read_only(&txn)
+            } else {
+                charge.cover(CHUNK_BYTES).await?;
+                let (store, txn) = reading();
+                let try_read = move || {
+                    if store.estimate_txn_keys(&txn) <= CHUNK_KEYS {
+                        store.try_txn_read_only(&txn)
+                    } else {
+                        Ok(None)
+                    }
+                };
+                self.chunk(caller, try_read).await?
+            };
+            let outcome = match prompt.transpose() {
+                Some(outcome) => outcome,
+                None => {
+                    charge.cover(CHUNK_BYTES).await?;
+                    let (store, txn) = reading();
+                    self.job(caller, move || store.txn_read_only(&txn)).await?
+                }
+            };
+            let outcome =
+                outcome.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
+            let bytes = 2 * outcome.data_bytes();
+            if charge.try_cover(bytes) {
+                self.recheck_permission(caller, &auth, check)?;
+                count_read_only(self.local.metrics(), &outcome);
+                charge.set(bytes);
+                return Ok((outcome, charge));
+            }
+            drop(outcome);
+            charge.cover(bytes).await?;
+        }
+    }
+
+    /// Proposes a command and returns its outcome. The machine checks the caller's permissions.
+    ///
+    /// Users or roles may change before the command is applied. Then the machine rejects it,
+    /// because the identity in it is outdated. A rejected command has no effect. So if the caller's
+    /// credentials are still valid, the member proposes the command again with the new identity. A
+    /// signed token keeps its identity, so its user has to authenticate again.
+    ///
+    /// # Errors
+    /// As for [`LocalMember::propose`], and when the caller has no permission.
+    pub(crate) async fn propose(&self, caller: &Caller, mut op: Op) -> Result<Outcome, ServeError> {
+        let identify = |auth: &Auth| -> Result<_, ServeError> {
+            let who = self.identify(caller, auth)?;
+            Ok((auth.credential(&who.user), who))
+        };
+        let mut auth = self.local.reader().auth();
+        let is_anonymous = matches!(caller.credentials, Credentials::Nothing) && auth.is_enabled();
+        if is_anonymous && matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) {
+            // Otherwise, anybody could fill the logs of all members.
+            Box::pin(self.authenticated(caller)).await?;
+            auth = self.local.reader().auth();
+        }
+        let (mut credential, mut who) = identify(&auth)?;
+        loop {
+            // A member of an earlier release would take such a command without a user for that of a
+            // member.
+            auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
+            let (of, sender) = (caller.origin, Sender::Client { credential });
+            let driver = self.local.driver();
+            driver.check_space(&op).await?;
+            let command = Arc::new(driver.command(sender, who.clone(), op));
+            let (data, charge) = proposing::encode(&self.local, caller, &command).await?;
+            let outdated = match driver.submit(of, &command, data, charge).await {
+                Err(ServeError::Rejected(why, at)) if is_about_identity(&why) => (why, at),
+                result => return result,
+            };
+            auth = self.local.reader().auth();
+            let now = identify(&auth)?;
+            if now == (credential, who) {
+                return Err(ServeError::Rejected(outdated.0, outdated.1));
+            }
+            (credential, who) = now;
+            op = Arc::unwrap_or_clone(command).op;
+        }
+    }
+}
+
+/// Tells whether the machine rejected an identity, and not the permissions of its user.
+fn is_about_identity(rejection: &Rejection) -> bool {
+    matches!(rejection, Rejection::AuthOldRevision | Rejection::UserEmpty)
+}

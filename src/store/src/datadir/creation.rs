@@ -1,0 +1,188 @@
+//! Creates a data directory for a new member, either empty or from a backup.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use mainstay_raft::HardState;
+use mainstay_runtime::Disk;
+
+use super::error::BootError;
+use super::{
+    DataDirPaths, FIRST_LEVEL, LOG_MARK, NO_MARK, NewMember, RESTORE_MARK, io, log_folder,
+    mark_log, markers, read_mark, repair, set_first_level, write_store_id,
+};
+use crate::cluster::level;
+use crate::codec::records;
+use crate::machine::{Machine, MachineOptions};
+use crate::storage::{Storage, generations};
+use crate::wal::{self, Wal, WalOptions};
+
+/// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime. The
+/// first result of `random` becomes the store id.
+pub fn create(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    new_member: &NewMember,
+    log_options: WalOptions,
+    mut random: impl FnMut() -> u64,
+    crash_point: impl Fn(&'static str),
+) -> Result<(), BootError> {
+    write_store_id(disk, paths, random(), NO_MARK)?;
+    let empty = |dir: &Path| Ok(Storage::create(dir, level::store_options(new_member.level))?);
+    create_with(disk, paths, new_member, log_options, random, crash_point, empty)
+}
+
+/// The beginning of the name under which a restore keeps the folder `member` that it replaces.
+pub const OLD_MEMBER: &str = "member.old.";
+
+/// Names that file systems put into the root of a volume. Members do not use them.
+const VOLUME_NAMES: [&str; 6] =
+    ["lost+found", ".snap", ".snapshot", ".snapshots", ".trashcan", ".zfs"];
+
+/// Tells whether there is nothing in a directory but what belongs to its file system, and names
+/// that `expected` accepts.
+pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -> bool {
+    let known = |name: &String| VOLUME_NAMES.contains(&name.as_str()) || expected(name);
+    !disk.exists(dir) || disk.list(dir).is_ok_and(|names| names.iter().all(known))
+}
+
+/// Tells whether a backup can be restored here, because no data would be lost. A start or a restore
+/// that was interrupted may have left files without data.
+pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
+    let own =
+        ["lock", log_folder::OLD, log_folder::NEW, "store", "store-id", FIRST_LEVEL, repair::FILE];
+    Ok(is_unused(disk, &paths.member, |name| own.contains(&name))
+        && is_unused(disk, &paths.log, wal::is_without_data)
+        && read_mark(disk, paths)? != *LOG_MARK)
+}
+
+/// Creates a new member from a backup. `fill` builds the store in a directory. The store's position
+/// must be before the first entry. The caller must hold the lock.
+///
+/// Both directories can be the roots of volumes, so they are not replaced by complete ones in the
+/// end. Instead, a start rejects them until the member is complete.
+///
+/// # Errors
+/// If the member could not be created. Its files are removed then.
+pub fn restore<E: From<BootError>>(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    new_member: &NewMember,
+    log_options: WalOptions,
+    mut random: impl FnMut() -> u64,
+    crash_point: impl Fn(&'static str),
+    fill: impl FnOnce(&Path) -> Result<Storage, E>,
+) -> Result<(), E> {
+    let store_id = random();
+    let restored = write_store_id(disk, paths, store_id, RESTORE_MARK)
+        .and_then(|()| repair::forget(disk, paths))
+        .and_then(|()| remove_store(disk, paths))
+        .map_err(E::from)
+        .and_then(|()| create_with(disk, paths, new_member, log_options, random, crash_point, fill))
+        // From now on, a start without the right `--wal-dir` is rejected.
+        .and_then(|()| Ok(mark_log(disk, paths)?))
+        .and_then(|()| Ok(markers::place(disk, paths)?));
+    restored.inspect_err(|_| {
+        // If this fails too, a start rejects the rest, and the next restore removes it.
+        let _ = remove_unrestored(disk, paths);
+    })
+}
+
+fn remove_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let stores = &paths.stores;
+    let made = disk.remove_dir_all(stores).and_then(|()| disk.create_dir_all(stores));
+    made.and_then(|()| disk.sync_dir(&paths.member)).map_err(io(stores))
+}
+
+/// Removes all that a restore has made. The caller must hold the lock.
+///
+/// NB: The store id goes last, because its mark prevents a start.
+pub fn remove_unrestored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    for name in disk.list(&paths.log).map_err(io(&paths.log))? {
+        if !VOLUME_NAMES.contains(&name.as_str()) {
+            let path = paths.log.join(name);
+            disk.remove_file(&path).map_err(io(&path))?;
+        }
+    }
+    disk.sync_dir(&paths.log).map_err(io(&paths.log))?;
+    remove_store(disk, paths)?;
+    disk.remove_dir_all(&paths.member).map_err(io(&paths.member))
+}
+
+/// Creates the store and the log of a new member, whose store id is written already.
+fn create_with<E: From<BootError>>(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    new_member: &NewMember,
+    log_options: WalOptions,
+    mut random: impl FnMut() -> u64,
+    crash_point: impl Fn(&'static str),
+    fill: impl FnOnce(&Path) -> Result<Storage, E>,
+) -> Result<(), E> {
+    crash_point("store_id_written");
+    set_first_level(disk, paths, new_member.level)?;
+    sync_above(disk, paths)?;
+    let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
+    let storage = fill(&dir)?;
+    // The initial members' entries are applied here and never replicated. So every initial member
+    // starts as if it had installed a snapshot of them. A member that joins later has an empty log,
+    // so it gets these entries in a snapshot too.
+    if !new_member.entries.is_empty() {
+        let options = MachineOptions { cluster_id: new_member.cluster_id };
+        Machine::open(storage.clone(), options)
+            .map_err(BootError::from)?
+            .apply(&new_member.entries);
+        if let Some(job) = storage.begin_flush() {
+            job.run().map_err(BootError::from)?;
+        }
+    }
+    storage.close().wait();
+    generations::switch(disk, &paths.stores, &dir).map_err(io(&paths.stores))?;
+    crash_point("store_created");
+    let (cluster, member) = (new_member.cluster_id.0, new_member.id.0);
+    let salt = random();
+    let begin = new_member.entries.last().map(|last| {
+        let hard_state = HardState { term: last.term, vote: None, commit: last.index };
+        (last.position(), records::stored(hard_state))
+    });
+    let owner = (cluster, member);
+    let log = Wal::create(disk, &paths.log, log_options, owner, salt, begin);
+    log.and_then(Wal::close).map_err(BootError::from)?;
+    Ok(())
+}
+
+/// Refuses to create a member in a directory that had one. Otherwise, a forgotten flag would delete
+/// the old member's store and votes. The same holds for a directory with a part of a backup.
+pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let data_dir = paths.member.parent().unwrap_or(&paths.member).to_path_buf();
+    if disk.exists(&paths.log) {
+        // A log that cannot be listed is not lost.
+        disk.list(&paths.log).map_err(io(&paths.log))?;
+    }
+    match &read_mark(disk, paths)? {
+        LOG_MARK => Err(BootError::LogGone { data_dir, log: paths.log.clone() }),
+        RESTORE_MARK => Err(BootError::Unrestored(data_dir)),
+        _ => Ok(()),
+    }
+}
+
+/// Syncs the directories that contain the data directory and the log, up to the root. Without this,
+/// a power loss could remove a newly created directory together with its content.
+pub(crate) fn sync_above(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let data_dir = paths.member.parent();
+    let dirs: BTreeSet<&Path> =
+        [&paths.member, &paths.log].into_iter().flat_map(|dir| dir.ancestors().skip(1)).collect();
+    for dir in dirs {
+        let path = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+        match disk.sync_dir(path) {
+            Ok(()) => {}
+            // This process may lack the permission for a directory further up. Such a directory
+            // existed before, so it needs no sync.
+            Err(error)
+                if error.kind() == std::io::ErrorKind::PermissionDenied
+                    && Some(dir) != data_dir => {}
+            Err(error) => return Err(io(path)(error)),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,129 @@
+//! The reasons why a data directory cannot be used.
+
+use std::path::PathBuf;
+
+use mainstay_raft::{self as raft};
+use mainstay_types::{Index, LogPosition};
+
+use crate::codec::messages;
+use crate::machine::{MachineError, UnknownEntry};
+use crate::storage::StorageError;
+use crate::wal::WalError;
+
+/// Why a member cannot start from its disk.
+#[derive(Debug, thiserror::Error)]
+pub enum BootError {
+    /// Another process uses the data directory.
+    #[error("the data directory {} is in use by another process", .0.display())]
+    Locked(PathBuf),
+    /// The file system returned an error.
+    #[error("{path}: {error}")]
+    Io {
+        /// The path of the file or directory.
+        path: PathBuf,
+        /// The error.
+        error: std::io::Error,
+    },
+    /// The log is damaged or cannot be read.
+    #[error(transparent)]
+    Log(#[from] WalError),
+    /// The store is damaged or cannot be read.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The machine's tables are damaged.
+    #[error(transparent)]
+    Machine(#[from] MachineError),
+    /// The directory belongs to another member.
+    #[error(
+        "the data directory {} belongs to member {id:x} (\"{name}\" at {}), and the flags are \
+         those of member {other:x} of the same cluster, at {}: every member has a data directory \
+         of its own",
+        path.display(), own_urls.join(","), given_urls.join(",")
+    )]
+    OtherMember {
+        /// The directory.
+        path: PathBuf,
+        /// The id of the member that owns it.
+        id: u64,
+        /// That member's name.
+        name: String,
+        /// The peer URLs of that member.
+        own_urls: Vec<String>,
+        /// The member that has the peer URLs in the flags.
+        other: u64,
+        /// The peer URLs in the flags.
+        given_urls: Vec<String>,
+    },
+    /// The log and the store do not belong together.
+    #[error(transparent)]
+    Restore(#[from] raft::RestoreError),
+    /// An entry of the log has an unknown format.
+    #[error("log entry {0}: {1}")]
+    Entry(Index, messages::CodecError),
+    /// The log has an entry of a newer release.
+    #[error(transparent)]
+    UnknownEntry(#[from] UnknownEntry),
+    /// The log has lost entries that were durable in it.
+    #[error(
+        "the log ends at {log}, and the store has applied {store}: the log has lost its end, with \
+         promises in it. A copy of a directory that was in use can look like this"
+    )]
+    LostTail {
+        /// The last position that the store has applied.
+        store: LogPosition,
+        /// The last position in the log.
+        log: LogPosition,
+    },
+    /// The directory belonged to a member, and the log of that member is missing.
+    #[error(
+        "the data directory {} has had a member, whose log should be in {} and is not: is \
+         --wal-dir the \
+         one it was started with? If it is, the log is lost",
+        data_dir.display(), log.display()
+    )]
+    LogGone {
+        /// The data directory.
+        data_dir: PathBuf,
+        /// The directory that should contain the log.
+        log: PathBuf,
+    },
+    /// A restore was interrupted, or is running.
+    #[error(
+        "the data directory {} holds a part of a backup, because a restore has not finished: run \
+         `mainstayutl snapshot restore` again", .0.display()
+    )]
+    Unrestored(PathBuf),
+    /// The member has no keys to start a cluster with.
+    #[error(
+        "this member has not received the keys since its import from etcd. Use a member that left \
+         etcd later"
+    )]
+    Placeholder,
+    /// etcd may have run on the directory after its data was taken over.
+    #[error(
+        "{}: the files of etcd have changed since this member was taken over from it. If etcd has \
+         run here \
+         meanwhile, it has voted as this member", .0.display()
+    )]
+    Revived(PathBuf),
+    /// etcd has created a cluster of its own in the directory of a member.
+    #[error(
+        "etcd has run in the data directory of this member and has written its own data. To \
+         continue without \
+         that data, stop etcd and run `mv {path} {path}.etcd`", path = .0.display()
+    )]
+    SharedWithEtcd(PathBuf),
+    /// The store ends before the log begins.
+    #[error(
+        "database file ({path} index {store}) does not match with snapshot (index {log}): the \
+         entries in between are gone"
+    )]
+    Gap {
+        /// The store's directory.
+        path: PathBuf,
+        /// The last index that the store has applied.
+        store: Index,
+        /// The index before the first entry of the log.
+        log: Index,
+    },
+}

@@ -1,0 +1,180 @@
+//! Opens an existing store, or creates a new one.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
+
+use super::deferred::Unfinished;
+use super::error::StorageError;
+use super::file_length::check_length;
+use super::lmdb::{Found, Lmdb};
+use super::overlay::Overlay;
+use super::packed::{Packed, PhysicalRows};
+use super::schema::Table;
+use super::schema::{
+    FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING,
+    PACKED_VERSION, format_row,
+};
+use super::{OpenStore, State, Storage, StorageOptions, data_file, flush, packed, pages};
+
+/// The length of a reader's slot in LMDB's lock file, and the most that precedes the slots.
+const LOCK_READER_BYTES: usize = 64;
+
+const LOCK_HEADER_BYTES_MAX: usize = 4096;
+
+impl Storage {
+    /// Opens the store in a directory. It reads a few rows, but never a whole table that can be
+    /// large.
+    ///
+    /// Returns an error if the directory does not contain a complete store of this format version.
+    /// If there is no store at all, the error is [`StorageError::Missing`]. The caller has to
+    /// interpret it: if the log has entries, the store was lost. If the file lacks pages, the error
+    /// is [`StorageError::CutOff`].
+    pub fn open(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
+        Self::open_with(dir, options, false)
+    }
+
+    pub(super) fn open_with(
+        dir: &Path,
+        options: StorageOptions,
+        loading: bool,
+    ) -> Result<Self, StorageError> {
+        if !Self::exists(dir) {
+            return Err(StorageError::Missing(dir.to_owned()));
+        }
+        check_length(&data_file(dir))?;
+        pages::check_trees(&data_file(dir))?;
+        allocate_lock_file(dir, options.max_readers)?;
+        match Lmdb::open(dir, &options)? {
+            Found::Tables(lmdb) => Self::from_tables(dir, *lmdb, options, loading),
+            Found::Empty(_) => Err(StorageError::Missing(dir.to_owned())),
+            Found::Foreign => Err(StorageError::NotMainstay(dir.to_owned())),
+        }
+    }
+
+    /// Creates an empty store, and its directory if necessary. Its position is before the first
+    /// entry.
+    pub fn create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
+        Self::create_with(dir, options, false)
+    }
+
+    /// Opens the store in a directory, creating it if there is none.
+    pub fn open_or_create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
+        if Self::exists(dir) { Self::open(dir, options) } else { Self::create(dir, options) }
+    }
+
+    /// Tells whether a directory contains an LMDB environment of any kind.
+    pub fn exists(dir: &Path) -> bool {
+        data_file(dir).try_exists().unwrap_or(true)
+    }
+
+    pub(super) fn create_with(
+        dir: &Path,
+        options: StorageOptions,
+        loading: bool,
+    ) -> Result<Self, StorageError> {
+        std::fs::create_dir_all(dir)?;
+        allocate_lock_file(dir, options.max_readers)?;
+        let Found::Empty(blank) = Lmdb::open(dir, &options)? else {
+            return Err(StorageError::Exists(dir.to_owned()));
+        };
+        let format = format_row(FORMAT_VERSION);
+        let mut meta = vec![(META_FORMAT, &format[..])];
+        if loading {
+            meta.push((META_LOADING, b"1"));
+        }
+        let lmdb = blank.create_tables(&meta)?;
+        let is_packed = options.is_packed;
+        let storage = Self::from_tables(dir, lmdb, options, loading)?;
+        if is_packed {
+            storage.pack();
+            storage.maintenance(|_| ())?;
+        }
+        Ok(storage)
+    }
+
+    fn from_tables(
+        dir: &Path,
+        lmdb: Lmdb,
+        options: StorageOptions,
+        loading: bool,
+    ) -> Result<Self, StorageError> {
+        let reader = lmdb.reader()?;
+        let packed = match lmdb.get(&reader, Table::Meta, META_FORMAT)?.map(version_of) {
+            Some(Some(FORMAT_VERSION)) => None,
+            Some(Some(PACKED_VERSION)) => {
+                Some(Arc::new(Packed::load(PhysicalRows::new(&lmdb, &reader))?))
+            }
+            Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
+            _ => return Err(StorageError::NotMainstay(dir.to_owned())),
+        };
+        for table in Table::SMALL.into_iter().chain([Table::Rows]) {
+            lmdb.verify(&reader, table)?;
+        }
+        let meta = |key| lmdb.get(&reader, Table::Meta, key);
+        if meta(META_LOADING)?.is_some() && !loading {
+            return Err(StorageError::Incomplete(dir.to_owned()));
+        }
+        let positions = |key| match meta(key)?.map(flush::parse_positions) {
+            None => Ok(None),
+            Some(Some(positions)) => Ok(Some(positions)),
+            Some(None) => Err(StorageError::Corruption("a position cannot be decoded".into())),
+        };
+        let (durable, before) = positions(META_APPLIED)?.unwrap_or_default();
+        let loaded = positions(META_LOADED)?.map(|(position, _)| position);
+        lmdb.give_back(reader);
+        let state = State {
+            overlay: Overlay::default(),
+            applied: durable,
+            durable,
+            before,
+            loaded,
+            used_bytes: lmdb.used_bytes()?,
+            packed,
+            lmdb: Arc::new(lmdb),
+            keep: options.keep,
+        };
+        let shared = OpenStore {
+            state: RwLock::new(state),
+            poisoned: OnceLock::new(),
+            damage: OnceLock::new(),
+            crash_point: options.crash_point,
+            defrag: Mutex::default(),
+            unfinished: Unfinished::default(),
+            block_bytes: AtomicUsize::new(packed::BLOCK_BYTES),
+            cache_bytes: AtomicUsize::default(),
+            space: Mutex::default(),
+            user_key: OnceLock::new(),
+        };
+        let storage = Self { shared: Arc::new(shared) };
+        storage.fit_caches(options.cache_bytes);
+        Ok(storage)
+    }
+}
+
+/// Reads the format version from its row. Returns `None` if the row is not from Mainstay.
+fn version_of(row: &[u8]) -> Option<u32> {
+    Some(u32::from_be_bytes(row.strip_prefix(FORMAT_MAGIC)?.try_into().ok()?))
+}
+
+/// Creates LMDB's lock file if there is none, with disk space for every reader.
+///
+/// LMDB writes to this file through a memory map, and creates it without any space. On a full disk,
+/// the first write to a page of the map would end the process with a signal. This function returns
+/// an error instead.
+fn allocate_lock_file(dir: &Path, max_readers: u32) -> Result<(), StorageError> {
+    let path = dir.join("lock.mdb");
+    let len = LOCK_HEADER_BYTES_MAX + max_readers as usize * LOCK_READER_BYTES;
+    // Like the data, nobody else may read it.
+    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
+        Ok(mut file) => Ok(file.write_all(&vec![0; len]).inspect_err(|_| {
+            let _ = std::fs::remove_file(&path);
+        })?),
+        // Another environment may use the file.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,89 @@
+//! The disk space and the memory that a store uses.
+
+use std::sync::atomic::Ordering;
+
+use super::Storage;
+use super::packed::Packed;
+use super::packed::Space;
+
+impl Storage {
+    /// Estimates the size of the committed data without compression. A backup has about this size.
+    pub fn logical_bytes(&self) -> u64 {
+        let state = self.shared.read();
+        state.packed.as_ref().map_or(0, |packed| packed.row_bytes).max(state.used_bytes)
+    }
+
+    /// Sets [`StorageOptions::cache_bytes`]. Call it regularly, because a snapshot replaces the
+    /// caches.
+    pub fn fit_caches(&self, bytes: usize) {
+        self.shared.cache_bytes.store(bytes, Ordering::Relaxed);
+        let cache = self.shared.read().packed.as_ref().map(|packed| packed.cache.clone());
+        cache.iter().for_each(|cache| cache.resize(bytes / 2));
+    }
+
+    /// Returns the last size from [`Storage::fit_caches`].
+    pub fn cache_bytes_max(&self) -> usize {
+        self.shared.cache_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Sets the limits for the next commits. A conversion of rows waits while the disk is nearly
+    /// full.
+    pub fn fit_space(&self, space: Space) {
+        *self.shared.space.lock().expect("it is only copied") = space;
+    }
+
+    /// Returns the memory of the decompressed rows and of the change buffer.
+    pub fn cache_bytes(&self) -> u64 {
+        let state = self.shared.read();
+        state.packed.as_ref().map_or(0, |it| it.cache.bytes() + it.buffer.memory() as u64)
+    }
+
+    /// Returns the size of the tables that find keys and leases without compression, as of the last
+    /// commit.
+    pub fn index_bytes(&self) -> usize {
+        let state = self.shared.read();
+        let packed = |it: &Packed| it.buffer.memory() + it.key_bytes.expanded as usize;
+        state.lmdb.index_bytes() + state.packed.as_deref().map_or(0, packed)
+    }
+
+    /// Turns the kernel's read-ahead off if the data does not fit into a page cache of this size.
+    /// Call it regularly, because the data grows, and a defragmentation replaces the file.
+    ///
+    /// The kernel reads up to several megabytes around each missing page. That warms a large cache
+    /// quickly. In a small cache, it evicts the pages that the same request needs next.
+    pub fn fit_read_ahead(&self, cache_bytes: usize) {
+        let state = self.shared.read();
+        state.lmdb.advise(state.used_bytes > cache_bytes as u64);
+    }
+
+    /// Returns the bytes that count for the quota. Data counts with its compressed size, but with
+    /// at least a fiftieth of its full size. So the quota also bounds backups, restores and hashes.
+    pub fn quota_bytes(&self) -> u64 {
+        self.occupied_bytes().max(self.logical_bytes() / mainstay_types::QUOTA_COMPRESSION_MAX)
+    }
+
+    /// Returns the bytes of the pages in use, and of the data that the next commits will add.
+    pub fn occupied_bytes(&self) -> u64 {
+        let state = self.shared.read();
+        state.used_bytes + u64::try_from(state.overlay.bytes()).expect("a size in memory fits")
+    }
+
+    /// Returns the bytes of the pages that were in use at the last commit.
+    pub fn used_bytes(&self) -> u64 {
+        self.shared.read().used_bytes
+    }
+
+    /// Returns the bytes in use from which on the store accepts no further data, because its
+    /// address space ends. The rest is for deletions, and for old pages that are not free yet.
+    pub fn bytes_max(&self) -> u64 {
+        let map = self.shared.read().lmdb.map_bytes();
+        map - map / 8
+    }
+
+    /// Returns the size of the data file.
+    pub fn file_bytes(&self) -> u64 {
+        let state = self.shared.read();
+        // This size is only shown to operators, so an error is no reason to fail.
+        state.lmdb.file_bytes().unwrap_or(state.used_bytes)
+    }
+}
