@@ -55,6 +55,11 @@ timeline-check *arguments:
 jepsen *arguments:
     scripts/jepsen "$@"
 
+# Check traces of the Raft core against the TLA+ spec of etcd's Raft library
+[group("long checks")]
+tla *arguments:
+    scripts/tla "$@"
+
 # Fuzz the decoders and the ports of a member
 [group("long checks")]
 fuzz *arguments:

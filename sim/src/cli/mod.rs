@@ -39,7 +39,7 @@ enum What {
     /// Run seeds of the bare Raft core.
     RaftSim(RaftSim),
     /// Record a run of the bare Raft core as a trace for a public TLA+ spec of Raft (see
-    /// sim/TLA.md).
+    /// scripts/tla).
     Trace(Trace),
     /// Run a seed in two fresh processes and compare their event hashes.
     Twice(Twice),

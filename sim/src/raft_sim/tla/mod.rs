@@ -1,23 +1,31 @@
 //! Records runs of the Raft simulation for a public TLA+ spec of Raft, line by line. TLC then
-//! decides whether the spec allows what the core did. So the judge knows nothing of this code.
+//! decides whether the spec allows what the core did. The spec is independent of this code.
 //!
 //! The spec is etcd-io/raft's `tla/etcdraft.tla`. `Traceetcdraft.tla` extends it and reads such
-//! lines. `sim/TLA.md` explains how to run it, and gives the results.
+//! lines. Each line names a step, with the node's term, vote, role, log length and commit index.
+//! The lines fit the spec of release 3.7, whose `Ready` makes a node's state durable and sends its
+//! messages in one step.
+//!
+//! `scripts/tla` records traces and runs TLC. If the spec has no step for a line, then either the
+//! core or the mapping below is wrong.
 //!
 //! # The core's actions and the spec's names for them
 //!
-//! | the core | the spec |
-//! |---|---|
-//! | starts, from nothing or from its disk | `InitState` |
-//! | begins a campaign | `BecomeCandidate`; it votes for itself by a message to itself, heard when the vote is durable |
-//! | wins | `BecomeLeader`, then `Replicate` for its empty entry |
-//! | gives up in its term | `BecomeFollower` |
-//! | appends a command | `Replicate`; its disk has it when it hears its own `MsgAppResp` |
-//! | commits, as leader | `Commit` |
-//! | one [`Ready`](mainstay_raft::Ready) | `Send…` for each message, then `Ready`, with which all of it is durable and on its way |
-//! | steps a message | `Receive…`, with the state *before* it; term, truncation, append, commit and response are its doing |
-//! | says that its term is newer | a rejection of the request: `MsgAppResp` or `MsgVoteResp` |
-//! | takes an append that begins below what is committed here | `Receive…` of the part above, which the leader is said to have sent as well: the spec, like etcd, would take nothing of the whole |
+//! - A node starts, from nothing or from its disk: `InitState`.
+//! - A node campaigns: `BecomeCandidate`. It sends its vote to itself, and receives that message
+//!   when the vote is durable.
+//! - A candidate wins: `BecomeLeader`, then `Replicate` for its empty entry.
+//! - A node steps down within its term: `BecomeFollower`.
+//! - A leader appends a command: `Replicate`. It receives its own `MsgAppResp` when the entry is
+//!   durable.
+//! - A leader commits: `Commit`.
+//! - A node hands over a [`Ready`](mainstay_raft::Ready): `Send…` for each message, then `Ready`.
+//! - A node steps a message: `Receive…`, with the state *before* the step. The spec derives the new
+//!   term, log, commit index and response.
+//! - A node responds that its term is newer: a rejecting `MsgAppResp` or `MsgVoteResp`.
+//! - A follower accepts an append that begins below its commit index: `Receive…` of the part above
+//!   that index. The spec would ignore the whole append, so the trace says that the leader also
+//!   sent that part alone.
 //!
 //! The bootstrap position `i1@t1` is the spec's first entry, the one with the initial
 //! configuration.
