@@ -169,20 +169,20 @@ impl Nemesis {
         }
         *lock(&self.over) = self.world.time.elapsed() + plan.fault_duration;
         if plan.rare.foreign_cluster {
-            injections.push(madsim::task::spawn_local(self.clone().other_cluster()));
+            injections.push(crate::runtime::spawn(self.clone().other_cluster()));
         }
         if plan.rare.failed_sync {
             let rng = Rng::new(plan.seed, "failed sync");
             let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
-            injections.push(madsim::task::spawn_local(injection.failed_log_sync()));
+            injections.push(crate::runtime::spawn(injection.failed_log_sync()));
         }
         if plan.rare.upgrade {
             let rng = Rng::new(plan.seed, "upgrade");
             let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
-            injections.push(madsim::task::spawn_local(injection.upgrade()));
+            injections.push(crate::runtime::spawn(injection.upgrade()));
         }
         for fault in plan.rare.faults(plan.members) {
-            injections.push(madsim::task::spawn_local(self.clone().inject_once(fault)));
+            injections.push(crate::runtime::spawn(self.clone().inject_once(fault)));
         }
         while self.world.time.elapsed() < self.over() && !self.found.any() {
             let pause = rng.between(plan.fault_pause.0, plan.fault_pause.1);
@@ -212,7 +212,7 @@ impl Nemesis {
                 self.hold(if plan.overlap { Duration::ZERO } else { length }).await;
                 continue;
             }
-            let mut injection = madsim::task::spawn_local(injection.run(fault));
+            let mut injection = crate::runtime::spawn(injection.run(fault));
             // Membership changes take long, and should meet other faults.
             if plan.overlap || matches!(fault, Fault::Wipe | Fault::Grow) {
                 injections.push(injection);

@@ -40,7 +40,7 @@ impl Nemesis {
         let rng = Rng::new(self.world.plan.seed, "loss");
         let mut injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
         let (nemesis, (undisturbed, ended)) = (self.clone(), oneshot::channel::<()>());
-        let task = madsim::task::spawn_local(async move {
+        let task = crate::runtime::spawn(async move {
             let _change = nemesis.membership.lock().await;
             let Some(i) = injection.lose_data().await else { return };
             drop(undisturbed);

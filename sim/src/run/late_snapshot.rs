@@ -57,7 +57,7 @@ pub(super) async fn late_snapshot(
     let mix = vec![(Kind::Put, 4), (Kind::Delete, 2), (Kind::Txn, 1), (Kind::Lease, 1)];
     let load = Load { mix, lull: (0, 0), ..plan.load.clone() };
     let draw = Draw::new(Rng::new(plan.seed, "load late"), load, LATE_CLIENT);
-    let client = madsim::task::spawn_local(workload::client(
+    let client = crate::runtime::spawn(workload::client(
         LATE_CLIENT,
         world.endpoint("late"),
         draw,

@@ -147,13 +147,19 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Box<Failure>> {
 
 /// Runs a plan on a fresh thread.
 pub fn run_plan(plan: Plan, options: &Options) -> Result<Report, Box<Failure>> {
-    on_fresh_thread(plan, options, |world, base, logs, plan| match plan.limits.clone() {
+    let situation: Situation = Box::new(|world, base, plan| match plan.limits.clone() {
         Some(limits) => Box::pin(limits::run(world, base.found, limits)),
-        None => Box::pin(faults_then_checks(world, base, logs, plan)),
-    })
+        None => Box::pin(faults_then_checks(world, base, plan)),
+    });
+    on_fresh_thread(plan, options, situation)
 }
 
-type Boxed<T> = std::pin::Pin<Box<dyn Future<Output = T>>>;
+/// A boxed future that stays on the thread of its run.
+pub type LocalFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + 'a>>;
+
+/// What happens in a run. It is boxed, so that the code around it is compiled only once.
+pub type Situation =
+    Box<dyn FnOnce(Arc<World>, Base, Plan) -> LocalFuture<'static, Outcome> + Send>;
 
 /// The result of a run, before it is judged.
 #[derive(Default)]
@@ -180,14 +186,11 @@ pub struct Base {
 }
 
 /// Runs a situation on a fresh thread, and judges the result.
-pub fn on_fresh_thread<F>(
+pub fn on_fresh_thread(
     plan: Plan,
     options: &Options,
-    situation: F,
-) -> Result<Report, Box<Failure>>
-where
-    F: FnOnce(Arc<World>, Base, Logs, Plan) -> Boxed<Outcome> + Send + 'static,
-{
+    situation: Situation,
+) -> Result<Report, Box<Failure>> {
     crate::runtime::memory::disable_purging();
     let options = options.clone();
     let thread = std::thread::Builder::new()
@@ -198,10 +201,7 @@ where
     thread.join().unwrap_or_else(|_| panic!("the simulator itself panicked"))
 }
 
-fn judged<F>(plan: Plan, options: &Options, situation: F) -> Result<Report, Box<Failure>>
-where
-    F: FnOnce(Arc<World>, Base, Logs, Plan) -> Boxed<Outcome> + 'static,
-{
+fn judged(plan: Plan, options: &Options, situation: Situation) -> Result<Report, Box<Failure>> {
     crate::switch::activate(&options.mutants);
     options.timeline.iter().for_each(crate::runtime::recording::Recorder::install);
     let logs = Logs::new(options.echo);
@@ -224,12 +224,12 @@ where
     let caught = catch_unwind(AssertUnwindSafe(|| {
         let runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
         let outcome = runtime.block_on(async move {
-            let world = World::new(plan.clone(), inner_logs.clone(), |member, rng| {
+            let world = World::new(plan.clone(), inner_logs, |member, rng| {
                 Box::pin(propose_internal_ops(member, rng))
             });
             *lock(&inner.world) = Some(world.clone());
             let limit = SIMULATED_MAX + plan.fault_duration;
-            let situation = work::counted(situation(world.clone(), inner, inner_logs, plan));
+            let situation = work::counted(situation(world.clone(), inner, plan));
             let outcome = within(limit, situation).await.unwrap_or_else(|| {
                 let text = format!("the run has not ended after {limit:?} of simulated time");
                 let violations = vec![Violation::new("does-not-end", text)];
@@ -411,7 +411,7 @@ pub(crate) fn bound(plan: &Plan) -> Duration {
 }
 
 /// Does the whole run.
-async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Plan) -> Outcome {
+async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcome {
     let names: Vec<String> = (1..=plan.members).map(|i| format!("m{i}")).collect();
     let members: Members = Arc::new(Mutex::new(names));
     let history = History::new(world.trace.clone());
@@ -435,7 +435,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
     for c in 0..u64::from(plan.load.clients) {
         let rng = Rng::new(plan.seed, &format!("load {c}"));
         let draw = Draw::new(rng, plan.load.clone(), c);
-        clients.push(madsim::task::spawn_local(workload::client(
+        clients.push(crate::runtime::spawn(workload::client(
             c,
             world.endpoint(&format!("c{c}")),
             draw,
@@ -448,7 +448,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
     for r in 0..u64::from(plan.load.readers) {
         let load = Load { mix: vec![(Kind::Get, 1)], lull: (0, 0), ..plan.load.clone() };
         let draw = Draw::new(Rng::new(plan.seed, &format!("read {r}")), load, 500 + r);
-        clients.push(madsim::task::spawn_local(workload::client(
+        clients.push(crate::runtime::spawn(workload::client(
             500 + r,
             world.endpoint(&format!("r{r}")),
             draw,
@@ -473,7 +473,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
             seen: 0,
             crowd: if w == u64::from(plan.load.watchers) { plan.rare.crowd } else { 0 },
         };
-        watchers.push(madsim::task::spawn_local(watcher.run()));
+        watchers.push(crate::runtime::spawn(watcher.run()));
     }
     let book = users::Book::default();
     if plan.rare.users {
@@ -486,7 +486,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
             found: base.found.clone(),
             timeout: Duration::from_millis(plan.load.timeout),
         };
-        clients.push(madsim::task::spawn_local(inspector.run()));
+        clients.push(crate::runtime::spawn(inspector.run()));
         let prober = Prober {
             endpoint: world.endpoint("prober"),
             rng: Rng::new(plan.seed, "prober"),
@@ -495,7 +495,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
             timeout: Duration::from_millis(plan.load.timeout),
             tls: plan.mtls,
         };
-        clients.push(madsim::task::spawn_local(prober.run()));
+        clients.push(crate::runtime::spawn(prober.run()));
     }
     if plan.rare.abusive_client {
         let abusive_client = AbusiveClient {
@@ -504,7 +504,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
             shared: shared(&stop_clients),
             found: base.found.clone(),
         };
-        clients.push(madsim::task::spawn_local(abusive_client.run()));
+        clients.push(crate::runtime::spawn(abusive_client.run()));
     }
     if plan.background_load.flood > 0 {
         let flood = Flood {
@@ -513,7 +513,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
             shared: shared(&stop_clients),
             requests: plan.background_load.flood,
         };
-        clients.push(madsim::task::spawn_local(flood.run()));
+        clients.push(crate::runtime::spawn(flood.run()));
     }
     let leaders = Arc::new(Mutex::new(Leaders::default()));
     world.background(observe(
@@ -629,11 +629,11 @@ fn admit_users(
         found: found.clone(),
         written: 0,
     };
-    let mut tasks = vec![madsim::task::spawn_local(auth_admin.run())];
+    let mut tasks = vec![crate::runtime::spawn(auth_admin.run())];
     for user in users::USERS {
-        tasks.push(madsim::task::spawn_local(auth_user(user, user).run()));
+        tasks.push(crate::runtime::spawn(auth_user(user, user).run()));
         let second = auth_user(user, &format!("{user}, who is rarely there"));
-        tasks.push(madsim::task::spawn_local(second.run_rarely()));
+        tasks.push(crate::runtime::spawn(second.run_rarely()));
     }
     tasks
 }

@@ -137,6 +137,13 @@ const FIRST_SERVING_THREAD: usize = 1;
 /// other alive.
 pub type Tasks = Arc<Mutex<Vec<AbortHandle>>>;
 
+/// Spawns a task on the current machine. The box lets all tasks with the same output share one
+/// copy of the executor's generic code, which shortens the build.
+pub fn spawn<T: 'static>(task: impl Future<Output = T> + 'static) -> madsim::task::JoinHandle<T> {
+    let task: std::pin::Pin<Box<dyn Future<Output = T>>> = Box::pin(task);
+    madsim::task::spawn_local(task)
+}
+
 /// The wall clock starts at 2026-01-01, so that certificates and ids look real.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 

@@ -35,9 +35,7 @@ pub(super) fn run(options: &Options) -> Held {
                 };
                 let mut auth = client.auth("m1");
                 let change =
-                    madsim::task::spawn_local(
-                        async move { auth.user_change_password(change).await },
-                    );
+                    crate::runtime::spawn(async move { auth.user_change_password(change).await });
                 // The member hashes the password, and then it applies the entry.
                 sleep(STEP * 5 / 2).await;
                 let get =

@@ -38,7 +38,7 @@ pub(super) fn run(options: &Options) -> Held {
             let mut lease = client.lease("m1");
             let request = pb::LeaseTimeToLiveRequest { id: LEASE, keys: true };
             let call =
-                madsim::task::spawn_local(async move { lease.lease_time_to_live(request).await });
+                crate::runtime::spawn(async move { lease.lease_time_to_live(request).await });
             sleep(WAIT / 2).await;
             lock(machine).computing = (Duration::ZERO, Duration::ZERO);
             assert!(!call.is_finished(), "the request waits for the worker");

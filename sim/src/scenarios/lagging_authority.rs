@@ -71,7 +71,7 @@ async fn all_are_denied(client: &mut Endpoint, member: &str, id: u64) -> Result<
         ($service:ident.$method:ident($request:expr)) => {
             let (mut service, request) = (client.$service(member), $request);
             let call = async move { service.$method(request).await.map(drop) };
-            calls.push((stringify!($method), madsim::task::spawn_local(call)));
+            calls.push((stringify!($method), crate::runtime::spawn(call)));
         };
     }
     let (action, version) = (DowngradeAction::Enable.into(), "3.6".to_owned());

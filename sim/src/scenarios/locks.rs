@@ -26,7 +26,7 @@ pub(super) fn run(options: &Options) -> Held {
                     uses: uses.clone(),
                     found: scene.found.clone(),
                 };
-                madsim::task::spawn_local(locker.run(until))
+                crate::runtime::spawn(locker.run(until))
             })
             .collect();
         for round in 0..6_u64 {

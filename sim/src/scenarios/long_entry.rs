@@ -32,8 +32,7 @@ pub(super) fn run(options: &Options) -> Held {
         }
         let (mut operator, at) = (scene.admin.clone(), leader.clone());
         operator.set_timeout(Duration::from_secs(30));
-        let deletion =
-            madsim::task::spawn_local(async move { operator.delete_from(&at, "k").await });
+        let deletion = crate::runtime::spawn(async move { operator.delete_from(&at, "k").await });
         let range =
             DeleteRange { key: "k".into(), range_end: "\0".into(), ..DeleteRange::default() };
         scene.history.record(2, number(&leader), What::Invoke(Operation::DeleteRange(range)));

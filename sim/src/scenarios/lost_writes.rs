@@ -33,7 +33,7 @@ fn write(
     admin.set_timeout(Duration::from_secs(10));
     let (history, node) = (scene.history.clone(), number(&member));
     let process = 10 + u64::try_from(writer).expect("there are few writers");
-    madsim::task::spawn_local(async move {
+    crate::runtime::spawn(async move {
         let mut count = 0;
         while time.elapsed() < until {
             let began = time.elapsed();

@@ -160,7 +160,13 @@ fn play<F>(plan: Plan, options: &Options, act: F) -> Held
 where
     F: AsyncFnOnce(&mut Scene) -> Act + Send + 'static,
 {
-    run::on_fresh_thread(plan, options, move |world, base, _, plan| {
+    play_boxed(plan, options, Box::new(|scene| Box::pin(act(scene))))
+}
+
+type Script = Box<dyn for<'a> FnOnce(&'a mut Scene) -> run::LocalFuture<'a, Act> + Send>;
+
+fn play_boxed(plan: Plan, options: &Options, act: Script) -> Held {
+    let situation: run::Situation = Box::new(move |world, base, plan| {
         Box::pin(async move {
             let admin = Admin::new(world.endpoint("director"), Duration::from_secs(5));
             let names = (1..=plan.members).map(|i| format!("m{i}")).collect();
@@ -175,7 +181,8 @@ where
             };
             finish(scene, result, &base).await
         })
-    })
+    });
+    run::on_fresh_thread(plan, options, situation)
 }
 
 async fn finish(scene: Scene, result: Result<Vec<FinalState>, Violation>, base: &Base) -> Outcome {

@@ -30,7 +30,7 @@ pub(super) fn run(options: &Options) -> Held {
             let before =
                 scene.admin.status("m1").await.map_or(u64::MAX, |it| it.raft_applied_index);
             let mut writer = scene.admin.clone();
-            let put = madsim::task::spawn_local(async move { writer.put("m1", "k", "v").await });
+            let put = crate::runtime::spawn(async move { writer.put("m1", "k", "v").await });
             sleep(STEP * 3 / 2).await;
             let get =
                 pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };

@@ -108,7 +108,7 @@ impl AbusiveClient {
                     .header("te", "trailers")
                     .body(body)
                     .expect("the parts are well formed");
-                madsim::task::spawn_local(self.endpoint.channel(member).call(request))
+                crate::runtime::spawn(self.endpoint.channel(member).call(request))
             })
             .collect();
         let length = self.rng.between(300, 1_500);

@@ -165,7 +165,7 @@ impl Fleet {
                 range_end: "list0".into(),
                 ..Default::default()
             };
-            madsim::task::spawn_local(async move { kv.range(all).await.map(drop) })
+            crate::runtime::spawn(async move { kv.range(all).await.map(drop) })
         };
         for list in Vec::from_iter(open.clients.iter().cycle().take(LISTS).cloned().map(list)) {
             list.await.expect("nobody aborts it")?;

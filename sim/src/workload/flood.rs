@@ -44,7 +44,7 @@ impl Flood {
             let calls: Vec<_> = (0..self.requests)
                 .map(|number| {
                     let mut kv = self.endpoint.kv(&member);
-                    madsim::task::spawn_local(async move {
+                    crate::runtime::spawn(async move {
                         // The outcome does not matter. The member may also reject some of the
                         // requests.
                         if number % 2 == 0 {

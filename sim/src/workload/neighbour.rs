@@ -329,7 +329,7 @@ impl Neighbour {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(window).initial_connection_window_size(WINDOW_MAX);
         let (sender, connection) = builder.handshake(self.dial(CLIENT_PORT).await?).await.ok()?;
-        let tasks = vec![madsim::task::spawn_local(async move { drop(connection.await) })];
+        let tasks = vec![crate::runtime::spawn(async move { drop(connection.await) })];
         Some(Connection { sender, token: self.token.clone(), deadline: None, tasks })
     }
 }
@@ -378,7 +378,7 @@ impl Connection {
     }
 
     fn read_in_background(&mut self, response: ResponseFuture) {
-        self.tasks.push(madsim::task::spawn_local(read(response)));
+        self.tasks.push(crate::runtime::spawn(read(response)));
     }
 }
 

@@ -284,7 +284,7 @@ impl World {
 
     /// Runs a task in the background, at most until the run ends.
     pub fn background(&self, task: impl Future<Output = ()> + 'static) {
-        lock(&self.tasks).push(madsim::task::spawn_local(task).abort_handle());
+        lock(&self.tasks).push(crate::runtime::spawn(task).abort_handle());
     }
 
     /// Opens connections to a member's port for clients. Nothing is sent on them, and they close
@@ -300,7 +300,7 @@ impl World {
         let port = self.network.boot(host);
         let connections = (0..count).map(|_| {
             let (port, member) = (port.clone(), member.to_owned());
-            madsim::task::spawn_local(async move {
+            crate::runtime::spawn(async move {
                 let connect = port.connect(&member, CLIENT_PORT);
                 let connection = within(length, connect).await;
                 sleep(length).await;

@@ -43,6 +43,10 @@ pub enum Rejection {
     RoleExists,
     /// Authentication cannot be turned on until the user `root` has the role `root`.
     RootLacksRole,
+    /// A membership change must wait until the members have been connected for a while.
+    UnhealthyCluster,
+    /// The cluster already has as many learners as it allows.
+    TooManyLearners,
 }
 
 impl Rejection {
@@ -62,6 +66,8 @@ impl Rejection {
             "user name already exists" => Self::UserExists,
             "role name already exists" => Self::RoleExists,
             "root user does not have root role" => Self::RootLacksRole,
+            "unhealthy cluster" => Self::UnhealthyCluster,
+            "too many learner members in cluster" => Self::TooManyLearners,
             _ => return None,
         })
     }

@@ -36,10 +36,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use madsim::time::{Instant, TimeHandle};
-use mainstay_runtime::{Listener, Stream};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
 pub use self::sockets::{Port, SimListener, SimStream};

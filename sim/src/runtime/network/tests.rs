@@ -1,6 +1,9 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use std::io;
+
 use super::*;
+use mainstay_runtime::Listener;
 
 const A: Host = Host(1);
 const B: Host = Host(2);

@@ -68,7 +68,7 @@ impl SimBucket {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let content = self.0.clone();
-        let done = madsim::task::spawn(async move {
+        let done = crate::runtime::spawn(async move {
             sleep(if times_out { delay * 20 } else { delay }).await;
             effect(&mut lock(&content))
         });

@@ -216,7 +216,7 @@ impl Run {
                 let archiver =
                     self.archiver(client(scene, &format!("archiver{at}"), machine), false);
                 let run = async move { archiver.run(pin!(std::future::pending())).await };
-                self.hosts[at].archiver = Some(madsim::task::spawn_local(run));
+                self.hosts[at].archiver = Some(crate::runtime::spawn(run));
             }
         }
     }

@@ -40,7 +40,7 @@ pub(crate) fn torn_tail(options: &Options) -> Held {
             // One more request is in progress when the power goes.
             let (world, mut admin) = (scene.world.clone(), scene.admin.clone());
             let to = leader.clone();
-            drop(madsim::task::spawn_local(async move {
+            drop(crate::runtime::spawn(async move {
                 // This asks only for the status, because a write here would not be recorded in the
                 // history.
                 let _ = (world, admin.status(&to).await);

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::BodyExt;
 use mainstay_runtime::{Address, Runtime, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Code;

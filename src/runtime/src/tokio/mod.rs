@@ -42,7 +42,6 @@ use std::time::{Duration, SystemTime};
 
 use ::tokio::runtime::{Builder, Handle};
 use ::tokio::sync::oneshot;
-use futures_util::stream::StreamExt;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

@@ -168,13 +168,20 @@ impl Api {
         // The token may be newer than this member's table, until the admission has waited for it.
         let unknown = (admission.claim.pool() == Some(Pool::Unauthenticated))
             .then(|| Box::new((request.metadata().clone(), request.extensions().clone())));
-        async move {
-            let caller = self.handle.admit(admission).await.map_err(fail)?;
-            if let Some(head) = unknown {
-                self.recognise(&caller.claim, head.0.as_ref(), &head.1);
-            }
-            Ok(caller)
+        self.finish_admission(admission, unknown)
+    }
+
+    /// The part of [`Api::admit`] that is the same for all types of requests.
+    async fn finish_admission(
+        &self,
+        admission: Admission,
+        unknown: Option<Box<(tonic::metadata::MetadataMap, http::Extensions)>>,
+    ) -> Result<Caller, Status> {
+        let caller = self.handle.admit(admission).await.map_err(fail)?;
+        if let Some(head) = unknown {
+            self.recognise(&caller.claim, head.0.as_ref(), &head.1);
         }
+        Ok(caller)
     }
 
     /// Returns the operations for administrators, if the caller is one.

@@ -87,7 +87,6 @@ pub(crate) mod tests;
 
 use std::any::Any;
 use std::fmt;
-use std::io::Write as _;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -9,7 +9,7 @@ use super::record::Metadata;
 use super::record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, SegmentHeader, TERMINATOR};
 use super::recover::Tail;
 use super::{Current, Head, WalOptions, record};
-use mainstay_runtime::{Disk, DiskFile, OpenMode};
+use mainstay_runtime::{Disk, OpenMode};
 
 /// The state at the beginning of a new segment.
 pub(super) struct Begin<'a> {

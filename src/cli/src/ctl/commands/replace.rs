@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use mainstay_client::Rejection;
 use mainstay_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     StatusRequest,
@@ -298,7 +299,7 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
     let added = loop {
         match client.member_add(request.clone(), shell.limit()).await {
             Err(error)
-                if error.detail().contains("unhealthy cluster")
+                if error.rejection() == Some(Rejection::UnhealthyCluster)
                     && shell.runtime.now() < deadline =>
             {
                 shell.runtime.sleep(SETTLE_TIME / 10).await
@@ -308,7 +309,7 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
             Err(error)
                 if was_voter
                     && request.is_learner
-                    && error.detail().contains("too many learner") =>
+                    && error.rejection() == Some(Rejection::TooManyLearners) =>
             {
                 request.is_learner = false;
             }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use mainstay_budget::Claim;
 use mainstay_runtime::timeout;
 use mainstay_store::auth::{Auth, Identity, Principal};
-use mainstay_store::command::LongRange;
 use mainstay_store::command::{KeyRange, Rejection};
 use mainstay_types::Origin;
 

@@ -1,7 +1,6 @@
 //! Checks passwords and issues tokens.
 
 use mainstay_store::auth::Identity;
-use mainstay_store::command::LongRange;
 use mainstay_store::command::{AuthOp, Op, Outcome, Rejection, Secret};
 
 use super::Handle;

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::common::hex;
 use crate::transport::queue::{self, Lane};
-use crate::transport::{Inbox, OTHER_STORE, REMOVED, SIGN_OF_LIFE_INTERVAL};
+use crate::transport::{OTHER_STORE, REMOVED, SIGN_OF_LIFE_INTERVAL};
 
 /// The header that names the lane of a stream.
 const LANE_HEADER: &str = "mainstay-lane";

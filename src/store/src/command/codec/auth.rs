@@ -3,7 +3,6 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use mainstay_proto::{authpb, etcdserverpb as pb};
-use prost::Message;
 
 use super::DecodeError;
 use crate::command::{Access, AuthOp, KeyRange, Permission, Secret};
