@@ -19,7 +19,7 @@ pub struct Object {
 /// later.
 #[tonic::async_trait]
 pub trait Bucket: Send + Sync {
-    /// Stores an object durably, unless one has this name. Returns whether this call has stored it.
+    /// Stores an object durably, unless the name is taken. Returns whether this call stored it.
     async fn create(&self, name: &str, content: Bytes) -> io::Result<bool>;
 
     /// Returns an object, or `None` if there is none.

@@ -1,29 +1,31 @@
-//! Relates times to the log, although the archivers' clocks can be wrong.
+//! Maps wall-clock times to segments of the log, allowing for archivers with wrong clocks.
 //!
-//! The log is divided into *spans*, in each of which the clock ran steadily. A time can be restored
-//! if exactly one span has it. So a wrong clock costs only the times that it has shown, and the
-//! times during which it was wrong.
+//! The log is divided into *spans*: stretches in which the clock did not jump. A time can be
+//! restored if it falls into exactly one span. So a wrong clock only prevents restores to the false
+//! times that it reported, and to the real times during which it was wrong.
 
 use std::ops::Range;
 
 use crate::format::{Base, Position, Span};
 use crate::{Error, TOLERANCE_MS, date};
 
-/// A longer pause between two archivers begins a span, because nothing tells it from a clock that
-/// has jumped ahead.
+/// If archiving pauses for longer than this, a new span begins, because the pause cannot be
+/// distinguished from a forward jump of the clock.
 const PAUSE_MAX_MS: u64 = 60_000;
 
-/// The most spans in a position.
+/// The maximum length of `Position::spans`.
 const SPANS_MAX: usize = 32;
 
 impl Position {
-    /// Prepares the next segment for an archiver whose clock shows this time.
+    /// Starts a new clock span at the next segment, unless `now_ms` closely follows the end of the
+    /// last span.
     pub(crate) fn set_clock(&mut self, now_ms: u64) {
         let last = self.spans.last().map(|span| span.last_ms);
         if last.is_some_and(|last| (last..last + PAUSE_MAX_MS).contains(&(now_ms + TOLERANCE_MS))) {
             return;
         }
-        // A time in the future would hide for how long nobody has compared the users.
+        // If the clock went back, `users_ms` may be in the future. Cap it, or the last check of
+        // users and roles would look more recent than it is.
         self.users_ms = self.users_ms.min(now_ms);
         if now_ms < self.complete_ms {
             tracing::warn!(
@@ -38,6 +40,8 @@ impl Position {
             first_ms: now_ms,
             last_ms: now_ms,
         });
+        // Merge the two adjacent spans with the shortest pause between them. If the clock went back
+        // between every pair, drop the oldest span instead.
         if self.spans.len() > SPANS_MAX {
             let pause = |at: usize| self.spans[at].first_ms.checked_sub(self.spans[at - 1].last_ms);
             match (1..self.spans.len()).filter_map(|at| Some((pause(at)?, at))).min() {
@@ -47,18 +51,20 @@ impl Position {
         }
     }
 
-    /// Returns the first segment of the last span.
+    /// Returns the number of the first segment since the clock last jumped or archiving paused.
     pub(crate) fn span_start(&self) -> u64 {
         self.spans.last().map_or(0, |span| span.first_sequence)
     }
 
-    /// Returns the latest time for which a base and the log up to here have all revisions.
+    /// Returns the latest time that `base` and the log up to this position can restore. The base's
+    /// own time counts only if it is from the current clock span.
     pub(crate) fn reached_ms(&self, base: &Base) -> u64 {
         let is_comparable = base.after.sequence >= self.span_start();
         self.complete_ms.max(if is_comparable { base.time_ms } else { 0 })
     }
 
-    /// Returns the numbers of the segments whose clock has shown this time.
+    /// Returns the segment numbers of the clock span that contains `time_ms`. A time after the end
+    /// of the log maps to the last span. Fails if the time is not covered, or is ambiguous.
     pub(crate) fn span_of(&self, time_ms: u64) -> Result<Range<u64>, Error> {
         let spans = &self.spans;
         let refuse =
@@ -75,6 +81,8 @@ impl Position {
             _ => return refuse("an archiver's clock went back, and has shown that time twice"),
         };
         let (span, next) = (spans[at], spans.get(at + 1));
+        // If the neighbouring spans are in order but the time is not between them, this span's
+        // clock was wrong.
         if let Some((before, after)) = spans[..at].last().zip(next)
             && before.last_ms <= after.first_ms
             && !(before.last_ms..=after.first_ms).contains(&time_ms)

@@ -1,4 +1,4 @@
-//! The questions to a cluster that the archiver and the checks have in common.
+//! Requests to the cluster that the archiver, the health report and the verification share.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// because on a slow link they wait behind the events of the watch.
 const HASH_LIMIT: Duration = Duration::from_secs(900);
 
-/// The first key, and as the end of a range, all keys.
+/// The smallest key. As a `range_end`, it means that the range has no upper bound.
 pub(crate) const ZERO: Bytes = Bytes::from_static(b"\0");
 
-/// Makes a linearizable read. Afterwards, the member has applied everything that the cluster has
-/// acknowledged.
+/// Returns the cluster's id and current revision, from a linearizable read. Afterwards, the member
+/// has applied everything that the cluster has acknowledged.
 pub(crate) async fn present(client: &Client) -> Result<ResponseHeader, Error> {
     present_within(client, CALL_LIMIT).await
 }
@@ -33,7 +33,8 @@ async fn present_within(client: &Client, limit: Duration) -> Result<ResponseHead
     Ok(client.range(request, Some(limit)).await?.header.unwrap_or_default())
 }
 
-/// Checks that a cluster can have made a revision that was known before it responded.
+/// Checks that a response comes from the archived cluster, and has at least revision `known`. The
+/// caller must have learned `known` before it sent the request.
 pub(crate) fn check(found: &ResponseHeader, identity: Identity, known: i64) -> Result<(), Error> {
     if found.cluster_id != identity.cluster_id {
         return Err(other_history(&format!(
@@ -49,8 +50,8 @@ pub(crate) fn check(found: &ResponseHeader, identity: Identity, known: i64) -> R
     Ok(())
 }
 
-/// Checks that a cluster has not been restored since its Raft log had this index. Call it after
-/// [`present`].
+/// Fails if the cluster's Raft index is below `known`, which means that the cluster was restored.
+/// Call [`present`] first, so that the member has caught up.
 pub(crate) async fn check_raft_index(client: &Client, known: u64) -> Result<(), Error> {
     match client.status(StatusRequest {}, Some(CALL_LIMIT)).await?.raft_index {
         index if index < known => Err(other_history(&format!(
@@ -60,30 +61,33 @@ pub(crate) async fn check_raft_index(client: &Client, known: u64) -> Result<(), 
     }
 }
 
+/// Returns the permanent error for a cluster whose history differs from the archive's.
 pub(crate) fn other_history(evidence: &str) -> Error {
     Error::Rejected(format!(
         "{evidence}. A new or restored cluster needs an archive of its own: choose another URL"
     ))
 }
 
-/// Returns twice the revision of users and roles, plus 1 if authentication is on.
+/// Returns a number that changes with users, roles and the auth switch: the auth revision times
+/// two, plus 1 if authentication is on.
 pub(crate) async fn auth_version(client: &Client) -> Result<u64, Error> {
     match client.auth_status(AuthStatusRequest {}, Some(CALL_LIMIT)).await {
         Ok(status) => Ok(status.auth_revision << 1 | u64::from(status.enabled)),
-        // etcd 3.4 does not report it.
+        // etcd 3.4 has no AuthStatus call.
         Err(error) if error.code() == Code::Unimplemented => Ok(0),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Asks for the hash of a revision, with the present compact revision. Returns `None` if the member
-/// does not have the revision.
+/// Calls HashKV for `revision`. Returns `None` if the member cannot hash that revision, usually
+/// because it is compacted. The result's `digest` is left empty.
 pub(crate) async fn checkpoint(
     client: &Client,
     revision: i64,
 ) -> Result<Option<Checkpoint>, Error> {
-    // For the compact revision itself, etcd 3.5 fails, and later versions return a hash from before
-    // the compaction. But it may still be the newest revision.
+    // HashKV of the compact revision itself fails in etcd 3.5, and returns a hash from before the
+    // compaction in later versions. If that revision is still the newest, hash revision 0 (the
+    // latest) instead, and check before and after that no write has happened.
     let is_compacted = compact_revision_within(client, ZERO, 0, HASH_LIMIT).await? >= revision;
     if is_compacted && present_within(client, HASH_LIMIT).await?.revision != revision {
         return Ok(None);
@@ -117,8 +121,9 @@ async fn compact_revision_within(
     limit: Duration,
 ) -> Result<i64, Error> {
     let revision = known.max(1);
-    // Only a rejected watch tells the number. A watch that is not rejected would make the server
-    // read its whole history.
+    // A watch on a compacted revision is cancelled with the compact revision. But an accepted watch
+    // would make the server read its whole history, so first check with a cheap range that
+    // `revision` is compacted.
     let request =
         RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };
     match client.range(request, Some(limit)).await {

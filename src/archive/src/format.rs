@@ -28,16 +28,16 @@ const VERSION: u8 = 1;
 const ENCRYPTED: u8 = 2;
 const HASH_BYTES: usize = 32;
 
-/// No record is this short.
+/// The size of a record's magic, version and checksum. Every valid record is longer.
 pub(crate) const FRAME_BYTES: u64 = (MAGIC.len() + 1 + HASH_BYTES) as u64;
 
-/// The most losses in a position.
+/// The maximum length of `Upkeep::losses`.
 const LOSSES_MAX: usize = 16;
 
 /// The number of segments in one folder.
 pub(crate) const GROUP_SEGMENTS: u64 = 10_000;
 
-/// The archiver runs beside a member, so it takes the fastest ordinary level.
+/// The archiver shares a machine with a member, so it uses zstd's fastest standard level.
 const ZSTD_LEVEL: i32 = 1;
 
 pub(crate) const IDENTITY: &str = "identity";
@@ -46,29 +46,33 @@ pub(crate) const BASES: &str = "bases";
 pub(crate) const PARTS: &str = "parts";
 pub(crate) const WAIVERS: &str = "waivers";
 
-/// The number of a segment, and a time. It names a base, and it orders bases, waivers and losses.
+/// A base's place in the history: the number of the segment that it follows, and its time. This is
+/// the `SEQUENCE-TIME` in object names. Waivers and losses are ordered on the same scale.
 pub(crate) type Label = (u64, u64);
 
-/// The object that is written first. It begins like an [`Identity`].
+/// The first object written to an archive. Its first two fields match those of an [`Identity`].
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Header {
     #[prost(fixed64, tag = "1")]
     pub archive_id: u64,
     #[prost(fixed64, tag = "2")]
     pub cluster_id: u64,
-    /// The ids of the first keys. They only serve to report a wrong key before there is a base.
+    /// The ids of the encryption keys that the archive was created with. They are only used to
+    /// report a wrong key while there is no readable base.
     #[prost(fixed64, repeated, tag = "3")]
     pub keys: Vec<u64>,
 }
 
 impl Header {
+    /// Returns the stored form of a header. `keys` is empty for an unencrypted archive.
     pub(crate) fn encoded(Identity { archive_id, cluster_id }: Identity, keys: Vec<u64>) -> Bytes {
         let version = if keys.is_empty() { VERSION } else { ENCRYPTED };
         encode_version(version, &Self { archive_id, cluster_id, keys })
     }
 }
 
-/// The permission to miss objects before a base.
+/// A record that objects before some base may be missing, because they have expired or an operator
+/// has accepted their loss.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Waiver {
     #[prost(message, required, tag = "1")]
@@ -78,7 +82,7 @@ pub(crate) struct Waiver {
     pub lost: Vec<Names>,
 }
 
-/// The names from `first` to `last`.
+/// An inclusive range of object names.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Names {
     #[prost(string, tag = "1")]
@@ -107,14 +111,14 @@ pub(crate) struct Identity {
     pub cluster_id: u64,
 }
 
-/// What has happened in about one second.
+/// One object of the log: the revisions and lease changes of one interval, usually a second.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Segment {
     #[prost(message, required, tag = "1")]
     pub identity: Identity,
     #[prost(message, required, tag = "2")]
     pub end: Position,
-    /// The hash of the segment before it in its run.
+    /// The hash of the previous segment. It is empty at the start of the log and after a gap.
     #[prost(bytes = "bytes", tag = "3")]
     pub previous: Bytes,
     #[prost(message, repeated, tag = "4")]
@@ -135,7 +139,7 @@ pub(crate) struct Position {
     #[prost(int64, tag = "3")]
     pub revision: i64,
     // Field 4 was the hash of the last revision alone.
-    /// The cluster has acknowledged no later revision before this time.
+    /// The log has every revision that the cluster acknowledged before this time.
     #[prost(uint64, tag = "5")]
     pub complete_ms: u64,
     /// The last known compact revision that is not above `revision`.
@@ -144,21 +148,22 @@ pub(crate) struct Position {
     /// The size of all events since the first segment, without compression.
     #[prost(uint64, tag = "7")]
     pub event_bytes: u64,
-    /// An index of the cluster's Raft log. A restored cluster begins at 1 again, even if its
-    /// revision was moved on.
+    /// The cluster's last known Raft index. It reveals a restored cluster, whose index starts at 1
+    /// again even if its revision was bumped.
     #[prost(uint64, tag = "8")]
     pub raft_index: u64,
     // Field 9 was a list of periods over which a clock went back.
     /// A chain of hashes over the events up to `revision`. See [`extend`].
     #[prost(bytes = "bytes", tag = "10")]
     pub digest: Bytes,
-    /// The newest one of this run. It is not later than `revision`.
+    /// The newest HashKV result since the last gap. Its revision is at most `revision`.
     #[prost(message, optional, tag = "11")]
     pub checkpoint: Option<Checkpoint>,
-    /// Oldest first. See `clock.rs`.
+    /// The stretches of the log without a clock jump, oldest first. See `clock.rs`.
     #[prost(message, repeated, tag = "12")]
     pub spans: Vec<Span>,
-    /// It is missing until an archiver has written a segment.
+    /// The state of bases, verifications and losses. `None` until an archiver has written a
+    /// segment.
     #[prost(message, optional, tag = "13")]
     pub upkeep: Option<Upkeep>,
     /// When the cluster was last seen to have the users and roles of the newest base.
@@ -193,8 +198,8 @@ pub(crate) struct Span {
     pub last_ms: u64,
 }
 
-/// The state of the archiver's work besides the log. With it, a reader can tell what is overdue or
-/// lost.
+/// The state of the archiver's periodic work: bases, verifications, and the losses it has found.
+/// Readers use it to tell what is overdue or lost.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Upkeep {
     /// The settings of the archiver.
@@ -204,16 +209,16 @@ pub(crate) struct Upkeep {
     pub base_interval_ms: u64,
     #[prost(uint64, tag = "3")]
     pub verify_interval_ms: u64,
-    /// When the first archiver with this record began.
+    /// When an archiver first created this record. Later archivers keep the value.
     #[prost(uint64, tag = "4")]
     pub began_ms: u64,
-    /// All later segments must exist, unless they are waived.
+    /// A segment number. All later segments must exist, unless a waiver covers them.
     #[prost(uint64, tag = "5")]
     pub promised_after: u64,
     /// The name of the newest base.
     #[prost(string, tag = "6")]
     pub base: String,
-    /// Why the next base has failed, if it has.
+    /// The error of the last attempt to make a base. Empty if it succeeded.
     #[prost(string, tag = "7")]
     pub base_failure: String,
     /// The cluster's last known value of [`Base::auth_version`].
@@ -222,7 +227,7 @@ pub(crate) struct Upkeep {
     /// When a verification last succeeded, or 0.
     #[prost(uint64, tag = "9")]
     pub verified_ms: u64,
-    /// Why the next one could not be completed, if it could not.
+    /// The error of the last verification. Empty if it succeeded.
     #[prost(string, tag = "10")]
     pub verify_failure: String,
     /// The last losses that archivers have found, oldest first. A waiver for one covers all earlier
@@ -234,7 +239,7 @@ pub(crate) struct Upkeep {
 /// History that cannot be restored any more.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Loss {
-    /// The first label of a base that it does not affect.
+    /// Together with `time_ms`, the `Label` from which on bases are unaffected by this loss.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
     #[prost(uint64, tag = "2")]
@@ -251,12 +256,14 @@ impl Upkeep {
         }
     }
 
-    /// Records a loss in any case.
+    /// Records a loss unconditionally, and keeps only the last `LOSSES_MAX`.
     pub(crate) fn add_loss(&mut self, (sequence, time_ms): Label, text: String) {
         self.losses.push(Loss { sequence, time_ms, text });
         self.losses.drain(..self.losses.len().saturating_sub(LOSSES_MAX));
     }
 
+    /// Returns the place of the latest loss. Only bases with at least this `Label` are unaffected
+    /// by all recorded losses.
     pub(crate) fn loss_label(&self) -> Label {
         self.losses.iter().map(Loss::label).max().unwrap_or_default()
     }
@@ -268,7 +275,7 @@ impl Loss {
     }
 }
 
-/// One revision. The cluster has made it between the two times.
+/// The events of one revision, which was committed between `not_before_ms` and `seen_ms`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Revision {
     #[prost(int64, tag = "1")]
@@ -281,7 +288,7 @@ pub(crate) struct Revision {
     pub events: Vec<Event>,
 }
 
-/// A lease that the archiver has found, or has found to be gone.
+/// The archiver's observation that a lease exists, or that it has ended.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct LeaseNote {
     #[prost(int64, tag = "1")]
@@ -293,16 +300,15 @@ pub(crate) struct LeaseNote {
     pub seen_ms: u64,
 }
 
-/// The description of a backup.
+/// The manifest of a full backup. The data is stored in separate objects, the *parts*.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Base {
     #[prost(message, required, tag = "1")]
     pub identity: Identity,
-    /// A segment that was written before the backup began. All later revisions are in the segments
-    /// after it.
+    /// The end of the log just before the backup began. A restore replays the segments after it.
     #[prost(message, required, tag = "2")]
     pub after: Position,
-    /// The hash of that segment.
+    /// The hash of the segment at `after`.
     #[prost(bytes = "bytes", tag = "3")]
     pub after_hash: Bytes,
     #[prost(int64, tag = "4")]
@@ -327,14 +333,15 @@ pub(crate) struct Base {
     /// The name of the base before it.
     #[prost(string, tag = "11")]
     pub previous: String,
-    /// The ids of the keys that open it.
+    /// The ids of the encryption keys that can decrypt this base.
     #[prost(fixed64, repeated, tag = "12")]
     pub keys: Vec<u64>,
-    /// A hash of what the API showed of users and roles after `auth_version`, or nothing.
+    /// A hash of the users and roles that the API listed just after `auth_version` was read. Empty
+    /// if they could not be listed.
     #[prost(bytes = "bytes", tag = "13")]
     pub accounts: Bytes,
-    /// The names of the latest bases before `previous`. So a lost base does not hide the loss of an
-    /// older one.
+    /// The names of the latest bases before `previous`. With them, a reader can detect that several
+    /// consecutive bases are missing.
     #[prost(string, repeated, tag = "14")]
     pub earlier: Vec<String>,
 }
@@ -344,7 +351,7 @@ impl Base {
         (self.after.sequence, self.time_ms)
     }
 
-    /// Returns the names of the bases that have existed before it.
+    /// Returns the names of the earlier bases that this base records.
     pub(crate) fn predecessors(&self) -> impl Iterator<Item = &String> {
         self.earlier.iter().chain([&self.previous])
     }
@@ -363,19 +370,21 @@ impl Base {
     }
 }
 
-/// Reads the label from the name of a waiver, and tells whether it is an acknowledgement.
+/// Parses the `SEQUENCE-TIME` in a waiver's name. The flag is `true` for an acknowledged loss,
+/// whose name ends in `.NUMBER`, and `false` for an expiry.
 pub(crate) fn waiver_label(name: &str) -> Option<(Label, bool)> {
     let (start, number) = name.split_once('.').unwrap_or((name, ""));
     Some((label_of(start)?, !number.is_empty()))
 }
 
-/// Reads the label from the name of a base or a part.
+/// Parses the `SEQUENCE-TIME` in the name of a base or a part.
 pub(crate) fn label_of(name: &str) -> Option<Label> {
     let (sequence, time) = name.split('/').nth(1)?.split_once('-')?;
     Some((sequence.parse().ok().filter(|_| sequence.len() == 12)?, time.parse().ok()?))
 }
 
-/// Returns the first label of a base that needs neither this object nor an older one.
+/// Returns the lowest `Label` that a base must have to be unaffected by the loss of the object
+/// `name`. Returns `None` if the name has no place in the history.
 pub(crate) fn label_after(name: &str) -> Option<Label> {
     let after_base = || label_of(name).map(|(sequence, time)| (sequence, time.saturating_add(1)));
     sequence_of(name).map(|sequence| (sequence, 0)).or_else(after_base)
@@ -400,7 +409,7 @@ pub(crate) fn hash(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&Sha256::digest(bytes))
 }
 
-/// Returns the digest after the events of one more revision.
+/// Extends the log's hash chain: hashes `digest` together with the events of the next revision.
 pub(crate) fn extend(digest: &[u8], events: &[Event]) -> Bytes {
     let mut hasher = Sha256::new_with_prefix(digest);
     events.iter().for_each(|event| hasher.update(event.encode_length_delimited_to_vec()));
@@ -426,6 +435,8 @@ pub(crate) fn hash_in(encoded: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&encoded[encoded.len().saturating_sub(HASH_BYTES)..])
 }
 
+/// Verifies the checksum and the format version of a decrypted object, and decodes its message.
+/// `name` is only used in errors.
 pub(crate) fn decode_object<M: Message + Default>(name: &str, encoded: &[u8]) -> Result<M, Error> {
     let whole = encoded
         .split_last_chunk::<HASH_BYTES>()

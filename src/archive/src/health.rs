@@ -1,9 +1,9 @@
-//! Decides whether an archive is well. `archive status`, `doctor` and the archiver's metrics all
+//! Decides whether an archive is healthy. `archive status`, `doctor` and the archiver's metrics all
 //! use these rules.
 //!
-//! **The promise:** without a problem at [`Depth::Latest`], a restore of the latest state works.
-//! Its keys are those of the cluster at [`Report::restorable_ms`] or later, and its users are those
-//! at [`Report::users_ms`] or later.
+//! **The guarantee:** if the report finds no problem at [`Depth::Latest`], a restore of the latest
+//! state works. Its keys are those of the cluster at [`Report::restorable_ms`] or later, and its
+//! users are those at [`Report::users_ms`] or later.
 
 use std::time::Duration;
 
@@ -14,13 +14,14 @@ use crate::format::{Base, Position};
 use crate::reader::LostHistory;
 use crate::{Archive, Error, Inventory, RestorePoint, Scratch, TOLERANCE_MS, cluster, millis};
 
-/// The least time that the archiver has for a base or a verification that has become due.
+/// The minimum grace period before a base or a verification counts as overdue.
 const GRACE_MS: u64 = 15_000;
 
-/// It is an error if a restore may have older users and roles than this.
+/// It is an error if the archived users and roles were last confirmed longer ago than this.
 const USERS_AGE_MAX_MS: u64 = 300_000;
 
-/// An archive grows while it is examined, and clocks differ a little.
+/// How far in the future an archive may end without an error. It grows while it is examined, and
+/// clocks differ a little.
 const FUTURE_MAX_MS: u64 = 60_000;
 
 /// How much of an archive is read.
@@ -38,7 +39,7 @@ pub enum Depth {
 /// Something that is wrong with an archive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Otherwise, it is a warning.
+    /// `true` for an error, `false` for a warning.
     pub is_error: bool,
     /// What is wrong, and what to do.
     pub text: String,
@@ -85,8 +86,8 @@ pub struct Report {
 }
 
 impl Archive {
-    /// Examines the archive. It is an error if its latest restore point is more than `lag_max` late
-    /// at `now`. The archiver's interval comes on top of that.
+    /// Examines the archive. The report has an error if, at `now`, the latest restore point is
+    /// older than `lag_max` plus the archiver's segment interval.
     ///
     /// # Errors
     /// If the bucket fails.
@@ -117,7 +118,8 @@ impl Archive {
             let text = "the archive ends in the future: the archiver's clock or this one is wrong";
             problems.push(Problem::error(text));
         }
-        // A clock that is ahead must not make the archive seem newer than its last segment is.
+        // Cap the time at the bucket's timestamp of the last segment, so that an archiver whose
+        // clock is ahead cannot make the archive look fresh.
         let stored_ms = inventory.stored_ms.map_or(u64::MAX, |it| it + TOLERANCE_MS);
         let is_ahead = restorable_ms > stored_ms.saturating_add(millis(lag_max) / 2);
         restorable_ms = restorable_ms.min(stored_ms);
@@ -164,8 +166,8 @@ impl Archive {
         depth: Depth,
         scratch: &Scratch,
     ) -> Result<(Inventory, Result<(), Error>), Error> {
-        // NB: Both must have the same end, or the report could promise a segment that nobody has
-        // read.
+        // NB: Find the end of the log once, for both the rebuild and the inventory. Otherwise, the
+        // report could count a newer segment as restorable that the rebuild never read.
         let end = self.head().await?.position;
         let restore = match depth {
             Depth::Listings => Ok(()),
@@ -177,11 +179,13 @@ impl Archive {
         Ok((self.survey(end, 0, depth == Depth::All).await?, restore))
     }
 
-    /// Adds what the cluster can tell in a few short calls.
+    /// Compares the archive with the live cluster's id, revision, Raft index and auth version, and
+    /// adds the results to `report`.
     pub async fn compare(&self, report: &mut Report, client: &Client) {
         let (Inventory { end, newest, .. }, problems) = (&report.inventory, &mut report.problems);
         let ask = async {
-            // This call needs neither a quorum nor the right to read keys.
+            // Check the cluster id with Status first, which needs neither a quorum nor permission
+            // to read keys.
             let status = client.status(Default::default(), Some(cluster::CALL_LIMIT)).await?;
             let identity = self.identity.unwrap_or_default();
             cluster::check(&status.header.unwrap_or_default(), identity, 0)?;
@@ -210,18 +214,18 @@ fn period(ms: u64) -> String {
     units::time(ms as f64 / 1000.0)
 }
 
-/// Tells whether work with this interval is late. A clock that went back makes it late too, until
-/// it is done again.
+/// Tells whether periodic work that was last done at `done_ms` is overdue at the end of the log. A
+/// `done_ms` far in the future, after the clock went back, also counts as overdue.
 fn is_late(end: &Position, done_ms: u64, interval_ms: u64) -> bool {
     end.complete_ms.abs_diff(done_ms) > interval_ms + GRACE_MS.max(interval_ms / 4)
 }
 
-/// Tells whether the archiver knew this base when it wrote the position.
+/// Tells whether the archiver already knew of `base` when it wrote the segment at `end`.
 fn knows(end: &Position, base: &Base) -> bool {
     end.upkeep.as_ref().is_some_and(|upkeep| upkeep.base >= base.name())
 }
 
-/// Tells whether the archiver has seen other users or roles than those of a base.
+/// Tells whether the archiver has seen the users or roles change since `base`.
 fn have_users_changed(end: &Position, base: &Base) -> bool {
     knows(end, base) && end.upkeep.as_ref().is_some_and(|it| it.auth_version != base.auth_version)
 }
@@ -231,14 +235,16 @@ fn users_ms(end: &Position, base: &Base) -> u64 {
     if knows(end, base) { end.users_ms } else { base.after.complete_ms }
 }
 
+/// Tells whether the base after `base` is overdue. It never is if `base` is newer than the end of
+/// the log.
 pub(crate) fn is_base_overdue(end: &Position, base: &Base) -> bool {
     let is_newer = base.after.sequence >= end.span_start() && base.time_ms > end.complete_ms;
     !is_newer
         && end.upkeep.as_ref().is_some_and(|it| is_late(end, base.time_ms, it.base_interval_ms))
 }
 
-/// Returns the work that the archiver has left undone up to this position. `base` is the newest
-/// usable one.
+/// Returns the problems of the archiver's periodic work as of `end`: an overdue base, outdated
+/// users and roles, or an overdue verification. `base` is the newest usable base.
 pub(crate) fn upkeep_problems(end: &Position, base: &Base) -> Vec<Problem> {
     let Some(upkeep) = &end.upkeep else { return Vec::new() };
     let age = |ms: u64| period(end.complete_ms.abs_diff(ms));

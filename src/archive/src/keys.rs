@@ -1,17 +1,17 @@
 //! Encrypts and authenticates objects on the client.
 //!
-//! Each object is an [age](https://age-encryption.org/v1) file for all keys, so any one of them
-//! opens it. But anybody who knows a public key can make such a file. So the plaintext of a
-//! *record* (a segment, the description of a base, or a waiver) also proves that its author had the
-//! secret:
+//! Each object is an [age](https://age-encryption.org/v1) file with all keys as recipients, so any
+//! one key decrypts it. But anybody who knows a public key can make such a file. So the plaintext
+//! of a *record* (a segment, the description of a base, or a waiver) also proves that its author
+//! had the secret:
 //!
 //! ```text
 //!   number of tags (1 byte) │ a tag of 32 bytes for each key │ the record
 //!   tag = HMAC-SHA-256(HKDF-SHA-256(secret key in capital letters), name of the object │ 0 │ record)
 //! ```
 //!
-//! The parts of a base have no tags, because its description has their hashes. So `age -d` alone
-//! recovers them.
+//! The parts of a base need no tags, because the base's authenticated description has their hashes.
+//! So plain `age -d` recovers them.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ struct Key {
     secret: SecretString,
     identities: Vec<Box<dyn age::Identity + Send + Sync>>,
     mac: Hmac<Sha256>,
-    /// Names the key, and reveals nothing about it.
+    /// Identifies the key without revealing anything about it.
     id: u64,
 }
 
@@ -54,6 +54,7 @@ impl Key {
         Some(Self { secret: secret.into(), identities: identities.ok()?, mac, id })
     }
 
+    /// Computes the HMAC that binds a record to its object name.
     fn tag(&self, name: &str, record: &[u8]) -> Hmac<Sha256> {
         self.mac.clone().chain_update(name).chain_update([0]).chain_update(record)
     }
@@ -63,7 +64,7 @@ impl Keys {
     /// Reads an identity file of age: one secret key on each line, and comments after `#`.
     ///
     /// # Errors
-    /// A sentence that quotes nothing from the file.
+    /// If the file is invalid. The message never quotes the file, which holds secrets.
     pub fn parse(text: &str) -> Result<Self, String> {
         let lines = (1..).zip(text.lines().map(str::trim));
         let mut keys = Vec::new();
@@ -105,7 +106,7 @@ impl Keys {
     }
 
     fn encryptor(&self) -> Option<Encryptor> {
-        // Threads cannot share the library's recipients, so they are made each time.
+        // age's recipients cannot be shared between threads, so build them anew for each call.
         let mut recipients = Vec::new();
         for key in self.0.iter() {
             let file = IdentityFile::from_buffer(key.secret.expose_secret().as_bytes()).ok()?;
@@ -127,6 +128,8 @@ impl Keys {
         write().expect("writes to memory succeed").into()
     }
 
+    /// Decrypts an object, or returns it unchanged if there are no keys. With keys, a plaintext
+    /// object is rejected as forged.
     pub(crate) fn decrypt(&self, name: &str, stored: Bytes) -> Result<Bytes, Error> {
         match (stored.starts_with(AGE_MAGIC), self.is_empty()) {
             (false, true) => return Ok(stored),
@@ -148,7 +151,8 @@ impl Keys {
         })
     }
 
-    /// Returns the stored form of a record with this name.
+    /// Prepends one HMAC tag per key to a record, and encrypts the result. Without keys, returns
+    /// the record unchanged.
     pub(crate) fn seal(&self, name: &str, record: Bytes) -> Bytes {
         if self.is_empty() {
             return record;
@@ -161,7 +165,8 @@ impl Keys {
         self.encrypt(plain.into())
     }
 
-    /// Returns the record, if a holder of one of the keys has sealed it with this name.
+    /// The inverse of `seal`: decrypts a record, and checks that one of its HMAC tags is valid for
+    /// `name` and one of our keys.
     pub(crate) fn open(&self, name: &str, stored: Bytes) -> Result<Bytes, Error> {
         let plain = self.decrypt(name, stored)?;
         if self.is_empty() {

@@ -6,9 +6,10 @@
 //!           ──snapshot─→          ──→ bases/1 ─┘     bases/4 ─┘       backups in etcd's format, each tied to a segment
 //! ```
 //!
-//! A *base* and the *segments* after it give every later revision. If a compaction overtakes the
-//! archiver, the log has a *gap*. The segments between two gaps are a *run*, and each run needs a
-//! base of its own. A gap counts as lost history.
+//! A *base* is a full backup. The *log* is a chain of *segments*, which hold the watch events. A
+//! base and the segments after it can restore every later revision. If the cluster compacts
+//! revisions before they are archived, the log has a *gap*, which counts as lost history. The
+//! segments between two gaps are a *run*, and each run needs a base of its own.
 //!
 //! - [`archiver`] writes an archive.
 //! - [`Archive`] reads one: a restore point as a backup, and the history of keys. It also reports
@@ -24,12 +25,14 @@
 //!   order.
 //! - A reader returns exactly the restore point that the caller asks for, or an error. It never
 //!   returns an older one instead.
-//! - A run has one history. The log records the cluster's HashKV, which each archiver and each
-//!   restore compares.
-//! - History disappears only behind a waiver. Any other missing object is an error.
+//! - All segments of a run come from the same cluster history. The log records the cluster's
+//!   HashKV, and each starting archiver and each restore checks it.
+//! - History may be missing only if a *waiver* records its expiry or its accepted loss. Any other
+//!   missing object is an error.
 //!
 //! # What is not exact
-//! - Times come from the archiver's clock. If it has shown a time twice, readers reject that time.
+//! - Times come from the archiver's clock. If that clock went back, readers reject the times that
+//!   occurred twice.
 //! - Every key keeps its lease, and each lease starts again with its whole TTL. A lease without
 //!   keys can be missing if it is less than ten seconds old. One that has ended can come back, and
 //!   then expires again.
@@ -65,8 +68,8 @@ pub use retention::Expired;
 pub use spool::{Scratch, Spool};
 pub use verify::Verified;
 
-/// The accuracy of times. A state is valid for a time if it was still the newest one at most this
-/// long before.
+/// The precision of a restore by time. A restore to time T may return any state that was still
+/// current this long before T.
 const TOLERANCE_MS: u64 = 1000;
 
 /// Why an archive cannot be written or read.
@@ -87,7 +90,7 @@ pub enum Error {
     /// A backup is not a database of etcd.
     #[error(transparent)]
     File(#[from] FileError),
-    /// An object is missing, damaged or foreign.
+    /// An object is missing, is damaged, or belongs to another archive.
     #[error("the object {name} {problem}")]
     Object {
         /// Its name in the archive.
@@ -101,7 +104,7 @@ pub enum Error {
     /// The archive's objects are intact, but they do not restore what the cluster had.
     #[error("{0}")]
     Mismatch(String),
-    /// This program must not use the archive. Another attempt does not help.
+    /// A permanent error, such as a wrong key or the wrong cluster. Retrying does not help.
     #[error("{0}")]
     Rejected(String),
 }
@@ -130,10 +133,11 @@ pub enum Defect {
     /// A segment breaks the chain of hashes or revisions.
     #[error("does not continue the segment before it")]
     Disconnected,
-    /// The header is not usable, and no base can stand in for it.
+    /// The header cannot be read, and there is no base from which to recover the archive's
+    /// identity.
     #[error("is not readable; delete it")]
     Unreadable,
-    /// Another waiver has got the same name.
+    /// Another process has just stored a different waiver under the same name.
     #[error("was just written by somebody else; try again")]
     Taken,
 }

@@ -1,9 +1,9 @@
-//! Gives up history, because it is old or because it is lost.
+//! Expires old history, and acknowledges lost history.
 //!
-//! Both write a *waiver*. That of an expiry covers all that is older than a base. That of an
-//! acknowledgement covers only the objects that it names, and the losses that the log has recorded
-//! before a base. Without a waiver, a missing object is a loss, so an emptied bucket or a lifecycle
-//! rule cannot pass for an expiry.
+//! Both write a *waiver*, a record that objects may be missing. An expiry's waiver covers
+//! everything older than some base. An acknowledgement's waiver covers only the objects that it
+//! lists, and the losses that the log has recorded before some base. Without a waiver, a missing
+//! object is a loss, so an emptied bucket or a lifecycle rule cannot pass for an expiry.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::format::{
 };
 use crate::{Archive, Defect, Depth, Error, Scratch, millis};
 
-/// Parts without a base are deleted at this age. Until then, a deposed archiver might still
-/// complete them.
+/// Parts that belong to no base are deleted at this age. Until then, an archiver that is no longer
+/// the writer might still finish its upload.
 const ORPHAN_AGE: Duration = Duration::from_secs(3600);
 
 /// What an expiry deletes.
@@ -29,7 +29,8 @@ pub struct Expired {
 }
 
 impl Archive {
-    /// Accepts the losses that show at this depth, and returns them. It deletes nothing.
+    /// Writes a waiver for the losses that an examination at `depth` finds, and returns their
+    /// descriptions. It deletes nothing.
     ///
     /// # Errors
     /// If the bucket fails, or if no usable base follows the losses.
@@ -58,6 +59,7 @@ impl Archive {
         Ok(inventory.losses.values().flatten().map(ToString::to_string).collect())
     }
 
+    /// Stores a waiver. It also succeeds if an identical one already exists under `name`.
     async fn waive(&self, name: &str, waiver: Waiver) -> Result<(), Error> {
         let stored = self.keys.seal(name, encode_object(&waiver));
         if self.bucket.create(name, stored).await.map_err(Error::Bucket)?
@@ -68,9 +70,11 @@ impl Archive {
         Err(Error::object(name, Defect::Taken))
     }
 
-    /// Returns the last of the first bases that are older than `keep`, both by the clients' clocks
-    /// and by the bucket's. So one wrong clock deletes nothing.
+    /// Returns the newest base that is older than `keep`, scanning from the oldest and stopping at
+    /// the first young one. A base must be old by both `now_ms` and the bucket's timestamps, so a
+    /// single wrong clock deletes nothing.
     async fn last_expired(&self, now_ms: u64, keep: Duration) -> Result<Option<&Base>, Error> {
+        // The timestamp of the last segment stands in for the bucket's current time.
         let before_last = segment_name(self.head().await?.position.sequence.saturating_sub(1));
         let bucket_ms = self.list(LOG, &before_last).await?.first().map_or(0, |it| it.stored_ms);
         let (listed, mut last) = (self.list(BASES, "").await?, None);
@@ -82,7 +86,8 @@ impl Archive {
             ];
             match ages.map(|age| age.map(|age| age >= millis(keep))) {
                 [Some(true), Some(true)] => last = Some(base),
-                // A time in the future says nothing, so a later base decides.
+                // The age is unknown, because a timestamp is in the future. Keep scanning: this
+                // base expires once a later one is old enough.
                 [None | Some(true), None | Some(true)] => {}
                 _ => break,
             }
@@ -90,8 +95,8 @@ impl Archive {
         Ok(last)
     }
 
-    /// Deletes what the restore points of the last `keep` do not need. With `is_dry_run`, it only
-    /// counts.
+    /// Deletes the objects that are not needed to restore any point within the last `keep`. With
+    /// `is_dry_run`, it only counts them.
     ///
     /// # Errors
     /// If the bucket fails, or if the base that would become the oldest one is not usable. An
@@ -118,11 +123,12 @@ impl Archive {
         let labels: BTreeSet<_> = bases.iter().map(|(label, _)| *label).collect();
         bases.retain(|(label, _)| is_old(*label));
         let mut has_waiver = false;
-        // The parts go last. So after a crash, they show that segments may be left.
+        // Parts are deleted last. So old parts without a base mean that an expiry was interrupted,
+        // and may have left segments too.
         if let Some(oldest) =
             oldest.filter(|_| !bases.is_empty() || parts.iter().any(|it| is_old(it.0)))
         {
-            // Everything will depend on this base, so it must be sound.
+            // Verify this base's parts before deleting the older bases that could replace it.
             self.parts(oldest, |_, _| Ok(())).await?;
             sequences = self.sequences(0).await?;
             sequences.retain(|sequence| *sequence < oldest.after.sequence);
@@ -139,13 +145,15 @@ impl Archive {
         }
         waivers.retain(|(label, _)| is_old(*label));
         parts.retain(|(label, _)| {
-            // An upload can take any time, so only a later base shows that it was given up.
+            // Keep the parts of a base that a later base refers to. Its description is lost, but an
+            // operator may still put it back.
             let is_named = self
                 .bases
                 .iter()
                 .flat_map(Base::predecessors)
                 .any(|it| label_of(it) == Some(*label));
-            // Somebody may still put a lost description back.
+            // An upload can take arbitrarily long, so it counts as abandoned only once a later base
+            // exists.
             let is_orphan = !labels.contains(label)
                 && !is_named
                 && *label < newest.label()

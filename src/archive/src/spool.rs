@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mainstay_runtime::DiskFile;
 
-/// Makes an empty file that disappears with its last user.
+/// Creates an empty temporary file, which is deleted when its last handle is dropped.
 pub type Scratch = Arc<dyn Fn() -> io::Result<Spool> + Send + Sync>;
 
 /// A file that is written from front to back. Clones share it.

@@ -17,11 +17,11 @@ use crate::cluster::{self, CALL_LIMIT};
 use crate::format::{self, Checkpoint, Position};
 use crate::{Archive, Error, RestorePoint, Scratch, State, millis, offload};
 
-/// The most leases whose TTL is compared. Each one costs a call.
+/// The maximum number of leases whose TTL is compared. Each one costs an RPC.
 const TTLS_MAX: usize = 1000;
 
-/// How long a verification waits for the next missing lease. An archiver lists them every eight
-/// seconds, and then asks for each one.
+/// How long a verification waits for another missing lease to appear in the log. The archiver lists
+/// the leases only every eight seconds, and then fetches each TTL.
 const LEASE_DELAY_MS: u64 = 30_000;
 
 /// The result of a verification that has found no difference.
@@ -44,7 +44,7 @@ pub struct Verified {
     pub skipped: Vec<String>,
 }
 
-/// What a backup or a cluster shows of its users and roles.
+/// The users and roles of a backup or a cluster, without passwords.
 #[derive(Default, PartialEq)]
 struct Accounts {
     users: BTreeMap<String, Vec<String>>,
@@ -73,8 +73,7 @@ impl Archive {
     ) -> Result<Verified, Error> {
         let end = self.head().await?.position;
         let (mut live, mut leases, mut is_behind) = (None, Vec::new(), false);
-        // The download can take longer than the cluster keeps this revision, so the questions come
-        // first.
+        // Query the cluster before the download, during which it might compact `end.revision`.
         if let Some(client) = client {
             let found = cluster::present(client).await?;
             cluster::check(&found, self.identity.unwrap_or_default(), end.revision)?;
@@ -120,9 +119,9 @@ impl Archive {
         Ok(verified)
     }
 
-    /// Is like [`Archive::verify`], but tries again without the cluster, and then also returns the
-    /// error of the first attempt. After a disaster, the client may lead to an empty cluster, or to
-    /// one without a quorum.
+    /// Like [`Archive::verify`], but after a failure it retries without the cluster, and also
+    /// returns the first error. After a disaster, the client may be connected to an empty cluster,
+    /// or to one without a quorum.
     ///
     /// # Errors
     /// If the archive fails the verification even without the cluster.
@@ -143,8 +142,9 @@ impl Archive {
         Ok((verified, Some(error)))
     }
 
-    /// Checks that the archive has the leases that were `alive`, or gets them soon. Returns whether
-    /// it could decide that.
+    /// Checks that each lease in `alive` is among the restored `ttls`, or soon appears in a segment
+    /// after `end`. Returns `false` if the check is inconclusive, because the log has stopped
+    /// growing or a new clock span has begun.
     async fn compare_leases(
         &self,
         client: &Client,
@@ -184,6 +184,7 @@ impl Archive {
                 return Ok(false);
             }
         }
+        // A lease that has ended in the meantime is not a mismatch.
         let suspects = suspects.into_iter().take(TTLS_MAX).collect();
         match granted_ttls(client, suspects).await?.first_key_value() {
             Some((id, _)) => Err(Error::Mismatch(format!(
@@ -203,7 +204,8 @@ async fn granted_ttls(client: &Client, ids: Vec<i64>) -> Result<BTreeMap<i64, i6
     Ok(found.iter().filter(|it| it.granted_ttl > 0).map(|it| (it.id, it.granted_ttl)).collect())
 }
 
-/// The role that may do everything. Servers invent its permissions.
+/// The role that may do everything. It is left out of comparisons, because servers report synthetic
+/// permissions for it instead of the stored ones.
 const ROOT: &str = "root";
 
 /// Returns a hash of the cluster's users and roles, without the passwords. It is empty if a call
@@ -274,6 +276,7 @@ fn restore(state: &State, live: Option<&Checkpoint>, scratch: &Scratch) -> Resul
     Ok(Restored { verified, ttls, accounts, auth_version: state.auth_version })
 }
 
+/// Decodes all values of the bbolt bucket `name` in a backup.
 fn table<M: Message + Default>(image: &Image, name: &[u8]) -> Result<Vec<M>, Error> {
     let mut walk = image.walk()?;
     let decode = |value| {

@@ -1,5 +1,5 @@
-//! The handles through which connections and requests use a shared pool. Dropping a handle gives
-//! back what it stands for.
+//! The handles through which connections and requests use a shared pool. Dropping a handle returns
+//! its bytes to the pool.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -14,12 +14,13 @@ use crate::ledger::{AccountId, ClaimId, Ledger, PREPAID, Signals, Ticket, Waiter
 use crate::rules::{REVIEW_INTERVAL, TOO_MUCH_HELD};
 use crate::{Budget, Pool, Shortage};
 
-/// The properties of a request that decide about its admission.
+/// The properties of a request that affect its admission.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RequestKind {
     /// The request stays open as long as its client wants, like a watch stream.
     pub is_long_lived: bool,
-    /// The request renews leases or is a probe, so it gets memory that others cannot have.
+    /// The request is a lease renewal or a health probe, so it may use a reserve that others
+    /// cannot.
     pub is_vital: bool,
 }
 
@@ -63,11 +64,12 @@ impl Account {
         }
     }
 
-    /// Lets a known client pay for the connection on which a request has arrived. If it cannot, the
-    /// connection stays among the new ones. It can make calls there until others displace it.
+    /// Transfers a connection's own claim to this account, if the account belongs to a known
+    /// client. If the account cannot afford it, the connection stays in the unauthenticated pool.
+    /// It can still make short calls there, until newer connections displace it.
     ///
     /// # Errors
-    /// If the connection stays, and the request is long-lived.
+    /// If the connection could not be transferred, and the request is long-lived.
     pub fn adopt(&self, connection: &Claim, kind: RequestKind) -> Result<(), Shortage> {
         if self.0.pool == Pool::Clients {
             connection.transfer_for(self, kind);
@@ -84,7 +86,8 @@ impl Account {
         self.open_claim(&mut self.0.budget.ledger(), 0, PREPAID)
     }
 
-    /// Opens the claim of a new connection, which holds `bytes`. A full pool closes another one.
+    /// Opens the claim of a new connection, which holds `bytes`. If the pool is full, other
+    /// connections are shed.
     ///
     /// # Panics
     /// In [`Pool::Clients`]. A connection gets there with [`Account::adopt`].
@@ -132,7 +135,7 @@ impl OpenClaim {
         &self.transferred.get().unwrap_or(&self.first).0
     }
 
-    /// Adds bytes if they need not wait.
+    /// Charges `bytes` if that is possible without waiting. Returns whether it did.
     fn try_add(&self, bytes: usize) -> bool {
         let charged = &self.signals.charged;
         let prepaid = |before: usize| before.checked_add(bytes).filter(|sum| *sum <= PREPAID);
@@ -141,6 +144,7 @@ impl OpenClaim {
             || self.budget().ledger().try_reserve(self.id, bytes)
     }
 
+    /// Charges `bytes` unconditionally. Only charges beyond `PREPAID` need the ledger's lock.
     fn add(&self, bytes: usize) {
         if bytes > 0 && self.signals.charged.fetch_add(bytes, Ordering::Relaxed) + bytes > PREPAID {
             self.budget().ledger().update(self.id, |_| ());
@@ -167,7 +171,8 @@ impl OpenClaim {
     }
 }
 
-/// A place in a queue. Dropping it also frees bytes that were granted and not taken.
+/// The guard of a queued reservation. Dropping it dequeues the reservation, and frees the bytes if
+/// they were granted just before the wait was cancelled.
 struct Waiting<'a> {
     claim: &'a OpenClaim,
     bytes: usize,
@@ -201,7 +206,8 @@ impl Claim {
         Ok(self.added(bytes))
     }
 
-    /// Charges long-lived memory. It does not wait, because nobody is about to free such memory.
+    /// Charges long-lived memory. It fails instead of waiting, because other long-lived memory is
+    /// unlikely to be freed soon.
     ///
     /// # Errors
     /// If the long-lived memory is used up.
@@ -214,7 +220,8 @@ impl Claim {
         Ok(Hold { claim: self.clone(), bytes })
     }
 
-    /// Tells whether the request should use memory that only saves time.
+    /// Tells whether the pool can spare `bytes` for an optional buffer that only speeds up the
+    /// request.
     pub fn has_spare(&self, bytes: usize) -> bool {
         self.0.as_ref().is_none_or(|open| open.budget().ledger().has_spare(open.id, bytes))
     }
@@ -233,12 +240,13 @@ impl Claim {
         self.added(bytes)
     }
 
+    /// Wraps bytes that are already counted in a `Charge`, which frees them when it is dropped.
     fn added(&self, bytes: usize) -> Charge {
         self.note_progress();
         Charge { claim: self.clone(), bytes }
     }
 
-    /// Notes that the request moves, so that it does not count as stalled.
+    /// Records that the request has made progress, so that it does not count as stalled.
     pub fn note_progress(&self) {
         if let Some(open) = &self.0 {
             open.signals.progress.fetch_add(1, Ordering::Relaxed);
@@ -268,14 +276,15 @@ impl Claim {
         self.0.as_ref().map(|open| open.account().identity)
     }
 
-    /// Returns the name of that identity. Unlike the id, it is never reused for another one.
+    /// Returns the name of the paying identity. Unlike its id, the name is never reused for another
+    /// identity.
     pub fn identity_name(&self) -> Option<Arc<str>> {
         self.0.as_ref().map(|open| open.budget().ledger().owner(open.account().id).name.clone())
     }
 
-    /// Lets another account of the same budget pay for the claim, because the client has turned out
-    /// to be somebody else. It has no effect after an earlier transfer, or if that account cannot
-    /// hold the memory.
+    /// Moves the claim to another account of the same budget, once the client's real identity is
+    /// known. Does nothing if the claim was transferred before, or if `to` cannot afford its
+    /// long-lived memory.
     pub fn transfer(&self, to: &Account) {
         self.transfer_for(to, RequestKind::default());
     }
@@ -301,7 +310,7 @@ impl std::fmt::Debug for Claim {
     }
 }
 
-/// Some long-lived bytes of a claim.
+/// A guard for long-lived bytes that are charged to a claim.
 #[derive(Debug)]
 #[must_use = "dropping a hold frees its bytes"]
 pub struct Hold {
@@ -317,8 +326,8 @@ impl Drop for Hold {
     }
 }
 
-/// Some bytes of a claim. Keep it with the memory that it stands for. The default has no bytes and
-/// no limit.
+/// A guard for transient bytes that are charged to a claim. Keep it with the allocation that it
+/// accounts for. The default has no bytes and no limit.
 #[derive(Debug, Default)]
 #[must_use = "dropping a charge frees its bytes"]
 pub struct Charge {
@@ -337,7 +346,8 @@ impl Charge {
         &self.claim
     }
 
-    /// Grows to at least `bytes` if that needs no wait. Returns whether it has that many now.
+    /// Grows the charge to at least `bytes` if that is possible without waiting. Returns whether it
+    /// now covers `bytes`.
     pub fn try_cover(&mut self, bytes: usize) -> bool {
         if bytes > self.bytes
             && self.claim.0.as_ref().is_none_or(|open| open.try_add(bytes - self.bytes))
@@ -383,7 +393,8 @@ impl Charge {
         self.bytes = 0;
     }
 
-    /// Ties the charge to a buffer. It ends when the last part of the buffer is dropped.
+    /// Ties the charge to a buffer. The charge is freed when the last clone or slice of the buffer
+    /// is dropped.
     pub fn attach(self, buffer: Bytes) -> Bytes {
         struct Charged {
             buffer: Bytes,

@@ -2,7 +2,7 @@
 //!
 //! Invariants ([`Ledger::check`]):
 //! - The sums of each account, identity and pool are those of its claims.
-//! - An identity has a turn exactly while its queue has a waiter.
+//! - An identity has a position in its pool's service order exactly while its queue has a waiter.
 //! - The next waiter of each pool does not fit.
 
 use std::cmp::Reverse;
@@ -30,7 +30,7 @@ pub(crate) struct AccountId(usize);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ClaimId(usize);
 
-/// Rows that are found by one type of id.
+/// A slab of rows, indexed by a typed id.
 pub(crate) struct Table<Id, Row>(Slab<Row>, PhantomData<Id>);
 
 macro_rules! table {
@@ -72,7 +72,7 @@ pub(crate) struct Signals {
     pub on_shed: AtomicWaker,
 }
 
-/// The bytes of some claims.
+/// The byte totals of a claim, account, identity or pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sums {
     /// The long-lived memory.
@@ -88,7 +88,8 @@ impl Sums {
         self.held + self.transient
     }
 
-    /// Replaces one term of the sums. Returns the change in the number of active users.
+    /// Subtracts `old` and adds `new`. Returns 1 if the owner of the sums became active (it now has
+    /// transient memory), -1 if it became inactive, and 0 otherwise.
     fn replace(&mut self, old: Self, new: Self) -> isize {
         let was_active = self.transient > 0;
         self.held = self.held - old.held + new.held;
@@ -98,7 +99,8 @@ impl Sums {
     }
 }
 
-/// A place in the queue of an identity: a virtual time, the age of the claim, and a serial number.
+/// The sort key of a waiter in its identity's queue: its virtual finish time, the serial number of
+/// its claim, and a serial number of its own.
 pub(crate) type Ticket = (u64, u64, u64);
 
 /// The place of an identity among those that wait. The one with the fewest running bytes is first.
@@ -119,8 +121,9 @@ pub(crate) struct PoolRow {
     names: BTreeMap<Arc<str>, IdentityId>,
     /// The number of identities with transient memory.
     pub active: usize,
-    /// The identities that hold more than the margin.
+    /// The identities with more long-lived memory than `Sizes::margin`.
     pub large: BTreeSet<IdentityId>,
+    /// The identities that have waiters, in the order in which they are served.
     turns: BTreeSet<QueuePosition>,
     /// The virtual time of the queues, in bytes.
     pub clock: u64,
@@ -142,13 +145,14 @@ pub(crate) struct IdentityRow {
     /// The number of accounts with transient memory.
     pub active: usize,
     pub queue: BTreeMap<Ticket, Waiter>,
+    /// This identity's entry in `PoolRow::turns`, if it has waiters.
     turn: Option<QueuePosition>,
 }
 
 pub(crate) struct AccountRow {
     pub identity: IdentityId,
     pub sums: Sums,
-    /// The virtual time of its last waiter.
+    /// The virtual finish time of the account's latest waiter, for fair queuing.
     pub finish: u64,
 }
 
@@ -161,21 +165,23 @@ pub(crate) struct ClaimRow {
     pub base: usize,
     /// The number of its reservations that are in a queue.
     pub waiters: usize,
-    /// Whether it has had a reservation.
+    /// Whether the ledger has granted the claim a reservation.
     pub has_begun: bool,
     /// Whether the claim was shed, and its bytes are expected to be freed soon.
     pub is_leaving: bool,
     pub serial: u64,
     pub signals: Arc<Signals>,
-    /// The progress at the last review, and the first review that saw it.
+    /// The progress counter at the last review, and when a review first saw that value.
     pub seen: Option<(usize, Instant)>,
 }
 
 pub(crate) struct Ledger {
     pub sizes: Sizes,
-    /// The part of `sizes.clients` that really exists.
+    /// The current size of the clients' pool. It is below `sizes.clients` while the process is
+    /// short of memory, or during a `loan`.
     pub clients: usize,
-    /// The limit for `clients` while an entry has borrowed the rest, and the end of that.
+    /// A temporary cap on `clients` and its expiry time, set while a large log entry borrows the
+    /// clients' memory.
     pub loan: Option<(usize, Instant)>,
     /// The last report for [`Pool::Tables`].
     pub tables: usize,
@@ -290,7 +296,8 @@ impl Ledger {
         &self.identities[self.accounts[account].identity]
     }
 
-    /// Changes a claim, and brings all sums up to date. It makes no decision.
+    /// Changes a claim, and brings all sums up to date. Unlike `update`, it neither sheds claims
+    /// nor serves waiters.
     pub(crate) fn edit(&mut self, claim: ClaimId, edit: impl FnOnce(&mut ClaimRow)) {
         let row = &mut self.claims[claim];
         edit(row);
@@ -306,6 +313,7 @@ impl Ledger {
         self.edit(claim, edit);
     }
 
+    /// Sets the sums of a claim, and propagates the difference to its account, identity and pool.
     fn count(&mut self, claim: ClaimId, new: Sums) {
         let row = &mut self.claims[claim];
         let old = std::mem::replace(&mut row.sums, new);
@@ -330,7 +338,8 @@ impl Ledger {
         self.file_turn(id);
     }
 
-    /// Updates the turn of an identity after a change of its queue or of its sums.
+    /// Updates an identity's position in its pool's service order, after its queue or its sums have
+    /// changed.
     pub(crate) fn file_turn(&mut self, id: IdentityId) {
         let identity = &mut self.identities[id];
         let turn = identity.queue.keys().next().map(|first| (identity.sums.running, *first, id));

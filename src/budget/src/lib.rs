@@ -1,9 +1,9 @@
 //! The memory budget of a member. Everything whose size a client or a peer chooses is charged to
 //! it.
 //!
-//! An eighth of the budget is a floor for Raft and the store. Their parts keep to their
+//! An eighth of the budget is reserved for Raft and the store. Their pools stay within their
 //! [limits](Budget::limit), [report](Budget::report) their use, and never wait for clients. Clients
-//! share the rest. Caches and clients without a login borrow what they leave unused.
+//! share the rest. Caches and unauthenticated clients borrow what the known clients leave unused.
 //!
 //! ```text
 //!   pool ── identity ── account ── claim ── charge or hold
@@ -12,18 +12,19 @@
 //! ```
 //!
 //! **Long-lived memory** is for connections, streams, watchers and tables. It may fill seven
-//! eighths of a pool, and then newcomers are rejected. Renewals may use a further *margin*. So may
-//! an identity with less than half as much as another one, which it displaces after that.
+//! eighths of a pool, and then newcomers are rejected. Lease renewals may use a further *margin*.
+//! So may an identity that holds less than half as much as another one, a *hoarder*. Once the
+//! margin is used up too, the hoarder's claims are shed.
 //!
-//! **Transient memory** is for requests. It counts twice, and its *room* is the rest of the pool.
-//! Half of the room is divided into *fair shares* for the active identities, and then for their
-//! accounts.
-//! - Beyond half of the room, a reservation above its share of the rest waits ([`Claim::reserve`]).
-//!   The identity with the least running memory is next.
+//! **Transient memory** is for requests. It counts double, to cover allocator and socket overhead.
+//! Its *room* is the part of the pool that long-lived memory leaves free. Half of the room is
+//! divided into *fair shares* for the active identities, and then for their accounts.
+//! - Once half of the room is in use, a reservation waits if it exceeds its share of the free room
+//!   ([`Claim::reserve`]). The identity with the least memory in running requests is served next.
 //! - The other half is for the waiting requests. If they fill it, further ones above their share
 //!   are rejected ([`Account::admit`]).
-//! - A request loses its memory ([`Claim::shed`]) only if the room overflows, or if the queue
-//!   stands still and the request is stalled or belongs to a hoarder.
+//! - A request loses its memory ([`Claim::shed`]) only if the room overflows, or if the queue is
+//!   stuck and the request is stalled or belongs to a hoarder.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -46,11 +47,12 @@ use ledger::Ledger;
 /// The smallest budget with which a member works, in bytes.
 const BYTES_MIN: usize = 32 << 20;
 
-/// The least memory that the default budget leaves in a cgroup.
+/// The default budget leaves at least this much of a cgroup's limit for the rest of the process.
 const OUTSIDE_BYTES_MIN: usize = 40 << 20;
-/// The least room for requests, in bytes. A sorted list fits into it.
+/// The minimum room for requests, in bytes. It is enough for a sorted range request.
 const ROOM_MIN: usize = 8 << 20;
-/// How long the clients stay out that have made room for an entry. It is in the store by then.
+/// How long the clients' pool stays reduced after it has lent memory to a large log entry. The
+/// entry is in the store by then.
 const LOAN_TIME: Duration = Duration::from_secs(10);
 /// The time between two log lines about the same client and reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -107,6 +109,7 @@ impl Pool {
 struct Sizes {
     budget: usize,
     clients: usize,
+    /// The extra long-lived memory for vital requests and light identities when a pool is full.
     margin: usize,
     room_min: usize,
     peers: usize,
@@ -139,7 +142,7 @@ pub enum Shortage {
 pub struct Usage {
     /// The bytes in use.
     pub used: usize,
-    /// The part of them for connections, streams and watchers.
+    /// The long-lived part of `used`: connections, streams and watchers.
     pub held: usize,
     /// The identities with their bytes, the heaviest first.
     pub identities: Vec<(Arc<str>, usize)>,
@@ -156,11 +159,11 @@ impl Usage {
     }
 }
 
-/// What was asked of all pools in some time. The fuzzer compares it with what the member has really
-/// allocated.
+/// The memory that was charged to all pools between two calls of `Budget::take_demand`. The fuzzer
+/// compares it with the member's real allocations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
-    /// By how many bytes the use of the pools has risen at its highest.
+    /// The peak usage, in bytes above the usage at the start of the period.
     pub peak: usize,
     /// The sum of all charges, even of those that were freed again.
     pub charged: usize,
@@ -184,8 +187,8 @@ struct Shared {
 }
 
 impl Budget {
-    /// Makes a budget of `bytes`. It is exceeded if a few requests of `request_bytes_max` need
-    /// that.
+    /// Creates a budget of `bytes`. The pools always have room for a few requests of
+    /// `request_bytes_max`, even if that exceeds the budget.
     pub fn new(runtime: &Runtime, bytes: usize, request_bytes_max: usize) -> Self {
         let [budget, request] = [bytes, request_bytes_max].map(|it| it.min(usize::MAX / 64));
         let sizes = Sizes {
@@ -211,8 +214,8 @@ impl Budget {
     /// Returns the default budget in bytes.
     ///
     /// It is three quarters of a cgroup's limit. The rest is for the program, the store's pages,
-    /// the kernel and the allocator's free memory. Without a limit, other programs share the
-    /// machine.
+    /// the kernel and the allocator's free memory. Without a limit, the budget is a smaller part of
+    /// the machine's memory, because other programs need some too.
     pub fn default_bytes(memory: Memory) -> usize {
         let shared = (memory.machine / 6).max(3 << 29).min(memory.machine / 2);
         let limited = |limit: usize| limit.saturating_sub(OUTSIDE_BYTES_MIN.max(limit / 4));
@@ -243,20 +246,21 @@ impl Budget {
     }
 
     /// Returns the most memory for applying one entry, in bytes. An entry cannot be applied in
-    /// parts, so it borrows what the long-lived memory leaves of the process's limit.
+    /// parts, so it may borrow process memory that is not taken by long-lived allocations.
     pub fn entry_bytes_max(&self) -> usize {
         let (shared, slack) = self.entry_limits();
         shared.saturating_sub(self.ledger().long_lived()).max(slack)
     }
 
-    /// Returns the bytes that an entry shares with the long-lived memory, and those that either
-    /// of them can always have.
+    /// Returns `(shared, slack)`: the bytes available to a log entry and the long-lived memory
+    /// together, and the minimum that each of the two always gets.
     fn entry_limits(&self) -> (usize, usize) {
         (self.0.usable.saturating_sub(OUTSIDE_BYTES_MIN) / 3 * 2, self.0.usable / 8)
     }
 
-    /// Disconnects the heaviest clients if a committed entry would not fit beside them. Another
-    /// member may have accepted it, or it ends a lease that was filled before they came.
+    /// Disconnects the heaviest clients if they leave too little memory to apply a committed entry.
+    /// This can happen if another member admitted the entry, or if it revokes a lease whose keys
+    /// were attached before these clients connected.
     ///
     /// `weigh` returns the entry's memory in bytes, and is only called if clients hold much. If the
     /// result is `true`, wait for [`Budget::room_is_made`] before the entry is applied.
@@ -275,7 +279,7 @@ impl Budget {
     pub async fn room_is_made(&self) {
         for _ in 0..12 {
             let have_left = self.ledger()[Pool::Clients].leaving.held == 0;
-            // The last pause lets the allocator return their memory.
+            // Sleep even if the clients have left, so that the allocator can release their memory.
             self.0.runtime.sleep(rules::REVIEW_INTERVAL).await;
             if have_left {
                 return;
@@ -294,7 +298,8 @@ impl Budget {
     /// previous call. Call it several times a second.
     pub fn tick(&self) {
         let (real, now) = (self.0.runtime.anonymous_bytes().unwrap_or(0), self.0.runtime.now());
-        // The kernel and the program's code need the last eighth.
+        // Treat only 7/8 of the usable memory as available. The kernel and the program's code need
+        // the rest.
         self.ledger().fit((self.0.usable / 8 * 7).cast_signed() - real.cast_signed(), now);
         let Some((client, reason)) = self.ledger().unlogged.take() else { return };
         *lock(&self.0.last_rejection) = Some(self.0.runtime.now());
@@ -310,7 +315,7 @@ impl Budget {
         });
     }
 
-    /// Tells whether [`Budget::tick`] has found one within the last five minutes.
+    /// Tells whether [`Budget::tick`] has seen a rejection within the last five minutes.
     pub fn has_rejected_recently(&self) -> bool {
         lock(&self.0.last_rejection).is_some_and(|at| self.0.runtime.now() - at < 5 * LOG_INTERVAL)
     }

@@ -12,14 +12,14 @@ use mainstay_types::IdentityId;
 use crate::ledger::{AccountId, ClaimId, ClaimRow, Ledger, PREPAID, Sums, Ticket, Waiter};
 use crate::{Pool, ROOM_MIN, Shortage};
 
-/// The time between two looks at a queue that may be stuck. Each one visits all claims.
+/// The interval between checks for a stuck queue (`Ledger::review`). Each check visits all claims.
 pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 /// A request without progress for this long is stalled.
 const STALL: Duration = Duration::from_secs(5);
 /// Transient memory takes about twice its size, because the allocator reuses freed buffers late,
 /// and the sockets have copies.
 const TRANSIENT_COST: usize = 2;
-/// An identity that uses this many bytes gets no memory that would only save time.
+/// An identity gets no optional buffers (`has_spare`) beyond this much transient memory.
 const SPARE_BYTES_MAX: usize = 64 << 20;
 
 /// The reasons for rejections in the log.
@@ -30,7 +30,7 @@ const LARGE_ENTRY: &str = "a large deletion needs the memory";
 const STALLED: &str = "the client has stopped reading or sending";
 
 impl Ledger {
-    /// Returns the size that a shared pool has now, and the most long-lived memory in it.
+    /// Returns the current size of a shared pool, and its limit for long-lived memory.
     fn size(&self, pool: Pool) -> (usize, usize) {
         let sizes = &self.sizes;
         let (size, tables, kept) = match pool {
@@ -48,13 +48,14 @@ impl Ledger {
         self.tables + held + TRANSIENT_COST * transient
     }
 
-    /// Returns the bytes that known clients could have and do not need.
+    /// Returns the unused bytes of the clients' pool.
     pub(crate) fn unused(&self) -> usize {
         self.clients.saturating_sub(self.needed())
     }
 
-    /// Lets clients grow only by the memory that is really `free`, which may be negative. They keep
-    /// at least half of their part, because the excess may not be theirs.
+    /// Resizes the clients' pool to its current usage plus `free`, the memory that the process
+    /// really has left (negative if it uses too much). The pool keeps at least half of its nominal
+    /// size, because clients may not be the cause of the excess.
     pub(crate) fn fit(&mut self, free: isize, now: Instant) {
         let used = self.needed() + self[Pool::Unauthenticated].sums.total();
         self.clients =
@@ -79,20 +80,22 @@ impl Ledger {
         self.serve_waiters();
     }
 
-    /// Returns the size up to which the tables may grow. Nothing can displace them, so they leave
-    /// some memory for connections. Connections and watchers also leave some for them.
+    /// Returns the size limit of the lease, user and role tables. Tables cannot be shed, so the
+    /// upper bound leaves memory for connections. The lower bound keeps connections and watchers
+    /// from crowding out the tables.
     pub(crate) fn tables_max(&self) -> usize {
         let eighth = self.sizes.clients / 8;
         (7 * eighth).saturating_sub(self[Pool::Clients].sums.held).clamp(eighth, 6 * eighth)
     }
 
-    /// Returns the memory for the requests of a pool.
+    /// Returns a pool's *room*: the bytes available for the transient memory of requests.
     pub(crate) fn room(&self, pool: Pool) -> usize {
         let left = self.size(pool).0.saturating_sub(self[pool].sums.held);
         match pool {
             Pool::Clients => (left / TRANSIENT_COST).max(self.sizes.room_min),
             Pool::Unauthenticated => left.clamp(self.sizes.margin, self.sizes.budget / 4),
-            // The streams of peers keep their buffers, so they must not wait at half of their part.
+            // Reservations start to wait at half of the room. Peer streams keep their buffers, so
+            // enlarge the room to keep them from waiting when the pool is only half full.
             _ => self.sizes.peers / 2 * 3,
         }
     }
@@ -102,8 +105,9 @@ impl Ledger {
         self.room(pool) / 4 * 3
     }
 
-    /// Divides half of some bytes fairly. Returns the parts of an account's identity and of the
-    /// account. Both count as active.
+    /// Splits half of `bytes` evenly among the active identities, and then among the active
+    /// accounts of `account`'s identity. Returns the identity's share and the account's share,
+    /// counting both as active.
     fn shares(&self, account: AccountId, bytes: usize) -> (usize, usize) {
         let (own, identity) = (self.accounts[account].sums, self.owner(account));
         let identities = self[identity.pool].active + usize::from(identity.sums.transient == 0);
@@ -123,7 +127,8 @@ impl Ledger {
         self.unlogged = Some((name, reason));
     }
 
-    /// Decides about a new request. A vital one may use all of the room.
+    /// Admits or rejects a new request. Beyond its fair share, a vital request may fill the whole
+    /// room, and any other request 7/8 of it.
     pub(crate) fn admit(
         &mut self,
         account: AccountId,
@@ -139,7 +144,7 @@ impl Ledger {
         Err(Shortage::Busy)
     }
 
-    /// Decides about more long-lived memory.
+    /// Admits or rejects `bytes` of additional long-lived memory.
     pub(crate) fn admit_held(
         &mut self,
         account: AccountId,
@@ -153,7 +158,9 @@ impl Ledger {
         Err(Shortage::Busy)
     }
 
-    /// Tells whether an account may hold more bytes, after it has displaced a hoarder if necessary.
+    /// Tells whether an account may hold `bytes` more long-lived memory. If the pool is full, it
+    /// sheds claims of hoarders: identities that hold over twice as much as this account's identity
+    /// would.
     pub(crate) fn make_room_to_hold(
         &mut self,
         account: AccountId,
@@ -165,7 +172,7 @@ impl Ledger {
         if self[pool].sums.held + bytes <= most + if is_vital { margin } else { 0 } {
             return true;
         }
-        // The factor keeps two identities from displacing each other in turn.
+        // The factor of 2 keeps two similar identities from displacing each other back and forth.
         let hoards = |sums: Sums| sums.held > margin.max(2 * own);
         if !self[pool].large.iter().any(|id| hoards(self.identities[*id].sums)) {
             return false;
@@ -178,7 +185,8 @@ impl Ledger {
         fits(self)
     }
 
-    /// Tells whether a claim may have more transient bytes when it is its turn.
+    /// Tells whether a claim can be granted `bytes` more transient memory, ignoring the queue
+    /// order.
     pub(crate) fn fits(&self, claim: ClaimId, bytes: usize) -> bool {
         let account = self.claims[claim].account;
         let identity = self.owner(account);
@@ -189,8 +197,8 @@ impl Ledger {
         } else if after > room / 8 * 9 || self.check_size(claim, bytes).is_err() {
             return false;
         }
-        // These are shares of the free room. With shares of all of it, the early clients of a burst
-        // would keep their large ones, and the later ones would make it overflow.
+        // Compute the shares from the free room. With shares of the whole room, the first clients
+        // of a burst would keep their large shares, and later clients would overflow the pool.
         let free = room.saturating_sub(after);
         self.accounts[account].sums.transient + bytes <= self.shares(account, free.max(room / 8)).1
             || identity.sums.running + bytes <= self.shares(account, free).0
@@ -203,6 +211,7 @@ impl Ledger {
         self[pool].sums.running - claim.sums.running <= self.room(pool) / 16
     }
 
+    /// Fails if `bytes` more would take the claim over the limit for a single request.
     fn check_size(&self, claim: ClaimId, bytes: usize) -> Result<(), Shortage> {
         let claim = &self.claims[claim];
         let needed = claim.sums.transient.saturating_add(bytes);
@@ -210,14 +219,15 @@ impl Ledger {
         if needed > most { Err(Shortage::TooLarge { needed, most }) } else { Ok(()) }
     }
 
-    /// Tells whether there are bytes for a request that can do without them.
+    /// Tells whether the pool can spare `bytes` for an optional buffer.
     pub(crate) fn has_spare(&self, claim: ClaimId, bytes: usize) -> bool {
         let identity = self.owner(self.claims[claim].account);
         self[identity.pool].sums.transient + bytes <= self.room(identity.pool) / 8
             && identity.sums.transient + bytes <= SPARE_BYTES_MAX
     }
 
-    /// Reserves bytes if they need not wait.
+    /// Reserves `bytes` if that is possible without waiting. An account within its fair share may
+    /// bypass the queue.
     pub(crate) fn try_reserve(&mut self, claim: ClaimId, bytes: usize) -> bool {
         let account = self.claims[claim].account;
         let is_next = self.next_waiter(self.owner(account).pool).is_none()
@@ -241,7 +251,8 @@ impl Ledger {
     /// Puts a reservation into the queue of its identity.
     ///
     /// The accounts share that queue by self-clocked fair queuing (Golestani, 1994). But a request
-    /// that has begun goes first. Otherwise, ever more requests would hold a part of their memory.
+    /// that already holds a reservation goes first. Otherwise, more and more half-finished requests
+    /// would tie up memory.
     pub(crate) fn enqueue(&mut self, waiter: Waiter) -> Result<(IdentityId, Ticket), Shortage> {
         let Waiter { claim, bytes, .. } = waiter;
         let ClaimRow { account, serial, has_begun, ref signals, .. } = self.claims[claim];
@@ -282,14 +293,15 @@ impl Ledger {
         }
     }
 
-    /// Changes a claim, whatever memory there is. A pool that overflows sheds its heaviest users.
+    /// Changes a claim unconditionally. If its pool then overflows, the heaviest users are shed.
     pub(crate) fn update(&mut self, claim: ClaimId, edit: impl FnOnce(&mut ClaimRow)) {
         let before = self.claims[claim].sums.total();
         self.edit(claim, edit);
         let ClaimRow { account, sums, is_leaving, .. } = self.claims[claim];
         if sums.total() > before {
             let pool = self.owner(account).pool;
-            // The tasks of shed claims may not have run yet. Only this one can free memory at once.
+            // Other shed claims keep their memory until their tasks run. So on a large overflow,
+            // shed the growing claim itself: only its task can free memory at once.
             if self[pool].sums.transient > self.room(pool) / 8 * 9
                 && sums.transient > 0
                 && !is_leaving
@@ -303,7 +315,8 @@ impl Ledger {
         self.serve_waiters();
     }
 
-    /// Sheds claims if a pool overflows. It sheds more than is necessary, so searches are rare.
+    /// Sheds claims if a pool overflows. It sheds more than is necessary, so that the scan for
+    /// victims runs rarely.
     fn trim(&mut self, pool: Pool) {
         let (sums, leaving) = (self[pool].sums, self[pool].leaving);
         let (room, held_max) = (self.room(pool), self.size(pool).1);
@@ -311,13 +324,15 @@ impl Ledger {
             let is_eligible = |it: &Self, claim: &ClaimRow| !it.is_within_share(claim.account, 0);
             self.shed(pool, |it| it.transient, room / 8 * 7, TOO_MANY_REQUESTS, is_eligible);
         }
-        // Nobody knows who is behind a new connection, so it displaces others of its kind.
+        // The client behind a new connection is still unknown. So these pools accept every
+        // connection, and shed existing ones when they are full.
         if pool != Pool::Clients && sums.held - leaving.held > held_max {
             self.shed(pool, |it| it.held, held_max / 16 * 15, TOO_MUCH_HELD, |_, _| true);
         }
     }
 
-    /// Frees memory for a queue that has not moved since the last call.
+    /// Records the progress of each claim, and sheds claims if the pool's queue has not moved since
+    /// the last review.
     pub(crate) fn review(&mut self, pool: Pool, now: Instant) {
         if now < self[pool].next_review {
             return;
@@ -330,7 +345,8 @@ impl Ledger {
             let progress = claim.signals.progress.load(Ordering::Relaxed);
             claim.seen = claim.seen.filter(|(seen, _)| *seen == progress).or(Some((progress, now)));
             if claim.is_leaving && is_stalled(claim) {
-                // Something else keeps this memory, such as a blocked connection.
+                // The claim was shed, but something still holds its memory, such as a blocked
+                // connection. Stop expecting that memory to be freed.
                 self.refile(id, |row| row.is_leaving = false);
             }
         }
@@ -338,7 +354,8 @@ impl Ledger {
             && let Some((.., &Waiter { claim, bytes, .. })) = self.next_waiter(pool)
         {
             if self.runs_alone(claim) {
-                // The waiters themselves leave no room.
+                // The waiting requests themselves hold the memory, so shed others to let the first
+                // one proceed.
                 let (serial, target) =
                     (self.claims[claim].serial, self.room(pool).saturating_sub(bytes));
                 let is_eligible = |_: &Self, it: &ClaimRow| it.waiters > 0 && it.serial != serial;
@@ -346,8 +363,8 @@ impl Ledger {
             } else {
                 let (own, half) =
                     (self.owner(self.claims[claim].account).sums, self.room(pool) / 2);
-                // Slow readers make progress, but they must not keep all memory from another
-                // identity.
+                // Slow readers never count as stalled, but they must not starve another identity.
+                // So shed the claims of any identity that hoards the room.
                 let hoards = |sums: Sums| sums.transient > half.max(2 * (own.transient + bytes));
                 let is_hoarded = |it: &Self, claim: &ClaimRow| hoards(it.owner(claim.account).sums);
                 let target = (2 * half)
@@ -359,7 +376,8 @@ impl Ledger {
                     TOO_MANY_REQUESTS,
                     is_hoarded,
                 );
-                // A small call may wait for a long job, and ending it would not help.
+                // Shed stalled requests too, but spare small ones. They may just be waiting for a
+                // long job, and shedding them would free little.
                 let is_eligible = |it: &Self, claim: &ClaimRow| {
                     is_stalled(claim) && (claim.has_begun || !it.is_within_share(claim.account, 0))
                 };
@@ -378,11 +396,11 @@ impl Ledger {
         }
     }
 
-    /// Sheds eligible claims until the `weight` of the others is at most `target` bytes.
+    /// Sheds eligible claims until the `weight` of the remaining claims is at most `target` bytes.
     ///
-    /// Each one is from the heaviest identity. There, requests that have not begun go first, those
-    /// of the heaviest account before the others. Then come the largest, the one with the least
-    /// progress, and the oldest.
+    /// Each victim comes from the identity that is currently heaviest. Within an identity, claims
+    /// that wait for their first reservation go first. Ties go to the heaviest account, then the
+    /// largest claim, the least progress, and the oldest claim.
     fn shed(
         &mut self,
         pool: Pool,

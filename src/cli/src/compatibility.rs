@@ -55,7 +55,7 @@ fn table() -> Vec<Row> {
     read("jepsen/compatibility.tsv").lines().skip(1).map(row).collect()
 }
 
-/// What the code says about an item.
+/// How the source code treats an item of the table.
 #[derive(Clone, Debug, PartialEq)]
 enum Code {
     Has,
@@ -159,7 +159,7 @@ fn errors(items: &mut Items) {
         let error = error.strip_prefix("etcdserver: ").unwrap_or(error);
         items.insert(("error", format!("{code}: {error}")), Code::Has);
     }
-    // This one has no type of its own.
+    // Errors without a type of their own appear only as string literals.
     let text = read("src/server/src/api/status.rs");
     for part in text.split("Status::invalid_argument(\"etcdserver: ").skip(1) {
         let error = part.split('"').next().unwrap_or_default();
@@ -283,7 +283,7 @@ fn the_table_and_the_code_agree() {
         let code = match kinds.get(row.kind.as_str()) {
             Some(kind) => items.remove(&(*kind, row.name.clone())),
             None if row.kind == "log" => is_logged(&row.name).then_some(Code::Has),
-            // The code cannot tell.
+            // Rows of the other kinds cannot be checked against the source.
             None => continue,
         };
         let agrees = match (&code, row.state.as_str()) {

@@ -19,7 +19,7 @@ pub fn write(dir: &Path) -> io::Result<()> {
     for folder in ["man", "bash", "zsh", "fish"] {
         fs::create_dir_all(dir.join(folder))?;
     }
-    // `--help` leaves the global flags to the command `options`.
+    // Unhide the global flags for the manual. `--help` hides them, and refers to `options` instead.
     let visible = |ctl: Command, name| {
         ctl.mut_arg(name, |flag| flag.hide(false).help_heading("Global options"))
     };

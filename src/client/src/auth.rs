@@ -16,7 +16,7 @@ use super::{Client, Error, RETRIES_MAX, RETRY_PAUSE};
 /// How a client authenticates.
 #[derive(Clone, Default)]
 pub enum Credentials {
-    /// It does not.
+    /// No authentication.
     #[default]
     None,
     /// By a user's name and password. A server without authentication serves such a client as well.
@@ -39,11 +39,11 @@ impl std::fmt::Debug for Credentials {
 /// The state of a client's token.
 #[derive(Clone)]
 pub(super) enum Token {
-    /// It has not asked yet.
+    /// The client has not authenticated yet.
     Unknown,
-    /// It needs none.
+    /// No token is needed: the client has no credentials, or authentication is off.
     None,
-    /// It has this token.
+    /// The token to send with each call.
     Known(AsciiMetadataValue),
 }
 
@@ -121,7 +121,8 @@ impl Client {
         }
     }
 
-    /// Forgets the token, so that the next call authenticates anew. Returns whether that can help.
+    /// Forgets the token, so that the next call authenticates anew. Returns `false` if the client
+    /// has no password to get a new token with.
     pub(super) fn renew_token(&self) -> bool {
         let can_help = matches!(self.shared.credentials, Credentials::Password { .. });
         if can_help {
@@ -151,7 +152,7 @@ impl Client {
     }
 }
 
-/// A server without authentication says so, and serves everybody.
+/// Tells whether `Authenticate` failed because authentication is off, so no token is needed.
 fn is_off(status: &Status) -> bool {
     Rejection::of(status) == Some(Rejection::AuthenticationOff)
 }

@@ -92,7 +92,8 @@ calls! {
     upgrade_status = UpgradeClient(UpgradeStatusRequest) -> UpgradeStatusResponse, Reads;
     /// Raises the format level of the cluster. A repetition does no harm.
     finalize_upgrade = UpgradeClient(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse, Reads;
-    /// Replaces the fence if it is the expected one. Repeating that does no harm.
+    /// Compares and swaps the cluster's fence, the replicated row that stops all service. It is
+    /// safe to retry.
     change_fence = UpgradeClient(FenceChange) -> ChangeFenceResponse, Reads;
     /// Reads, raises or clears alarms.
     alarm = MaintenanceClient(AlarmRequest) -> AlarmResponse, Writes;

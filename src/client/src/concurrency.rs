@@ -2,7 +2,7 @@
 //!
 //! Each candidate has a key `NAME/LEASE` on its lease, and the first created key belongs to the
 //! owner. The server's lock service uses the same keys. But its calls end when their connection
-//! breaks, and the waits here go on.
+//! breaks, whereas the waits here survive a reconnect.
 
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -73,14 +73,15 @@ impl Client {
         self.range(own, None).await
     }
 
-    /// Waits until a key is deleted that existed at the revision of a response.
+    /// Waits until `key` is deleted after the revision in `seen`, or until the watch is cancelled.
     async fn deleted(&self, key: Bytes, seen: Option<ResponseHeader>) -> Result<(), Error> {
         let revision = seen.map_or(0, |header| header.revision + 1);
         let mut watcher = self.watch(WatchSpec { key, revision, ..WatchSpec::default() });
         loop {
             let changes = watcher.next().await?;
             let is_delete = |kind: i32| kind == i32::from(EventType::Delete);
-            // If the watch ends, the history is gone. Then the caller reads the queue again.
+            // The watch is cancelled if its revision was compacted. Return then too, so that the
+            // caller reads the queue again.
             if changes.canceled || changes.events.iter().any(|event| is_delete(event.r#type)) {
                 return Ok(());
             }

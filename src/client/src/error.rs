@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 pub enum Error {
     /// The server responded with an error, or the connection broke.
     Status(Status),
-    /// The server rejected user or password, and nothing else was asked.
+    /// The server rejected the user name or password, so the request itself was not sent.
     Authenticate(Status),
     /// The deadline has passed. If the last attempt to connect failed, this contains the reason.
     Deadline(Option<String>),
@@ -73,7 +73,7 @@ impl Rejection {
     }
 }
 
-/// Gives tonic's error for a response over the size limit the code and the message of grpc-go.
+/// Rewrites tonic's error for an oversized response to grpc-go's code and message.
 fn sized(status: Status) -> Status {
     let sizes = status.message().strip_prefix("Error, decoded message length too large: found ");
     match sizes.and_then(|it| it.strip_suffix(" bytes")?.split_once(" bytes, the limit is: ")) {
@@ -157,7 +157,8 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// Returns true for the errors on the list that have the code `Unknown`.
+/// Tells whether etcd's Go client lists this message as a server error although its code is
+/// `Unknown`.
 fn is_listed(message: &str) -> bool {
     message == "etcdserver: invalid auth management"
 }

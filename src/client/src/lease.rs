@@ -38,9 +38,9 @@ impl Client {
 }
 
 impl KeepAlive {
-    /// Waits until the next renewal is due, renews the lease, and returns the response. If the
-    /// lease does not exist any more, the TTL in the response is not above zero. If the connection
-    /// breaks, a new one is made, because repeating a renewal does no harm.
+    /// Waits for a third of the TTL (except in the first call), renews the lease, and returns the
+    /// response. If the lease does not exist any more, the TTL in the response is not above zero.
+    /// If the connection breaks, a new one is made, because repeating a renewal does no harm.
     ///
     /// # Errors
     /// When the server permanently rejects the request.
@@ -66,6 +66,7 @@ impl KeepAlive {
         }
     }
 
+    /// Sends one renewal and waits for its response. Opens the stream first if necessary.
     async fn renew(&mut self) -> Result<LeaseKeepAliveResponse, Error> {
         if self.stream.is_none() {
             let id = self.id;

@@ -84,8 +84,8 @@ pub use self::endpoint::{BadEndpoint, Endpoint};
 pub use self::error::{Error, Rejection};
 pub use self::watch::WatchSpec;
 
-/// How much of a backup or a list may be in flight. It fills a link of 1 Gbit/s with a round trip
-/// of 130 ms.
+/// The HTTP/2 stream window, which limits how much of a backup or a large range is in flight. It
+/// fills a link of 1 Gbit/s with a round trip of 130 ms.
 const WINDOW_BYTES: usize = 16 << 20;
 
 /// The connection settings of a client.
@@ -164,7 +164,7 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Channels>,
-    /// Whether the limit of a call applies to silence instead of the whole response.
+    /// Whether a call's time limit is an idle timeout instead of a deadline for the whole response.
     is_patient: bool,
 }
 
@@ -187,7 +187,7 @@ struct Channels {
 impl Client {
     /// Makes a client. It reads files but does not connect yet.
     ///
-    /// If an endpoint or a TLS file cannot be used.
+    /// Fails if an endpoint or a TLS file cannot be used.
     pub fn new(runtime: &Runtime, options: &Options) -> Result<Self, ConnectError> {
         let endpoints: Vec<Endpoint> =
             options.endpoints.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
@@ -246,7 +246,7 @@ impl Client {
         &self.shared.runtime
     }
 
-    /// Fetches a page that the first server has beside its gRPC services.
+    /// Sends a plain HTTP GET request for `path` to the first endpoint.
     ///
     /// # Errors
     /// If the server does not send the page within `limit`.
@@ -278,8 +278,8 @@ impl Client {
         }
     }
 
-    /// Waits for a response that can also come from another endpoint. If the server of the channel
-    /// is silent, this returns `Unavailable`, unless there is no other endpoint.
+    /// Waits for `response`, but fails with `Unavailable` if the server stops responding to pings,
+    /// so that the caller can try another endpoint. With only one endpoint, it keeps waiting.
     async fn unless_frozen<T>(
         &self,
         channel: &Channel,
@@ -342,8 +342,8 @@ impl Client {
             let may_repeat = effect == Effect::Reads
                 && status.code() == Code::Unavailable
                 && attempts < RETRIES_MAX;
-            // A learner rejects a request before it does anything. Each of the other endpoints may
-            // be a voter.
+            // A learner rejects a request before executing it, so even a write can be retried.
+            // Allow one attempt per endpoint to find a voter.
             let is_learner = Rejection::of(&status) == Some(Rejection::Learner)
                 && u32::try_from(self.shared.channels.len()).is_ok_and(|count| attempts < count);
             if !may_repeat && !is_learner && !was_not_sent(&status) {

@@ -13,11 +13,11 @@ use mainstay_runtime::{Elapsed, Runtime, timeout};
 
 use super::{Client, WINDOW_BYTES};
 
-/// If other calls get at least this much, a response may be waiting behind them.
+/// If other calls receive data faster than this, a silent response may just be queued behind them.
 const BUSY_BYTES_PER_SECOND: u128 = 4000;
 
-/// A response that this much data has overtaken is not merely waiting. It is the window of a watch
-/// and that of a backup.
+/// A silent response times out once other calls have received this many bytes, because no more can
+/// be queued ahead of it. This is two stream windows: one for a watch and one for a backup.
 const QUEUE_BYTES_MAX: u64 = 2 * WINDOW_BYTES as u64;
 
 impl Client {
@@ -30,8 +30,8 @@ impl Client {
     /// Waits for a future that reads responses of this client.
     ///
     /// # Errors
-    /// If the future has got no byte for `limit`, and the data of other calls does not explain
-    /// that.
+    /// If the future receives nothing for `limit`, unless its data may be queued behind that of
+    /// other calls.
     pub async fn unless_silent<T>(
         &self,
         limit: Duration,
@@ -42,8 +42,8 @@ impl Client {
     }
 }
 
-/// `received` counts the bytes of all calls. What it gains during a poll of the future belongs to
-/// the future.
+/// Waits for `future` with an idle timeout of `limit`. `received` returns the total bytes of all
+/// calls. Any increase during a poll of `future` counts as progress of that future.
 async fn wait<T>(
     runtime: &Runtime,
     limit: Duration,

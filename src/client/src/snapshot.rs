@@ -9,7 +9,7 @@ use tonic::{Request, Streaming};
 use super::auth::signed;
 use super::{Client, Error};
 
-/// A database file in pieces, and its hash as the last one.
+/// A backup stream: the chunks of a database file, followed by its hash.
 pub struct Snapshot(Streaming<SnapshotResponse>);
 
 impl Client {
@@ -30,11 +30,11 @@ impl Client {
 }
 
 impl Snapshot {
-    /// Returns the next piece, `None` after the last one.
+    /// Returns the next chunk, or `None` after the last one.
     ///
     /// # Errors
-    /// When the server ends it early, or the connection breaks. There is no retry, because the rest
-    /// would belong to another file.
+    /// When the server ends the stream early, or the connection breaks. There is no retry, because
+    /// the rest would belong to another file.
     pub async fn next(&mut self) -> Result<Option<SnapshotResponse>, Error> {
         self.0.message().await.map_err(Error::of)
     }

@@ -111,7 +111,7 @@ impl Watcher {
                 // The stream ended without an error, because the server is stopping.
                 Ok(None) => {}
                 Err(status) if is_final(&status) => {
-                    // The caller's next watch should not meet the same member.
+                    // Switch endpoints, so that the caller's next watch goes to another member.
                     self.client.move_on();
                     return Err(Error::of(status));
                 }
@@ -137,20 +137,20 @@ impl Watcher {
         }
     }
 
+    /// Moves `spec.revision` past everything that `response` covers.
     fn advance(&mut self, response: &WatchResponse) {
         let after = |revision: i64| revision.saturating_add(1);
         if let Some(last) = response.events.last() {
             let revision = last.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            // NB: If a revision arrives in several parts, the others are still missing at this
-            // point. After a broken connection, the watch then continues after this revision, as in
-            // etcd's client. But this client never asks for several parts.
+            // NB: This assumes that the response has all events of its last revision. That holds
+            // because this client never asks for fragmented responses.
             self.spec.revision = self.spec.revision.max(after(revision));
         } else if let Some(header) = &response.header
             && !response.canceled
             && (!response.created || self.spec.revision == 0)
         {
-            // For a creation without a start revision and for a progress report, everything up to
-            // the revision in the header is known.
+            // After a progress report, or the creation of a watch without a start revision, no
+            // event up to the header's revision is outstanding. So resume after that revision.
             self.spec.revision = self.spec.revision.max(after(header.revision));
         }
     }

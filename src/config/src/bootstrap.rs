@@ -1,5 +1,5 @@
-//! The first members of a cluster. This module parses `--initial-cluster` and checks this member's
-//! entry in it.
+//! The initial members of a cluster. This module parses `--initial-cluster` and checks this
+//! member's entry in it.
 //!
 //! The entry may contain a host name where the member advertises an address. The check then needs
 //! DNS. This module does no I/O, so [`Config::addresses_to_resolve`] lists the lookups, and the
@@ -28,8 +28,8 @@ impl Config {
         own.map(|(_, urls)| urls.as_slice())
     }
 
-    /// Returns the addresses (`host:port`) that [`Config::check_bootstrap`] needs to know as
-    /// numbers. The list is empty if this member's entry already has the same URLs as the member
+    /// Returns the addresses (`host:port`) that [`Config::check_bootstrap`] needs resolved to IP
+    /// addresses. The list is empty if this member's entry already has the same URLs as the member
     /// advertises.
     pub fn addresses_to_resolve(&self) -> Vec<String> {
         let listed = self.initial_self().unwrap_or_default();
@@ -46,9 +46,9 @@ impl Config {
         addresses.into_iter().collect()
     }
 
-    /// Checks the flags that a member without a log needs. The error has etcd's words. For each
-    /// address from [`Config::addresses_to_resolve`], `resolved` contains an address with a numeric
-    /// host, or the reason why the lookup failed.
+    /// Checks the flags that a new member, which has no WAL yet, needs. The error messages are
+    /// etcd's. For each address from [`Config::addresses_to_resolve`], `resolved` contains an
+    /// address with a numeric host, or the reason why the lookup failed.
     pub fn check_bootstrap(
         &self,
         resolved: &BTreeMap<String, Result<String, String>>,

@@ -110,7 +110,7 @@ pub fn sentence(error: &clap::Error, args: &[OsString]) -> String {
         _ => None,
     };
     let flag = context(ContextKind::InvalidArg).unwrap_or_default();
-    // clap shows it as `--rev <rev>`.
+    // clap reports the flag as `--rev <rev>`. Keep only its name.
     let name = flag.split([' ', '=', '[']).next().unwrap_or_default().to_owned();
     let value = context(ContextKind::InvalidValue).unwrap_or_default();
     match error.kind() {
@@ -155,7 +155,8 @@ pub fn sentence(error: &clap::Error, args: &[OsString]) -> String {
     }
 }
 
-/// The arguments of a command: any number of any bytes. The command checks their number.
+/// Declares a command's positional arguments, which need not be UTF-8. The command itself checks
+/// how many there are.
 pub fn arguments(help: &'static str) -> Arg {
     Arg::new("arguments").num_args(0..).value_parser(value_parser!(OsString)).value_name(help)
 }

@@ -53,8 +53,8 @@ pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
     let documents = Yaml::load_from_str(text)
         .map_err(|error| format!("error converting YAML to JSON: yaml: {error}"))?;
     let mut raw = Raw::default();
-    // etcd has a default for the advertised URLs, and it does not ask whether the file contains
-    // them.
+    // With a configuration file, etcd does not require advertised client URLs, and falls back to
+    // their default. Mark them as given, so that validation passes.
     raw.given.insert("advertise-client-urls");
     let Some(root) = documents.first() else { return Ok(raw) };
     if !matches!(root, Yaml::Mapping(_) | Yaml::Value(Scalar::Null)) {
@@ -85,7 +85,7 @@ pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
             || FLAGS.iter().any(|flag| place(flag.name).is_some_and(|keys| keys[0] == key))
     };
     raw.unknown_keys = keys.filter(|key| !is_known(key)).map(str::to_owned).collect();
-    // No flag exists for this key.
+    // This key has no corresponding flag, so the loop over `FLAGS` has not read it.
     let key = "client-transport-security.allowed-cn";
     let names = key.split('.').try_fold(root, |value, key| value.as_mapping_get(key));
     if let Some(names) = names.filter(|names| !is_null(names)) {
@@ -98,13 +98,13 @@ pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
     Ok(raw)
 }
 
-/// Returns the keys that lead to the value of a flag. `None` means that the file cannot contain it.
+/// Returns the path of YAML keys for a flag, or `None` if the file cannot set that flag.
 pub(super) fn place(flag: &'static str) -> Option<Vec<&'static str>> {
     let discovery = |rest: &[&'static str]| Some([&["discovery-config"], rest].concat());
     match flag {
         "config-file" | "version" | "raft-read-timeout" | "raft-write-timeout"
         | "discovery-fallback" => None,
-        // etcd has no keys for the revocation lists.
+        // This key is our own addition: etcd's file has none for certificate revocation lists.
         "client-crl-file" => Some(vec!["client-transport-security", "crl-file"]),
         "socket-reuse-port" => Some(vec!["socket-options", "reuse-port"]),
         "socket-reuse-address" => Some(vec!["socket-options", "reuse-address"]),
@@ -208,8 +208,8 @@ fn texts(value: &Yaml<'_>) -> Option<Vec<String>> {
     value.as_sequence()?.iter().map(text).collect()
 }
 
-/// Returns etcd's message for a value of the wrong type. The message contains names from its
-/// source, and tools match it.
+/// Returns etcd's message for a value of the wrong type. The message contains Go type names from
+/// etcd's source, and tools match it.
 fn mismatch(value: &Yaml<'_>, key: &str, kind: &str) -> String {
     let found = match value {
         Yaml::Value(Scalar::Boolean(_)) => "bool".to_owned(),

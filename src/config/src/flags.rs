@@ -72,7 +72,7 @@ pub(super) enum Slot {
     Choices(fn(&mut Raw) -> &mut Vec<String>, &'static [&'static str]),
     /// The feature gates.
     Gates(fn(&mut Raw) -> &mut FeatureGates),
-    /// Any value. The parser forgets it.
+    /// Any value, which the parser discards.
     Forgotten,
 }
 
@@ -81,7 +81,7 @@ impl Slot {
         matches!(self, Slot::Bool(_) | Slot::Forgotten)
     }
 
-    /// Parses a value and stores it. The error is the reason in Go's words.
+    /// Parses a value and stores it. The error message matches Go's.
     pub(crate) fn set(self, raw: &mut Raw, text: &str) -> Result<(), String> {
         let parse_error = || "parse error".to_owned();
         let number_error = |why: NotANumber| match why {
@@ -162,7 +162,7 @@ pub(super) fn warn_of_no_effect(raw: &Raw, log: &mut Vec<LogLine>) {
             let fields = vec![("flag", flag.name.into()), ("reason", reason.into())];
             log.push(LogLine::warn("the flag has no effect", fields));
         }
-        // A negative quota means that there is none.
+        // Warn about negative numbers, except for the quota, where a negative value means no limit.
         let is_number = matches!(flag.slot, Slot::Int(_) | Slot::Duration(_))
             && flag.name != "quota-backend-bytes";
         if (is_number || flag.name == "auto-compaction-retention")

@@ -15,7 +15,7 @@ use std::fmt;
 pub(super) trait Flags {
     /// Tells whether a flag is a boolean. Returns `None` if there is no such flag.
     fn is_boolean(&self, name: &str) -> Option<bool>;
-    /// Sets the value of a flag. The error is the reason in Go's words.
+    /// Sets the value of a flag. The error message matches Go's.
     fn set(&mut self, name: &str, value: &str) -> Result<(), String>;
 }
 
@@ -164,7 +164,7 @@ const UNITS: [(&str, u64); 8] = [
     ("h", 3_600_000_000_000),
 ];
 
-/// Parses a duration such as `1h30m` or `-1.5s`. The error has Go's words.
+/// Parses a duration such as `1h30m` or `-1.5s`. The error message matches Go's.
 pub(crate) fn parse_duration(text: &str) -> Result<Nanoseconds, String> {
     let invalid = || format!("time: invalid duration {}", quote_ascii(text));
     let (negative, mut rest) = match text.strip_prefix('-') {

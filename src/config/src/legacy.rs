@@ -15,9 +15,9 @@ enum Fate {
     Renamed(&'static str),
     /// It is this feature gate.
     Gate(&'static str),
-    /// It turns on a part of the v2 API.
+    /// The setting turns on a part of the v2 API.
     V2,
-    /// It has no effect on a member that has data.
+    /// The setting is ignored, because it has no effect on a member that already has data.
     Unused,
 }
 

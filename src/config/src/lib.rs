@@ -17,7 +17,7 @@
 //! - A package or an image may set a default for the retention of history. Each of the sources
 //!   above overrides it.
 //! - `validate` then compares the settings with one another, `resolve` fills in the defaults, and
-//!   `flags` rejects settings for missing features.
+//!   `flags` warns about settings that have no effect.
 //!
 //! Invariants:
 //! - The syntax, the messages and the exit codes are those of etcd, so that operators need not
@@ -30,7 +30,8 @@
 //! `--auto-tls=false` is valid and `--auto-tls false` is not. It also cannot print Go's messages,
 //! and it does not report a flag that is also set in the environment.
 //!
-//! The subcommand `gateway` has its own crate. The subcommand `grpc-proxy` is missing.
+//! The TCP gateway (subcommand `gateway`) has its own crate. The subcommand `grpc-proxy` is
+//! missing.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -125,7 +126,8 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
     parse_for(args, env, false)
 }
 
-/// Like [`parse`]. If standard error `is_terminal`, the log is text unless a setting concerns it.
+/// Like [`parse`]. If standard error `is_terminal`, the log format defaults to text, unless
+/// `--log-format` or `--log-outputs` is set.
 pub fn parse_for(
     args: &[String],
     env: &BTreeMap<String, String>,
@@ -150,7 +152,9 @@ pub fn parse_for(
         let error = ValidationError::Verify(format!("{} is not a valid flag", quote(word)));
         return Err(reject(args, log, &early, error));
     }
-    // etcd 3.7 ignores such a variable or key. So those only prevent an import from etcd 3.5.
+    // Reject v2 settings only on the command line, so check before reading the other sources. etcd
+    // 3.7 ignores them in the environment and the configuration file. There, they only prevent an
+    // import from etcd 3.5.
     if let Some(name) = legacy::v2_setting(&raw) {
         let text = format!("Mainstay has no v2 API. Remove --{name} if no client needs it");
         return Err(reject(args, log, &early, text.into()));
@@ -223,7 +227,7 @@ fn shown(log: Vec<LogLine>, level: LogLevel) -> Vec<LogLine> {
     log.into_iter().filter(|line| line.early || line.level >= level).collect()
 }
 
-/// Reports an error in the way that its variant asks for.
+/// Builds the output and the exit code for a configuration error, as etcd would report it.
 fn reject(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: ValidationError) -> Exit {
     let code = match &why {
         ValidationError::Panic(text) => {

@@ -159,7 +159,7 @@ impl LogLine {
             object.insert("caller".to_owned(), self.caller.as_str().into());
             object.insert("msg".to_owned(), self.message.as_str().into());
         }
-        // A field of `tracing` is an identifier, such as `local_member_id`. etcd's names have
+        // `tracing` field names use underscores (`local_member_id`). Convert them to etcd's
         // hyphens.
         let fields = self.fields.iter().map(|(key, value)| (key.replace('_', "-"), value.clone()));
         object.extend(fields);
@@ -172,7 +172,8 @@ impl LogLine {
                     (timestamp.get(11..19).unwrap_or(timestamp), self.level.as_str());
                 let mut line = format!("{time} {:5} {}", level.to_uppercase(), self.message);
                 for (name, value) in object.as_object().into_iter().flatten() {
-                    // JSON escapes the control characters that a client may have sent.
+                    // Print only plain ASCII words unquoted. Anything else is printed as JSON,
+                    // which escapes the control characters that a client may have sent.
                     let word = value.as_str().filter(|it| it.chars().all(|c| c.is_ascii_graphic()));
                     line += &format!("  {name}={}", word.map_or(value.to_string(), str::to_owned));
                 }
@@ -187,8 +188,8 @@ impl LogLine {
     }
 }
 
-/// Formats the fields of a line with columns. Like etcd, it puts a space after each comma and
-/// colon.
+/// Formats the fields of a line in the `console` format as JSON. Like etcd, it puts a space after
+/// each comma and colon.
 pub fn spaced(fields: &Value) -> String {
     let mut text = Vec::new();
     let mut serializer = serde_json::Serializer::with_formatter(&mut text, Spaced);

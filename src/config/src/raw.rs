@@ -58,7 +58,8 @@ macro_rules! raw {
         /// The value of each flag.
         #[derive(Clone, Debug, PartialEq)]
         pub(super) struct Raw {
-            /// The names of the flags that the command line or the environment gave.
+            /// The names of the flags that were set on the command line, in the environment or in
+            /// the file.
             pub given: BTreeSet<&'static str>,
             $(pub $field: $kind,)*
         }
@@ -209,5 +210,5 @@ pub(super) const DEFAULT_INITIAL_CLUSTER: &str = "default=http://localhost:2380"
 pub(super) const DEFAULT_LOG_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
 
-/// The value of `--v2-deprecation` that gives up the keys of the v2 API.
+/// The value of `--v2-deprecation` that discards the keys of the v2 API.
 pub(super) const DROP_V2_KEYS: &str = "write-only-drop-data";

@@ -200,6 +200,7 @@ fn assemble(
     let peer_urls = raw.initial_advertise_peer_urls.urls.clone();
     let discovery = discovery(raw);
     let is_founder = !raw.founder.is_empty() && raw.founder == raw.name;
+    // Whether the initial cluster is just this member, with its advertised peer URLs.
     let follows = is_founder
         || discovery.is_some()
         || raw.name != "default" && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER;
@@ -207,7 +208,8 @@ fn assemble(
         && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER
         && discovery.is_none()
     {
-        // Otherwise, each new member would begin a cluster of its own.
+        // The v2 flag `--discovery` is not supported, so fail the bootstrap. If the flag were
+        // ignored, each new member would create a cluster of its own.
         (Vec::new(), Some("there is no v2 discovery: use --discovery-endpoints".to_owned()))
     } else if !validate::uses_initial_cluster(raw) && discovery.is_none() {
         (Vec::new(), None)
@@ -229,7 +231,8 @@ fn assemble(
             vec![("min-watch-progress-notify-interval", format_duration(progress).into())],
         ));
     }
-    // NB: If one of them is zero, etcd ignores both. The defaults of its gRPC library then apply.
+    // NB: If the keepalive interval or timeout is zero, etcd ignores both, and the defaults of its
+    // gRPC library apply.
     let keepalive = [raw.grpc_keepalive_interval, raw.grpc_keepalive_timeout];
     let keepalive = if keepalive.iter().all(|part| *part > 0) {
         keepalive.map(duration)

@@ -6,8 +6,8 @@
 /// A setting is secret if its name contains one of these words.
 const SECRET: [&str; 4] = ["pass", "secret", "token", "discovery-user"];
 
-/// Settings that contain such a word but no secret. `--auth-token` names the kind of the tokens and
-/// the files with their keys.
+/// Settings that contain a word from `SECRET` but are safe to show. `--auth-token` names the kind
+/// of the tokens and the files with their keys.
 const OPEN: [&str; 3] = ["auth-token", "auth-token-ttl", "initial-cluster-token"];
 
 /// The string in the place of a secret.
@@ -29,7 +29,7 @@ pub(super) fn shown<'a>(name: &str, value: &'a str) -> &'a str {
 pub fn without_secrets(arguments: &[String]) -> Vec<String> {
     let mut hide_next = false;
     let show = |argument: &String| {
-        // A secret may itself look like a flag.
+        // Check `hide_next` first, because a secret value may itself start with a dash.
         if std::mem::take(&mut hide_next) {
             return HIDDEN.to_owned();
         }

@@ -5,10 +5,9 @@
 //! settings, such as the number of ticks, are methods. So they cannot contradict the settings that
 //! they come from.
 //!
-//! Invariant: some code outside this module uses every field. The fields are private to the crate,
-//! so the compiler finds an unused field, and the line below turns its warning into an error. The
-//! compiler cannot watch the few fields that are `pub`, because another crate might use them. A
-//! test in `tests.rs` watches those.
+//! Invariant: some code outside this module uses every field. For crate-private fields, the line
+//! below turns the compiler's dead-code warning into an error. The compiler cannot check `pub`
+//! fields, so a test in `tests/mod.rs` does.
 #![deny(dead_code)]
 
 use mainstay_types::FormatLevel;
@@ -67,12 +66,13 @@ pub struct Config {
     /// A string that goes into the ids of the first members and of the cluster.
     pub initial_cluster_token: String,
 
-    /// The service that finds the first members. Then `initial_cluster` contains only this member.
+    /// The discovery service that finds the initial members. If it is set, `initial_cluster`
+    /// contains only this member.
     pub discovery: Option<Discovery>,
     /// The DNS domain whose SRV records list the first members, or an empty string. Then
     /// `initial_cluster` is empty at first.
     pub discovery_srv: String,
-    /// The end of the name of the SRV service.
+    /// The suffix of the SRV service name.
     pub discovery_srv_name: String,
 
     /// Whether this member serves the gRPC API as JSON over HTTP as well.
@@ -107,8 +107,8 @@ pub struct Config {
     pub snapshot_count: u64,
     /// The number of applied entries that stay in memory for slow followers.
     pub snapshot_catchup_entries: u64,
-    /// The number of free megabytes in the store's file from which the store is defragmented at the
-    /// start; 0 for never.
+    /// The store is defragmented at startup if its file has at least this many free megabytes. 0
+    /// means never.
     pub bootstrap_defrag_threshold_megabytes: u64,
     /// Whether membership changes are rejected if they could cost the quorum.
     pub strict_reconfig_check: bool,
@@ -136,9 +136,10 @@ pub struct Config {
     pub join: bool,
     /// Whether `--founder` names this member. It is then the only initial member.
     pub is_founder: bool,
-    /// Whether an import from etcd gives up the keys of the v2 API.
+    /// Whether an import from etcd discards the keys of the v2 API.
     pub drops_v2_keys: bool,
-    /// A variable or a key of the file that turns on a part of the v2 API in etcd 3.5.
+    /// The name of a setting, from the environment or the configuration file, that turns on a part
+    /// of the v2 API in etcd 3.5.
     pub v2_setting: Option<String>,
     /// The URL of the archive from which a new member gets its data, or an empty string.
     pub from_archive: String,
@@ -179,14 +180,14 @@ pub struct Config {
     pub auto_compaction: AutoCompaction,
     /// The number of revisions that one step of a compaction removes.
     pub compaction_batch_limit: usize,
-    /// The pause between two such steps.
+    /// The pause between two steps of a compaction.
     pub compaction_sleep_interval: Duration,
     /// The interval at which the members compare all their keys. `None` means never.
     pub corrupt_check_time: Option<Duration>,
-    /// The time between two scrubs of the disk, if there are any.
+    /// The interval at which the member checks its store and WAL for damage. `None` means never.
     pub scrub_interval: Option<Duration>,
-    /// The interval at which they compare the hashes of their compactions, if the feature gate is
-    /// on.
+    /// The interval at which the members compare the hashes of their compactions, if the feature
+    /// gate is on.
     pub compact_hash_check_time: Duration,
     /// The interval between progress reports to watchers without events.
     pub watch_progress_notify_interval: Duration,
@@ -228,7 +229,7 @@ pub enum ClusterState {
 /// How to reach the cluster that helps the members of a new cluster to find one another.
 #[derive(Clone, Debug)]
 pub struct Discovery {
-    /// The part of the keys that belongs to the new cluster.
+    /// The token under which the new cluster's members register in the discovery service.
     pub token: String,
     /// The endpoints of the cluster that is already running.
     pub endpoints: Vec<String>,
@@ -382,8 +383,8 @@ impl Config {
         i64::try_from(floor.as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
     }
 
-    /// Returns how long another member may leave a ping without a response. A member that does not
-    /// respond neither reads nor writes, so the shorter limit decides.
+    /// Returns how long a peer may take to respond to a ping. A silent peer stalls both reads and
+    /// writes, so the shorter of the two timeouts applies.
     pub fn peer_timeout(&self) -> Duration {
         self.raft_read_timeout.min(self.raft_write_timeout)
     }

@@ -63,7 +63,7 @@ pub struct Url {
 }
 
 impl Url {
-    /// Parses a URL. The error has etcd's words.
+    /// Parses a URL. The error message matches etcd's.
     pub fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let parts = Parts::cut(text)
@@ -84,8 +84,8 @@ impl Url {
             if !parts.path.is_empty() {
                 return Err(format!("URL must not contain a path: {text}"));
             }
-            // NB: etcd accepts such a port here. It fails with this message when it opens the
-            // listener.
+            // NB: Reject a port above 65535 now. etcd parses it, and only fails, with this same
+            // message, when it opens the listener.
             if !port.is_empty() && port.parse::<u16>().is_err() {
                 return Err(format!("address {port}: invalid port"));
             }
@@ -125,7 +125,7 @@ impl Url {
     }
 
     /// Returns `host:port`, including brackets. The zone of an IPv6 address follows a plain `%`, as
-    /// in `[fe80::1%eth0]:2380`. A Unix socket has the string at that place in its URL.
+    /// in `[fe80::1%eth0]:2380`. For a Unix socket, it returns the host part of the URL.
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -166,7 +166,8 @@ impl Url {
 
     /// Returns this URL with another address.
     pub(super) fn with_address(&self, address: &str) -> Url {
-        // The same string may also stand in the scheme or in the user, as in `http://p:`.
+        // Find the address by position. A textual replacement could also match in the scheme or the
+        // user info: in `http://p:`, the address `p:` occurs twice.
         let authority = self.text.find("://").map_or(0, |at| at + 3);
         let rest = &self.text[authority..];
         let user = &rest[..rest.find(['/', '?', '#']).unwrap_or(rest.len())];
@@ -224,7 +225,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// Splits the string as Go does. The error is the reason in Go's words.
+    /// Splits the string as Go does. The error message matches Go's.
     fn cut(text: &str) -> Result<Parts, String> {
         let (body, fragment) = match text.split_once('#') {
             Some((body, fragment)) => (body, Some(fragment).filter(|f| !f.is_empty())),
@@ -283,7 +284,7 @@ fn escaped_zone(address: &str) -> String {
     address.replace('%', "%25")
 }
 
-/// Returns the part of a URL that Go's message contains.
+/// Strips the `#fragment`, which Go leaves out of its error messages.
 fn without_fragment(text: &str) -> &str {
     text.split_once('#').map_or(text, |(body, _)| body)
 }

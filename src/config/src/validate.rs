@@ -343,8 +343,8 @@ pub(super) fn auto_compaction(raw: &Raw) -> Result<AutoCompaction, ValidationErr
     Ok(match (amount, periodic) {
         (..=0, _) => AutoCompaction::Off,
         (_, true) => AutoCompaction::Periodic(duration(amount)),
-        // etcd reads a duration as a number of nanoseconds and keeps so many revisions, so it never
-        // compacts.
+        // Reject a duration in revision mode. etcd would take its nanoseconds as the number of
+        // revisions to keep, and so never compact.
         (_, false) if text.parse::<i64>().is_err() => {
             return Err(ValidationError::Start(format!(
                 "--auto-compaction-retention={text} is a duration, but \

@@ -1,7 +1,7 @@
 //! Lets large commits of the store reach the disk in small steps.
 //!
-//! LMDB syncs its pages with `fdatasync`. The linker connects it to the function here, because that
-//! is in the program itself. `storage/writeback.rs` in `mainstay-store` says why.
+//! LMDB syncs its pages with `fdatasync`. The function here overrides libc's, because the linker
+//! prefers a symbol in the executable. `storage/writeback.rs` in `mainstay-store` says why.
 
 #![allow(unsafe_code)]
 
@@ -15,7 +15,7 @@ extern "C" fn fdatasync(file: c_int) -> c_int {
     #[cfg(test)]
     tests::CALLS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     before_sync();
-    // SAFETY: The call gets no pointers, and it rejects a number that belongs to no file.
+    // SAFETY: The system call takes no pointers, and rejects an invalid file descriptor.
     let status = unsafe { libc::syscall(libc::SYS_fdatasync, file) };
     c_int::try_from(status).expect("the status is 0 or -1")
 }

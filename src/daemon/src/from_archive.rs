@@ -1,8 +1,8 @@
 //! `--from-archive`: fills a new data directory from an archive before the member starts.
 //!
 //! `mainstayctl archive restore` does the work, so the server contains no client for object stores.
-//! A file in the directory names the source. So the same command line restarts the fork, and it
-//! never starts on the data of a real member.
+//! A file in the directory names the source. So the same command line restarts the restored copy
+//! (the *fork*), and never starts on the data of a real member.
 //!
 //! The child gets SIGTERM when the server ends, for any reason. It then removes its files.
 
@@ -48,7 +48,7 @@ pub(crate) async fn prepare(
     let mut restore = Command::new(
         beside.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from("mainstayctl")),
     );
-    // The operator's settings for the real cluster do not concern a restore.
+    // Drop the `ETCDCTL_*` variables. They are meant for the live cluster, not for this restore.
     restore.env_clear().envs(
         std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("ETCDCTL_")),
     );
@@ -104,9 +104,11 @@ fn spawn(mut command: Command) -> std::io::Result<Child> {
         // pointers.
         unsafe {
             command.pre_exec(move || {
-                // The child must not swallow the signal with the server's handler.
+                // Reset SIGTERM, or the handler inherited from the server could swallow it before
+                // the exec.
                 libc::signal(libc::SIGTERM, libc::SIG_DFL);
                 libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM as libc::c_ulong);
+                // If the server died before the `prctl`, no signal will come.
                 if parent_id() != server {
                     libc::_exit(1);
                 }

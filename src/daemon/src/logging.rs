@@ -120,7 +120,8 @@ impl Sink {
 /// Returns a line as the outputs write it.
 fn line(line: &LogLine, format: LogFormat) -> Line {
     let mut text = line.render(format, &timestamp());
-    // Routine lines have many fields, and would bury a warning if they wrapped.
+    // Truncate info lines to the terminal's width. They have many fields, and would bury warnings
+    // if they wrapped.
     if (format, line.level) == (LogFormat::Text, LogLevel::Info)
         && let Ok(size) = rustix::termios::tcgetwinsize(io::stderr())
         && let Some(columns) = usize::from(size.ws_col).checked_sub(1)
@@ -132,8 +133,8 @@ fn line(line: &LogLine, format: LogFormat) -> Line {
     Line { level: line.level, caller: line.caller.clone(), text }
 }
 
-/// Returns standard error. A thread that hangs in a write must not hold the lock of [`io::stderr`],
-/// because others may need it.
+/// Duplicates the descriptor of standard error. Writing to the duplicate avoids the lock of
+/// [`io::stderr`], so a hanging write does not block other threads.
 fn stderr() -> io::Result<File> {
     descriptor(io::stderr())
 }
@@ -178,7 +179,7 @@ pub(crate) fn fatal(message: &str, error: &str) {
     }
 }
 
-/// Prints a text for the person who has started the server, if the log is for a person.
+/// Prints a banner to standard error, but only if the log has the human-readable text format.
 pub(crate) fn announce(text: String) {
     if let Some(sink) = INSTALLED.get().filter(|sink| sink.format == LogFormat::Text) {
         sink.stderr.push(Arc::new(Line { level: LogLevel::Info, caller: String::new(), text }));
@@ -284,8 +285,8 @@ impl Fields {
 impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         let text = format!("{value:?}");
-        // The printed form of a list of strings is usually valid JSON. etcd's lines contain such
-        // lists, not strings.
+        // Log a list of strings as a JSON array, as etcd does. Its `Debug` form is usually valid
+        // JSON.
         let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok());
         self.put(field, list.flatten().map_or(Value::String(text), Value::from));
     }

@@ -118,7 +118,7 @@ fn main() -> ExitCode {
         return check_config(parsed);
     }
     let config = parsed.config;
-    // The log starts threads.
+    // Configure the allocator now: this must happen before the logger starts its threads.
     let gives_back = memory::leave_to_worker();
     let (format, level, rotation) = (config.log_format, config.log_level, &config.log_rotation);
     let sink = match logging::Sink::new(format, level, &config.log_outputs, rotation.as_ref()) {
@@ -291,7 +291,7 @@ fn die_of(name: &str) -> ExitCode {
     } else {
         signal_hook::consts::SIGTERM
     };
-    // This only returns if the system call fails, and there is no other way to use the signal.
+    // This returns only if raising the signal fails. Exit normally in that case.
     let _ = signal_hook::low_level::emulate_default_handler(number);
     ExitCode::SUCCESS
 }

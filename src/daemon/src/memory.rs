@@ -2,8 +2,8 @@
 //!
 //! The allocator keeps memory that was freed, and gives it back a second later. By default, the
 //! thread that needs new memory just then has to do this. After a busy time, one such call took 75
-//! ms, and all clients waited for that thread. So the allocator waits for a time that never comes,
-//! and a worker does this instead.
+//! ms, and all clients waited for that thread. So mimalloc's purge delay is set too high to expire,
+//! and a worker purges instead.
 
 #![allow(unsafe_code)]
 
@@ -16,13 +16,13 @@ use mainstay_runtime::{Executor, Runtime};
 use mimalloc::MiMalloc;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
-/// A block of at least this size has a mapping of its own. The usual requests need no such blocks.
+/// Allocations of at least this size get their own `mmap`. Ordinary requests stay below it.
 const MAPPED_BYTES_MIN: usize = 4 << 20;
 /// The alignment that every mapping has.
 const PAGE_BYTES_MIN: usize = 4096;
 
 /// The allocator. Huge blocks bypass mimalloc, so they grow without a copy and return to the kernel
-/// at once. Otherwise, the lists of one large deletion would take twice the memory.
+/// at once. Otherwise, the vectors of one large deletion would take twice the memory.
 pub(crate) struct Allocator;
 
 fn is_mapped(layout: Layout) -> bool {
@@ -50,7 +50,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         if is_mapped(layout) {
-            // After an error, the block only stays in use.
+            // Ignore an error: it only leaks the block.
             let _ = unsafe { munmap(block.cast(), layout.size()) };
         } else {
             unsafe { MiMalloc.dealloc(block, layout) }
@@ -84,28 +84,28 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// The option with the milliseconds until free memory is given back. The library has no name for
+/// The id of mimalloc's `purge_delay` option, in milliseconds. The bindings have no constant for
 /// it.
 const PURGE_DELAY: mi_option_t = 15;
 
 /// The value of the option if nobody has set it.
 const DEFAULT_DELAY: c_long = 1000;
 
-/// An hour, which never passes, because each round begins the time again. With 0 or less, nothing
-/// would be noted for the worker.
+/// A purge delay of one hour. It never expires, because each purge by the worker restarts it. With
+/// 0 or less, mimalloc would not schedule any memory for the worker to purge.
 const NEVER: c_long = 3_600_000;
 
-/// The longest time between two rounds. With a shorter time, the server would often have to get the
-/// same memory again.
+/// The longest pause between two purges. With a shorter one, the server would often release memory
+/// only to fault it in again.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// With little memory, the pause is a millisecond for each so many bytes. Under large writes, the
-/// longest pause leaves about 60 MB of free memory with the allocator, which a small container
-/// cannot spare.
+/// The pause between purges is one millisecond per this many bytes of usable memory, up to
+/// `PAUSE_MAX`. Under large writes, `PAUSE_MAX` leaves about 60 MB of free memory in the allocator,
+/// which a small container cannot spare.
 const BYTES_PER_MILLISECOND: usize = 2 << 20;
 
-/// Says that only the worker gives memory back, unless the operator has set `MIMALLOC_PURGE_DELAY`.
-/// Call this before there are other threads, and [`give_back`] if it returns `true`.
+/// Turns off mimalloc's automatic purging, unless the operator has set `MIMALLOC_PURGE_DELAY`. Call
+/// this before there are other threads, and [`give_back`] if it returns `true`.
 pub(crate) fn leave_to_worker() -> bool {
     // SAFETY: There is no other thread, and the functions only read and write the number of an
     // option.
@@ -118,11 +118,12 @@ pub(crate) fn leave_to_worker() -> bool {
     }
 }
 
-/// Starts the worker.
+/// Starts the worker that periodically returns free memory to the kernel.
 pub(crate) fn give_back(runtime: &Runtime) {
     let millis = (runtime.memory().usable() / BYTES_PER_MILLISECOND).max(50);
     let pause = PAUSE_MAX.min(Duration::from_millis(millis as u64));
-    // With a low priority, the worker would hardly run while the member is busy.
+    // Lower the worker's priority only if memory is plentiful, because a low-priority thread hardly
+    // runs while the member is busy.
     let (worker, clock) = (runtime.computer("memory", pause == PAUSE_MAX), runtime.clone());
     drop(runtime.spawn(Executor::Serve, "give memory back", async move {
         loop {

@@ -6,8 +6,8 @@
 //! abstract name space with `@` instead of the zero byte. Without the variable, there is nobody to
 //! notify. An error is logged but has no other effect, because the server works without a manager.
 //!
-//! NB: The variable stays in the environment. This is safe, because the server starts no other
-//! process that could inherit it.
+//! NB: The variable stays in the environment, so the process still has it after it executes itself
+//! again for a repair. The only child, `mainstayctl archive restore`, does not use it.
 
 use std::io;
 #[cfg(target_os = "linux")]

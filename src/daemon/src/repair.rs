@@ -13,7 +13,8 @@ use mainstay_store::datadir::repair::{self, CRASH_MARK_OFFSET};
 static RECORD: OnceLock<CString> = OnceLock::new();
 
 /// Leaves a mark in the data directory if the process crashes, so that the next start verifies the
-/// store. LMDB trusts its pages, and a sector that cannot be read through a map raises SIGBUS.
+/// store. A crash may mean corruption: LMDB does not validate its pages, and an unreadable sector
+/// in its memory map raises SIGBUS.
 pub(crate) fn mark_crashes(paths: &DataDirPaths) {
     let Ok(path) = CString::new(repair::path(paths).into_os_string().into_vec()) else { return };
     RECORD.get_or_init(|| path);
@@ -44,7 +45,8 @@ extern "C" fn on_crash(signal: c_int) {
 /// Replaces this process with a new start of the program, under the same process id. So a repair
 /// needs no supervisor, and does not wait for the back-off of one. It returns only after an error.
 pub(crate) fn start_again() -> io::Error {
-    // LMDB lets a new program inherit its file, whose disk space would then never become free.
+    // Set close-on-exec on LMDB's data file, which LMDB does not do. An inherited descriptor would
+    // keep the file's disk space in use after its deletion.
     for entry in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
         let target = std::fs::read_link(entry.path()).unwrap_or_default();
         if target.to_string_lossy().contains("/data.mdb")

@@ -1,8 +1,8 @@
 //! Distributes TCP connections over the members of a cluster.
 //!
-//! A new connection goes to a member of the best priority that works. Members with a weight get
-//! connections in proportion to it, and the others are chosen round-robin. A member that refuses a
-//! connection gets no others until it accepts one again.
+//! A new connection goes to a reachable member with the best SRV priority. Members with a weight
+//! get connections in proportion to it, and the others are chosen round-robin. A member that
+//! refuses a connection gets no others until it accepts one again.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failed `accept`. Usually, there are no free descriptors then.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// A member with a weight of 0 gets one connection out of this many, if others have a weight.
+/// If some members have a weight, those with weight 0 together get one in this many connections.
 const UNWEIGHTED_SHARE: u64 = 100;
 
 /// A member of the cluster.
@@ -36,15 +36,15 @@ impl Remote {
     }
 }
 
-/// The members, and whose turn it is.
+/// The members, and the round-robin position among them.
 pub(super) struct Balancer {
     remotes: Vec<Remote>,
-    turn: usize,
+    round_robin: usize,
 }
 
 impl Balancer {
     pub(super) fn new(remotes: Vec<Remote>) -> Self {
-        Self { remotes, turn: 0 }
+        Self { remotes, round_robin: 0 }
     }
 
     /// Returns the index of the member for the next connection, or `None` if no member works.
@@ -64,8 +64,8 @@ impl Balancer {
                 found
             });
         }
-        self.turn = self.turn.wrapping_add(1);
-        Some(unweighted[self.turn % unweighted.len()])
+        self.round_robin = self.round_robin.wrapping_add(1);
+        Some(unweighted[self.round_robin % unweighted.len()])
     }
 }
 
@@ -111,7 +111,7 @@ async fn serve(
             let picked = balancer.pick(|| runtime.random_u64());
             picked.map(|i| (i, balancer.remotes[i].address.clone()))
         };
-        // Without a member, the connection is closed.
+        // If no member is reachable, close the client's connection.
         let Some((i, address)) = picked else { return };
         match connect(&runtime, &address).await {
             Ok(mut member) => {
@@ -132,7 +132,7 @@ async fn connect(runtime: &Runtime, address: &Address) -> Result<Box<dyn Stream>
     connected.map_err(|late| late.to_string())?.map_err(|error| error.to_string())
 }
 
-/// Tries the members that do not work again and again.
+/// Periodically probes the deactivated members, and reactivates those that accept a connection.
 async fn retry(runtime: Runtime, balancer: Arc<Mutex<Balancer>>, delay: Duration) {
     // etcd takes zero as five minutes.
     let delay = if delay.is_zero() { Duration::from_secs(300) } else { delay };

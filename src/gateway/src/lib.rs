@@ -2,7 +2,7 @@
 //! machine can then use one local address, and do not have to know the members. Flags, messages and
 //! exit codes are those of `etcd gateway start`.
 //!
-//! The gateway does not look into the connections, so TLS is between the client and the member
+//! The TCP gateway does not look into the connections, so TLS is between the client and the member
 //! ([`balancer`]).
 
 #![deny(unsafe_code)]
@@ -51,8 +51,8 @@ pub fn definition() -> Command {
         .subcommand(start)
 }
 
-/// Runs a command line that begins with `gateway`. Returns the exit code, unless the gateway runs
-/// until the process ends. `ready` is called when the gateway accepts connections.
+/// Runs a command line that begins with `gateway`. Returns the exit code, unless the TCP gateway
+/// runs until the process ends. `ready` is called when the gateway accepts connections.
 pub fn run(runtime: Runtime, args: Vec<OsString>, ready: fn()) -> BoxFuture<'static, u8> {
     Box::pin(async move { serve(&runtime, &args, ready).await })
 }
@@ -160,7 +160,7 @@ async fn proven(
     }
 }
 
-/// Rejects a member that is the gateway itself.
+/// Fails if an endpoint resolves to the TCP gateway's own listen address, which would be a loop.
 async fn reject_circle(
     runtime: &Runtime,
     listen: &Address,
@@ -183,7 +183,7 @@ async fn reject_circle(
     Ok(())
 }
 
-/// Logs the members that the gateway uses.
+/// Logs the members that the TCP gateway uses.
 fn announce(remotes: &[Remote]) {
     let endpoints: Vec<String> = remotes.iter().map(|remote| remote.address.to_string()).collect();
     info!(?endpoints, "ready to proxy client requests");

@@ -43,7 +43,7 @@ impl Line {
         self.options.iter().find(|(k, _)| k == key).map(|(_, v)| v.as_str())
     }
 
-    /// Returns the number of `key=number`, or `default` when it is absent.
+    /// Parses the value of `key=value` as a number, or returns `default` if the key is absent.
     pub fn number<T: std::str::FromStr>(&self, key: &str, default: T) -> T {
         match self.get(key) {
             None => default,
@@ -51,12 +51,12 @@ impl Line {
         }
     }
 
-    /// Returns the bare word at `place`.
+    /// Returns the positional argument at index `place`. Panics if it is missing.
     pub fn arg(&self, place: usize) -> &str {
         self.args.get(place).unwrap_or_else(|| panic!("{}: argument {place} is missing", self.name))
     }
 
-    /// Tells whether the bare word `flag` is there.
+    /// Tells whether `flag` is one of the positional arguments.
     pub fn has(&self, flag: &str) -> bool {
         self.args.iter().any(|a| a == flag)
     }

@@ -62,6 +62,7 @@ fn differences<'a>(old: &'a Object, new: &'a Object) -> Found<'a> {
     found
 }
 
+/// Recursively compares the old and the new value at `path`, and adds the differences to `found`.
 fn compare<'a>(path: &mut Vec<Step<'a>>, sides: [Option<&'a Value>; 2], found: &mut Found<'a>) {
     if sides[0] == sides[1]
         || matches!(
@@ -106,7 +107,8 @@ fn compare<'a>(path: &mut Vec<Step<'a>>, sides: [Option<&'a Value>; 2], found: &
             }
         }
     }
-    // Without a part that differs, the value is simple or empty, or only its order has changed.
+    // No child differs, so report the value as a whole. It is a scalar, a list of scalars, empty,
+    // or merely reordered.
     if parts.iter().all(|(_, [old, new])| old == new) {
         return found.push((path.clone(), sides));
     }
@@ -129,7 +131,7 @@ pub struct Author {
     pub is_partial: bool,
 }
 
-/// Returns who has made `new` from `old`, as far as `metadata.managedFields` tells. Without `old`,
+/// Returns who changed `old` into `new`, as far as `metadata.managedFields` tells. Without `old`,
 /// it returns the latest manager.
 ///
 /// Kubernetes records no manager for a deletion, for the binding of a pod, and for a write that
@@ -157,8 +159,9 @@ pub fn author(old: Option<&Object>, new: &Object) -> Author {
     let written: Vec<_> =
         changed.into_iter().filter(|(_, [_, new])| new.is_some()).map(|(path, _)| path).collect();
     if chosen.is_empty() {
-        // A manager that writes twice in one second keeps its entry. It is the only one that owns
-        // all the written fields.
+        // Timestamps have whole seconds, so a second write within one second may leave the entry
+        // unchanged. Fall back to the manager that owns all written fields, if there is exactly
+        // one.
         chosen.extend(entries.iter().filter(|it| {
             !written.is_empty() && written.iter().all(|path| owns(&it["fieldsV1"], path))
         }));
@@ -173,7 +176,8 @@ pub fn author(old: Option<&Object>, new: &Object) -> Author {
     Author { managers: managers.into_iter().collect(), time, is_partial }
 }
 
-/// Tells whether a set of fields has a path, or an atomic value that contains it.
+/// Tells whether a manager's `fieldsV1` set contains `path`, or an atomic value above it. In that
+/// format, `f:` marks a field and `k:` a list item.
 fn owns(fields: &Value, path: &[Step<'_>]) -> bool {
     let (Some(parts), [step, rest @ ..]) = (fields.as_object(), path) else {
         return fields.is_object();

@@ -1,9 +1,9 @@
 //! The keys of objects: `ROOT[GROUP/]RESOURCE/[NAMESPACE/]NAME`.
 
-/// The root unless the API server has another `--etcd-prefix`.
+/// The prefix of all keys, unless the API server has another `--etcd-prefix`.
 pub const DEFAULT_ROOT: &str = "/registry/";
 
-/// The resources whose keys have another name, for historical reasons.
+/// The resources whose key prefix differs from their name, for historical reasons.
 pub(super) const RENAMED: [(&str, &str); 5] = [
     ("services/specs/", "services"),
     ("services/endpoints/", "endpoints"),
@@ -25,8 +25,8 @@ pub struct ObjectKey<'a> {
     pub name: &'a str,
 }
 
-/// Returns the root of a key or a prefix. It ends with `/registry/`, or else after the first part
-/// of the path.
+/// Returns the API server's `--etcd-prefix` within a key: everything up to and including
+/// `/registry/`, or else the first path component.
 pub fn root_of(key: &[u8]) -> Option<&str> {
     let key = std::str::from_utf8(key).ok()?;
     let registry = key.find(DEFAULT_ROOT).map(|at| at + DEFAULT_ROOT.len());

@@ -89,8 +89,8 @@ pub fn is_probable(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(DEFAULT_ROOT.as_bytes()) || starts.iter().any(|start| value.starts_with(start))
 }
 
-/// Kubernetes writes text as byte strings. It marks real bytes with the tag that asks for base64
-/// (RFC 8949, section 3.4.5.2).
+/// Converts CBOR to JSON. Kubernetes encodes text as CBOR byte strings, and marks binary data with
+/// tag 22, "expected conversion to base64" (RFC 8949, section 3.4.5.2).
 fn from_cbor(item: Cbor) -> Value {
     match item {
         Cbor::Bool(it) => it.into(),
@@ -100,13 +100,13 @@ fn from_cbor(item: Cbor) -> Value {
         Cbor::Text(it) => it.into(),
         Cbor::Array(items) => items.into_iter().map(from_cbor).collect(),
         Cbor::Map(pairs) => {
-            // NB: Only strings are names. The text of a key that is a map would double its escapes
-            // at each level.
+            // NB: A key that is not a string becomes "". Printing it as JSON instead would double
+            // the escapes at each level of nested keys, so the output could grow exponentially.
             let pairs = pairs
                 .into_iter()
                 .map(|(key, value)| (string(&from_cbor(key)).to_owned(), from_cbor(value)));
             let mut map: serde_json::Map<_, _> = pairs.collect();
-            // The stored order is random.
+            // Sort the fields, because Kubernetes stores them in random order.
             map.sort_keys();
             map.into()
         }
@@ -123,12 +123,12 @@ fn plain(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// Returns the items of a list. Anything else has none.
+/// Returns the items of a JSON array, or an empty slice for any other value.
 fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Returns a string. Anything else is empty.
+/// Returns the content of a JSON string, or "" for any other value.
 fn string(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
@@ -209,6 +209,7 @@ impl Object {
             return value.clone();
         }
         let text = plain(value);
+        // The values under `data` are base64, so report their decoded size.
         let bytes =
             if path[0] == "data" { text.trim_end_matches('=').len() * 3 / 4 } else { text.len() };
         format!("<redacted {}>", size(bytes as u64)).into()

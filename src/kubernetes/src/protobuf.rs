@@ -1,7 +1,7 @@
 //! Converts Kubernetes' protobuf to its JSON, with a table of field numbers.
 //!
-//! The crate k8s-pb has generated types instead. They cannot list their fields or become JSON, and
-//! there are 1,260 to compile.
+//! The crate k8s-pb is not used, because its generated types can neither list their fields nor
+//! convert to JSON, and there are 1,260 of them to compile.
 //!
 //! `scripts/kubernetes-fields` writes `fields.txt`. Each line has a message and its fields, as
 //! `NUMBER:NAME:TYPE`.
@@ -23,7 +23,7 @@ use serde_json::{Map, Value};
 /// Messages are nested at most this deep. Real objects need about a dozen levels.
 const DEPTH_MAX: usize = 64;
 
-/// All kinds have their metadata in the first field.
+/// The fallback schema for a kind that the table lacks. All kinds have their metadata in field 1.
 const UNKNOWN_KIND: &str = "unknown.Kind 1:metadata:meta/v1.ObjectMeta";
 
 /// The names and the types of the fields of each message.
@@ -72,7 +72,7 @@ impl<'a> Fields<'a> {
         Ok(Self(fields))
     }
 
-    /// Returns the last value of a field, which is the one that counts.
+    /// Returns the value of a field. If it occurs several times, the last one wins, as in protobuf.
     fn get(&self, number: u32) -> Option<Wire<'a>> {
         self.0.iter().rfind(|(it, _)| *it == number).map(|(_, value)| *value)
     }
@@ -162,6 +162,7 @@ fn message(
     Ok(())
 }
 
+/// Converts one field value to JSON. `kind` is its type in `fields.txt`; message types have a dot.
 fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, String> {
     let bytes = match wire {
         Wire::Number(number) if kind == "bool" => return Ok((number != 0).into()),
@@ -215,7 +216,7 @@ fn unknown(wire: Wire<'_>, depth: usize) -> Value {
     }
 }
 
-/// Gives an unknown field one more value. It becomes a list with the second one.
+/// Adds a value to an unknown field. A second value turns the field into a list.
 fn append(field: &mut Value, value: Value) {
     match field {
         Value::Null => *field = value,

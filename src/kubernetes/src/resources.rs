@@ -24,7 +24,7 @@ const CLUSTER_WIDE: &str = "apiextensions.k8s.io/customresourcedefinitions,crd,c
     validatingadmissionpolicies validatingadmissionpolicybindings \
     validatingwebhookconfigurations volumeattachments volumeattributesclasses,vac";
 
-/// A type of objects.
+/// A Kubernetes resource type, such as pods.
 pub struct Resource {
     /// The part of a key between the root and the namespace or name.
     folder: String,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A set of equal metrics with different labels. A metric is made when it is first needed.
+/// A set of metrics of one type, keyed by their labels. Each is created on first use.
 ///
 /// NB: Every use takes a lock, so a frequent caller should keep the metric. The labels must come
 /// from a limited set, because a metric is never deleted.
@@ -26,7 +26,7 @@ impl<K: Ord + Clone, M: Default> Family<K, M> {
         self.lock().entry(labels).or_default().clone()
     }
 
-    /// Returns the metric with these labels, if somebody has needed it before.
+    /// Returns the metric with these labels, without creating it.
     pub fn get(&self, labels: &K) -> Option<Arc<M>> {
         self.lock().get(labels).cloned()
     }

@@ -16,8 +16,8 @@ const NANOS_A_SECOND: u64 = 1_000_000_000;
 pub struct Buckets {
     bounds: [u64; BUCKETS_MAX],
     count: usize,
-    /// The number that stands for one unit of the metric. For seconds, it is the number of
-    /// nanoseconds in a second.
+    /// The divisor from recorded values to the metric's unit, such as 10^9 from nanoseconds to
+    /// seconds.
     unit: u64,
 }
 

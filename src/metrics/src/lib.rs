@@ -2,10 +2,11 @@
 //! compute from them.
 //!
 //! A counter costs one atomic addition, and a histogram costs two. They need no lock and no
-//! allocation. A [`Family`] has a lock, so it counts rare events, or its users keep their part of
-//! it. [`Waits`] takes its lock once per batch. The server's `http` module adds names, labels and
-//! the text format. Only the buckets are here, because counting needs them. Each member has its own
-//! [`Metrics`], so that several members in one process (in a simulation) are counted separately.
+//! allocation. A [`Family`] has a lock, so it is either used for rare events, or callers cache the
+//! metric that they need. [`Waits`] takes its lock once per batch. The server's `http` module adds
+//! names, labels and the text format. Only the buckets are here, because counting needs them. Each
+//! member has its own [`Metrics`], so that several members in one process (in a simulation) are
+//! counted separately.
 //!
 //! Left out: numbers that other parts already have, such as positions, sizes and watchers. They are
 //! read when somebody asks for the metrics.
@@ -143,7 +144,7 @@ pub struct Pages {
 pub struct WatchResponses {
     /// Responses with events.
     pub events: Histogram,
-    /// The same, divided by the number of events.
+    /// The time for a response with events, divided by its number of events.
     pub per_event: Histogram,
     /// Responses about created and cancelled watchers.
     pub control: Histogram,
@@ -151,7 +152,7 @@ pub struct WatchResponses {
     pub progress: Histogram,
 }
 
-/// The work of the scrubber.
+/// The work of the scrubber, which checks the store and the WAL for damage in the background.
 #[derive(Debug, Default)]
 pub struct Scrubs {
     /// The bytes of the store that the current scrub has not compared yet.
@@ -234,7 +235,7 @@ pub struct Metrics {
     pub proposals_pending: Gauge,
     /// Proposals that were rejected or got no response.
     pub proposals_failed: Counter,
-    /// Pages of entries whose application took long.
+    /// Batches of entries that were slow to apply, and requests that were slow to serve.
     pub slow_applies: Counter,
     /// Failed requests for a read index.
     pub reads_failed: Counter,
@@ -268,10 +269,9 @@ pub struct Metrics {
     pub leases_renewed: Counter,
     /// The numbers of successful and failed health checks.
     pub health: [Counter; 2],
-    /// The checks of `/livez` and `/readyz`, by these names and their own ones.
+    /// The checks of `/livez` and `/readyz`, by endpoint and check name.
     pub health_checks: Family<(&'static str, &'static str), HealthCheck>,
-    /// 1 for each alarm that is on, by its member and its number. Alarms that were switched off
-    /// stay with 0.
+    /// 1 for each active alarm, by member and alarm type. A cleared alarm stays, with the value 0.
     pub alarms: Family<(NodeId, i32), Gauge>,
     /// The responses of `/metrics`.
     pub pages: Arc<Pages>,
@@ -352,8 +352,8 @@ impl Metrics {
         self.peers.of(id)
     }
 
-    /// Returns the metrics about another member, if there was any communication with it. Use this
-    /// method if somebody unknown has chosen the id.
+    /// Returns the metrics about another member, without creating them. Use this method for an
+    /// untrusted id, because metrics are never deleted.
     pub fn known_peer(&self, id: NodeId) -> Option<Arc<PeerMetrics>> {
         self.peers.get(&id)
     }

@@ -25,7 +25,7 @@ pub struct PeerMetrics {
     pub received_failures: Counter,
     /// The number of lost connections.
     pub disconnected: Counter,
-    /// 1 while this member has a stream to the other one that it has opened itself.
+    /// 1 while this member has an outgoing control connection to the peer.
     pub dialled: Gauge,
     /// Snapshots from this member.
     pub snapshots_sent: Arc<Transfers>,
@@ -37,13 +37,13 @@ pub struct PeerMetrics {
 }
 
 impl PeerMetrics {
-    /// Returns the other member's version of Mainstay, if its last hello had one.
+    /// Returns the peer's Mainstay version, if its last handshake included one.
     pub fn release(&self) -> Option<String> {
         let release = self.release.lock().unwrap_or_else(PoisonError::into_inner);
         (!release.is_empty()).then(|| release.clone())
     }
 
-    /// Notes the version of Mainstay in a hello of the other member.
+    /// Records the Mainstay version from the peer's handshake.
     pub fn set_release(&self, release: &str) {
         release.clone_into(&mut self.release.lock().unwrap_or_else(PoisonError::into_inner));
     }
@@ -90,7 +90,7 @@ impl Default for Transfers {
     }
 }
 
-/// A current transfer. If it is dropped before its end, it has failed.
+/// A guard for a running snapshot transfer. Dropping it without `succeed` counts as a failure.
 #[derive(Debug)]
 pub struct Transfer(Option<Arc<Transfers>>);
 

@@ -60,7 +60,7 @@ impl Requests {
         self.kinds[at][usize::from(!ok)].observe_each(took, n);
     }
 
-    /// Returns the kinds that have occurred, with their success.
+    /// Returns each non-empty histogram, with its request kind and whether it counts successes.
     pub fn read(&self) -> impl Iterator<Item = (&'static str, bool, &Histogram)> {
         let each = KINDS.iter().zip(&self.kinds);
         each.flat_map(|(kind, [ok, failed])| [(*kind, true, ok), (*kind, false, failed)])

@@ -11,7 +11,7 @@ use super::{Counter, Streams};
 /// The maximum number of versions with their own counters.
 const VERSIONS_MAX: usize = 16;
 
-/// The maximum length of such a version.
+/// The maximum length of a version that gets its own counters.
 const VERSION_BYTES_MAX: usize = 32;
 
 /// The version of clients that send none.
@@ -42,7 +42,9 @@ impl Versions {
         let slot = usize::from(streams != Streams::Unary);
         if version.len() <= VERSION_BYTES_MAX {
             let new = || Version { text: version.into(), requests: Default::default() };
-            // Another thread may take the free place for another version, so compare in any case.
+            // Find this version's slot, or claim the first free one. Compare even after
+            // `get_or_init`, because another thread may have claimed that slot for a different
+            // version.
             let mut known = self.known.iter().map(|place| place.get_or_init(new));
             if let Some(known) = known.find(|known| &*known.text == version) {
                 known.requests[slot].inc();
@@ -52,7 +54,8 @@ impl Versions {
         self.others[slot].inc();
     }
 
-    /// Returns the kind of the requests, their version and their number, if there were any.
+    /// Returns the call type (`unary` or `stream`), the version and the count of each non-zero
+    /// counter.
     pub fn read(&self) -> impl Iterator<Item = (&'static str, &str, u64)> {
         let known = self.known.iter().filter_map(OnceLock::get);
         let known = known.map(|version| (&*version.text, &version.requests));

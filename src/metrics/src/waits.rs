@@ -4,7 +4,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The waits of one thread. All moments are readings of one monotonic clock.
+/// Tracks how long one thread blocks on disk I/O. All times must come from the same monotonic
+/// clock.
 #[derive(Debug, Default)]
 pub struct Waits(Mutex<State>);
 

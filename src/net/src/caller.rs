@@ -14,9 +14,9 @@ use crate::http2::stream_executor::Starter;
 use crate::lock;
 use crate::tls::PeerIdentity;
 
-/// The buffers of HTTP and TLS for an idle connection.
+/// The estimated size of the HTTP and TLS buffers of an idle connection.
 const CONNECTION_BYTES: usize = 36 << 10;
-/// The state of a stream, and the futures and channels of its handler.
+/// The estimated size of a stream's state, and of the futures and channels of its handler.
 const REQUEST_BYTES: usize = 7 << 10;
 /// The memory of a header in addition to its name and value.
 const HEADER_BYTES: usize = 128;
@@ -91,7 +91,8 @@ impl ConnectionMemory {
         }
     }
 
-    /// Notes the name in the client's certificate.
+    /// Identifies the client by the name in its certificate, and moves the connection's claim to
+    /// that identity's account in `pool`.
     pub(crate) fn certified(&mut self, name: &str, pool: Pool) {
         if !name.is_empty() {
             self.identity = format!("user:{name}");
@@ -121,6 +122,7 @@ impl ConnectionMemory {
         self.find(pool, Some(token), || Some(format!("user:{}", user()?)))
     }
 
+    /// Returns the cached account for a pool and token, or opens and caches one for `identity()`.
     fn find(
         &self,
         pool: Pool,
@@ -137,7 +139,7 @@ impl ConnectionMemory {
         if known.len() == ACCOUNTS_MAX {
             known.remove(0);
         }
-        // The original shares the buffer of all headers.
+        // Copy the token, because a clone would keep the buffer of all headers alive.
         let token = token.and_then(|token| HeaderValue::from_bytes(token.as_bytes()).ok());
         known.push((pool, token, account.clone()));
         Some(account)
@@ -149,7 +151,8 @@ impl ConnectionMemory {
         last.map_or_else(|| self.claim.clone(), |account| account.claim())
     }
 
-    /// Opens the claim of a request. The connection itself moves to the first known client.
+    /// Opens the claim of a request. The first known client to send a request also takes over the
+    /// connection's own claim.
     pub(crate) fn admit(
         &self,
         head: &Parts,

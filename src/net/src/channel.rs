@@ -49,13 +49,14 @@ use super::options::{Http2, WINDOW_MIN};
 use super::silence::Watched;
 use super::tls::{self, ClientTls};
 
-/// The longest page that is fetched.
+/// The size limit for the body of a fetched HTTP page.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// A server that does not respond to a ping within this time is silent.
 const PONG_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// hyper's limit for the response to a ping. [`Watched`] has the real one.
+/// A ping timeout so long that it disables hyper's own check. [`Watched`] enforces the real
+/// timeout.
 const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// The server and the settings of a channel.
@@ -97,7 +98,7 @@ impl ChannelOptions {
     ///
     /// TCP adapts its own window to the bandwidth-delay product, so a large window here only takes
     /// a limit away. It costs memory while the caller reads more slowly than the link delivers. The
-    /// window of the connection keeps its ratio.
+    /// connection window is scaled by the same factor.
     #[must_use]
     pub fn with_window(mut self, bytes: usize) -> Self {
         let Http2 { stream_window, connection_window, .. } = &mut self.http2;
@@ -194,7 +195,7 @@ impl Channel {
         &self.shared.options.address
     }
 
-    /// Fetches a page that the server has beside its gRPC services.
+    /// Sends a plain HTTP GET request for `path` to the server's gRPC port.
     ///
     /// # Errors
     /// If there is no connection, or if the server does not respond with the code 200.
@@ -202,8 +203,8 @@ impl Channel {
         let options = &self.shared.options;
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static(path);
-        // Without TLS, etcd expects only gRPC requests in HTTP/2. A member that is being repaired
-        // speaks only HTTP/1.
+        // Try HTTP/2 only with TLS, because etcd treats all plaintext HTTP/2 requests as gRPC. Fall
+        // back to HTTP/1, which is all that a member speaks during a repair.
         let tls = options.tls.as_ref();
         let response = if tls.is_some() { self.clone().call(request).await.ok() } else { None };
         let Some(response) = response else {
@@ -252,7 +253,7 @@ impl Channel {
     }
 }
 
-/// A page that a server has sent.
+/// The response to an HTTP GET request.
 #[derive(Debug, Default)]
 pub struct Page {
     /// Its content.
@@ -266,7 +267,7 @@ fn parse_date(text: &str) -> Option<Duration> {
     httpdate::parse_http_date(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()
 }
 
-/// The state that a request finds.
+/// A usable connection, or a connection attempt to wait for.
 enum Found {
     Sender(http2::SendRequest<Body>),
     Wait(latest::Receiver<()>),
@@ -284,6 +285,8 @@ impl Connector {
         (heard + limit).saturating_since(self.runtime.now())
     }
 
+    /// Returns the open connection or the current attempt to connect, and starts an attempt if
+    /// necessary. Fails during the backoff time.
     fn sender_or_wait(self: Arc<Self>) -> Result<Found, Status> {
         let now = self.runtime.now();
         let mut state = self.lock();
@@ -313,7 +316,8 @@ impl Connector {
     async fn sender(self: &Arc<Self>) -> Result<http2::SendRequest<Body>, Status> {
         match self.clone().sender_or_wait()? {
             Found::Sender(sender) => return Ok(sender),
-            // The sender is dropped when the attempt is over. It never sends anything.
+            // The connecting task signals the end of its attempt by closing `done`, so ignore the
+            // result.
             Found::Wait(mut done) => drop(done.changed().await),
         }
         match &*self.lock() {
@@ -383,6 +387,8 @@ impl Connector {
         }
     }
 
+    /// Performs the HTTP/2 handshake, waits for the server's first SETTINGS frame, and spawns a
+    /// task that reports the loss of the connection.
     async fn speak_http2<S>(self: &Arc<Self>, socket: S) -> io::Result<http2::SendRequest<Body>>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -403,7 +409,8 @@ impl Connector {
             self.http2_builder(tasks).handshake(corked).await.map_err(io::Error::other)?;
         let mut ended = Box::pin(async move {
             let end = connection.await;
-            // hyper does not pass on the error of the socket.
+            // hyper does not pass on the socket's error, so prefer the one that the cork has
+            // recorded.
             match (cork.read_error(), end) {
                 (Some(error), _) => End::of(&error),
                 (None, Ok(())) => End::Closed,
@@ -429,7 +436,7 @@ impl Connector {
         let watching = Arc::downgrade(self);
         self.runtime.spawn(Executor::Serve, "channel", async move {
             let reason = ended.await.to_string();
-            // If there is no channel any more, nobody needs the change.
+            // If the channel was dropped, there is nobody to notify.
             if let Some(shared) = watching.upgrade() {
                 shared.lost(reason);
             }
@@ -437,7 +444,8 @@ impl Connector {
         Ok(sender)
     }
 
-    /// Notes when the server sends anything. The receiver is notified of its first settings.
+    /// Updates `heard` whenever the server sends anything. The returned receiver completes on the
+    /// server's first SETTINGS frame.
     fn listen<S>(&self, cork: &Cork<S>) -> oneshot::Receiver<()>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -475,7 +483,8 @@ impl Connector {
             .max_frame_size(settings.frame_max)
             .max_header_list_size(settings.header_list_max)
             .max_send_buf_size(settings.send_buffer_max)
-            // As in the server, the late frames of abandoned calls must not end the connection.
+            // Disable the limit on resets, as the server does. Otherwise, late frames of cancelled
+            // calls could end the connection.
             .max_local_error_reset_streams(None)
             .keep_alive_interval(settings.keepalive_interval)
             .keep_alive_timeout(NEVER)
@@ -527,8 +536,8 @@ impl Service<Request<Body>> for Channel {
             let mut sender = shared.sender().await.map_err(not_sent)?;
             let response = sender.try_send_request(request).await.map_err(|error| {
                 let status = unavailable(&explain(error.error()));
-                // HTTP/2 gives a request back if the connection was closed before it took the
-                // request.
+                // hyper returns the request with the error if the connection closed before it was
+                // sent.
                 if error.message().is_some() { not_sent(status) } else { status }
             });
             Ok(response?.map(|body| ResponseBody(body, shared.body_bytes.clone())))
@@ -625,8 +634,8 @@ fn explain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Runs the tasks of hyper's client. After each poll of the first task, it ends a turn of the
-/// socket.
+/// Runs the tasks of hyper's client. After each poll of the first task, it flushes the corked
+/// socket (`Cork::end_turn`).
 ///
 /// NB: The first task that hyper starts is the one that reads and writes the socket. The other
 /// tasks only fill streams and wake the first one. If they ended turns too, the socket would wake
@@ -635,7 +644,7 @@ struct TurnTasks<S> {
     tasks: Arc<Tasks>,
     cork: Arc<Cork<S>>,
     begun: Arc<AtomicBool>,
-    /// Whether a request has got a task since the last turn.
+    /// Whether hyper has spawned a task for a request since the last turn.
     has_new_request: Arc<AtomicBool>,
 }
 
@@ -667,7 +676,8 @@ where
             let mut waits = false;
             let turns = std::future::poll_fn(|cx| {
                 let done = future.as_mut().poll(cx).map(drop);
-                // The task of a request adds the body next, which can share the headers' packet.
+                // After a new request, delay the flush by one poll. The request's task can then add
+                // the body, so that headers and body leave in one packet.
                 waits = has_new_request.swap(false, Ordering::Relaxed) && !waits;
                 if waits && done.is_pending() {
                     cx.waker().wake_by_ref();

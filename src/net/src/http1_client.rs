@@ -1,7 +1,7 @@
 //! Fetches a small page over HTTP/1.0.
 //!
-//! Mainstay speaks HTTP/2 to its own members. The peer ports of etcd only have HTTP/1, so the start
-//! of a new member needs this to notice that the other members are etcd's.
+//! Mainstay speaks HTTP/2 to its own members. The peer ports of etcd only have HTTP/1, so a new
+//! member needs this client at startup to detect that its peers run etcd.
 
 use std::io;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub async fn fetch(
         Address::Tcp { host, .. } => host.as_str(),
         Address::Unix(_) => "localhost",
     };
-    // A server of HTTP/1.0 does not split the body.
+    // Use HTTP/1.0, so that the response has no chunked encoding.
     let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n");
     let response = match tls {
         Some(tls) => exchange(tls.connect(host, stream).await?, &request).await?,
@@ -47,12 +47,12 @@ async fn exchange(
 ) -> io::Result<Vec<u8>> {
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
-    // NB: etcd responds and leaves the connection open.
+    // NB: etcd leaves the connection open after its response, so do not wait for EOF.
     let mut response = Vec::new();
     while !is_complete(&response) && response.len() < RESPONSE_BYTES_MAX {
         match stream.read_buf(&mut response).await {
             Ok(0) => break,
-            // Some servers end a TLS connection without a last message. The caller checks the
+            // Some servers end a TLS connection without a `close_notify`. The caller checks the
             // response.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
             read => read?,

@@ -38,7 +38,7 @@ pub use listener::serve::{Handler, Serving, serve, serve_on};
 pub use listener::threads::Threads;
 pub use options::{Connections, Endpoint, Http2, Options, Payers, Protocols, Security};
 
-/// Locks something that is consistent after every call, so a panic elsewhere does not harm it.
+/// Locks a mutex and ignores poisoning. Use it only for data that is consistent after every call.
 fn lock<T>(content: &Mutex<T>) -> MutexGuard<'_, T> {
     content.lock().unwrap_or_else(PoisonError::into_inner)
 }

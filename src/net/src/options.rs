@@ -120,12 +120,12 @@ impl Endpoint {
         }
     }
 
-    /// Returns for how many streams with a full window that pool should have room.
+    /// Returns how many initial stream windows should fit into the endpoint's pool.
     pub(super) fn streams_expected(self) -> usize {
         if self == Self::Peer { 16 } else { 2048 }
     }
 
-    /// Returns for how many streams with the largest window that pool should have room.
+    /// Returns how many fully grown stream windows should fit into the endpoint's pool.
     pub(super) fn largest_windows(self) -> usize {
         if self == Self::Peer { 4 } else { 16 }
     }
@@ -167,8 +167,8 @@ const STREAM_WINDOW: u32 = 1 << 20;
 /// The window of a stream for the requests of clients. Anybody can fill it, so it is smaller.
 const REQUEST_WINDOW: u32 = 256 << 10;
 
-/// The window of a connection, in windows of a stream. As in grpc-go, only the latter should make a
-/// sender wait.
+/// The connection window, as a multiple of the stream window. As in grpc-go, only the stream window
+/// should make a sender wait.
 ///
 /// NB: h2 counts 256 bytes for each small unread frame, and it ends the connection when they reach
 /// half of this window. A stream of renewals or watch requests has one frame per message, which may

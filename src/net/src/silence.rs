@@ -13,10 +13,11 @@ use bytes::{Buf, BytesMut};
 use mainstay_runtime::{BoxFuture, Instant, Runtime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// If a timer is later than this, the process was suspended and has sent no ping.
+/// A timer that fires more than this late means that the process was suspended. It then sent no
+/// ping, so the server's silence is not a timeout.
 const LATE: Duration = Duration::from_secs(1);
 
-/// The most bytes that a blocked write reads at a time.
+/// The most bytes that one call of `read_ahead` reads.
 const AHEAD_MAX: usize = 64 << 10;
 
 /// A socket whose reads and writes fail after a time without incoming bytes.
@@ -27,7 +28,7 @@ pub(crate) struct Watched<S> {
     heard: Instant,
     due: Instant,
     timer: BoxFuture<'static, ()>,
-    /// The bytes that a blocked write has read.
+    /// Bytes from `read_ahead`, which the next read returns first.
     ahead: BytesMut,
 }
 
@@ -38,7 +39,8 @@ impl<S: AsyncRead + Unpin> Watched<S> {
         Self { socket, runtime, limit, heard, due: heard + limit, timer, ahead }
     }
 
-    /// Waits for the server's silence, while the socket is not ready.
+    /// Fails with a timeout once the server has sent nothing for `limit`. Polled while the socket
+    /// is not ready.
     fn poll_silence<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         loop {
             ready!(self.timer.as_mut().poll(cx));
@@ -58,8 +60,8 @@ impl<S: AsyncRead + Unpin> Watched<S> {
         }
     }
 
-    /// Tells whether unread bytes have arrived. HTTP/2 reads nothing while it cannot write its
-    /// response to a ping.
+    /// Reads any waiting bytes into `ahead`, and tells whether there were some. h2 stops reading
+    /// while it cannot write a pong, so a live server could otherwise seem silent.
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> bool {
         let mut bytes = vec![0; AHEAD_MAX];
         let mut into = ReadBuf::new(&mut bytes);

@@ -42,7 +42,8 @@ pub enum Input {
     /// The connection to this peer broke. If the peer is the leader, it may have crashed, so this
     /// node no longer refuses to elect another one.
     PeerConnectionLost(NodeId),
-    /// A peer that is away replaces its state with a copy up to this index. This is only a hint.
+    /// An offline peer is rebuilding its store from a copy of the state up to this index. This is
+    /// only a hint, which saves the peer a needless snapshot.
     PeerCopies(NodeId, Index),
     /// The transfer of a snapshot that `Ready::snapshots_to_send` requested has ended.
     SnapshotSent {
@@ -80,12 +81,11 @@ pub struct Proposal {
 
 /// The driver's id for a proposal. Rejections contain it, including rejections from the leader.
 ///
-/// A rejection may arrive after the node has restarted. The number of the start shows that the
-/// rejection does not belong to a new proposal. Otherwise, the new proposal would be proposed
-/// twice.
+/// A rejection may arrive after the node has restarted. `boot` keeps it from matching a new
+/// proposal with the same sequence number, which would then be proposed twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId {
-    /// The number of the node's start.
+    /// How many times the node has started.
     pub boot: u64,
     /// The number of the proposal since that start.
     pub sequence: u64,
@@ -95,8 +95,8 @@ pub struct ProposalId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
-/// Identifies one hand-over to the disk. A hand-over may contain entries, hard state, or neither.
-/// An empty one only waits for those before it.
+/// Identifies one *hand-over*: the writes that one `Ready` passes to the disk. A hand-over may
+/// contain entries, hard state, or neither. An empty one only waits for those before it.
 ///
 /// `last` alone would be ambiguous. After a truncation and a second append at the same index, a
 /// late confirmation of the old write would count for the new one. `number` distinguishes the two

@@ -44,7 +44,7 @@
 //! # What is left out, and what that costs
 //!
 //! - There are no election priorities and no witnesses.
-//! - There are no leases for reads, so the reads of each turn cost one round of heartbeats.
+//! - There are no leases for reads, so the reads of each `Ready` cost one round of heartbeats.
 //! - The transport must not repeat a proposal (see [`Message`]). The core does not remove duplicate
 //!   commands. The machine has to do that.
 //!

@@ -22,7 +22,8 @@ use super::entry::{Entry, Payload};
 pub(crate) struct Log {
     base: LogPosition,
     entries: VecDeque<Entry>,
-    /// For each entry, the sum of the sizes of earlier ones. Only differences have a meaning.
+    /// For each entry, the total size of the entries before it. The first offset is arbitrary, so
+    /// only differences are meaningful.
     offsets: VecDeque<u64>,
     bytes: u64,
     handed: Index,
@@ -70,12 +71,14 @@ impl Log {
         self.offsets.get(next).map_or(0, |offset| self.bytes - (offset - self.offsets[0]))
     }
 
+    /// Converts a log index to an offset in `entries`, which may be past the end. Returns `None` at
+    /// or before the base.
     fn slot(&self, index: Index) -> Option<usize> {
         let from_base = index.get().checked_sub(self.base.index.get())?;
         usize::try_from(from_base.checked_sub(1)?).ok()
     }
 
-    /// Returns the entry at `index`, if it is in the tail.
+    /// Returns the entry at `index`, if it is in memory.
     pub(crate) fn get(&self, index: Index) -> Option<&Entry> {
         self.entries.get(self.slot(index)?)
     }
@@ -155,20 +158,20 @@ impl Log {
         assert!(self.handed >= upto, "{upto} was trimmed before it was handed over");
     }
 
-    /// Replaces the whole log by a snapshot that ends at `base`. The log on disk was replaced
-    /// before.
+    /// Replaces the whole log with a snapshot that ends at `base`. The driver has already replaced
+    /// the log on disk.
     pub(crate) fn reset(&mut self, base: LogPosition) {
         *self = Self::new(base, Vec::new());
     }
 
-    /// Returns the entries that begin at `from`. They have at most `bytes_max` bytes, but there is
-    /// at least one entry.
+    /// Returns up to `bytes_max` bytes of entries starting at `from`, and their size. The first
+    /// entry is included even if it exceeds the limit.
     pub(crate) fn slice(&self, from: Index, bytes_max: u64) -> (Vec<Entry>, u64) {
         self.page(from, self.last().index, bytes_max, usize::MAX)
     }
 
-    /// Returns the entries from `from` to `upto` as far as the limits allow, but at least one if
-    /// there is one.
+    /// Returns the entries in `from..=upto` that fit the limits, and their size. The first entry is
+    /// included even if it exceeds them.
     pub(crate) fn page(
         &self,
         from: Index,
@@ -204,7 +207,7 @@ impl Log {
         self.conf.get(at).copied()
     }
 
-    /// Returns the last configuration entry but one. This entry is committed: a leader appends a
+    /// Returns the second-to-last configuration entry. This entry is committed: a leader appends a
     /// change only after it has applied the previous one, so the last change in the log proves it.
     pub(crate) fn last_conf_but_one(&self) -> Option<Index> {
         self.conf.iter().rev().nth(1).copied()

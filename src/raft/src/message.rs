@@ -111,15 +111,15 @@ pub enum Message {
     },
     /// Asks the leader which index a read that begins now must wait for.
     ReadIndex {
-        /// Identifies the question. An id is never used twice, not even after a restart.
+        /// Identifies the request. An id is never used twice, not even after a restart.
         forward: u64,
     },
     /// The response to [`Message::ReadIndex`].
     ReadIndexResponse {
         /// The id from the request.
         forward: u64,
-        /// The index that the reader must have applied. `None` if the receiver of the question
-        /// could not confirm that it is the leader.
+        /// The index that the reader must have applied. `None` if the receiver of the request could
+        /// not confirm that it is the leader.
         index: Option<Index>,
     },
     /// The leader asks the receiver to campaign immediately.

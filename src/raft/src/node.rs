@@ -6,7 +6,7 @@
 //! | `election.rs` | time, campaigns, votes, and when a node refuses to vote |
 //! | `replication.rs` | proposals, appends, and which entries are committed |
 //! | `membership.rs` | when a change may be proposed, and its effect when it is applied |
-//! | `reading.rs` | read rounds, and questions to the leader |
+//! | `reading.rs` | read rounds, and ReadIndex requests to the leader |
 //! | `snapshot.rs` | the messages around a snapshot |
 //! | `transfer.rs` | the transfer of leadership |
 
@@ -67,7 +67,7 @@ pub struct Node {
     log: Log,
     persist: Persist,
     commit: Index,
-    /// The term and the index of the last acceptance that this node has promised to a leader.
+    /// The term and the matched index of the last `Accept` that this node has queued for a leader.
     accepted: (Term, Index),
     /// The last committed entry given to the driver.
     delivered: Index,
@@ -97,8 +97,10 @@ pub struct Node {
     installing: Option<SnapshotMeta>,
 
     out: Ready,
+    /// The term and vote that were last passed to the disk.
     handed_vote: (Term, Option<NodeId>),
     handed_commit: Index,
+    /// The soft state that was last reported to the driver.
     told: SoftState,
 }
 
@@ -197,13 +199,15 @@ impl Node {
         if self.out.is_empty() { None } else { Some(std::mem::take(&mut self.out)) }
     }
 
-    /// Hands new data over to the disk, and makes the promises wait for it.
+    /// Adds new entries and hard state to the next `Ready`. If anything is not durable yet, issues
+    /// a ticket that `messages_after_persist` must wait for.
     fn hand_over(&mut self) {
         let (truncate_from, entries) = self.log.hand_over();
         let vote = (self.term, self.vote);
-        // At most the durable part of the log. Otherwise, a crash during this hand-over could leave
-        // a commit index beyond the end of the log.
+        // Limit the stored commit index to the durable part of the log. Otherwise, a crash during
+        // this hand-over could leave a commit index beyond the end of the log.
         let commit = self.commit.min(self.persist.durable()).max(self.handed_commit);
+        // A new commit index is not worth a write of its own, so it goes along with entries.
         let rides_along = !entries.is_empty() && commit > self.handed_commit;
         if vote != self.handed_vote || rides_along {
             self.out.hard_state = Some(HardState { term: vote.0, vote: vote.1, commit });
@@ -218,12 +222,12 @@ impl Node {
         if writes || (promises && self.persist.is_busy()) {
             self.out.ticket = Some(self.persist.hand_over(self.log.last(), vote));
         } else {
-            // All data that the promises depend on is already durable.
+            // Everything that these messages depend on is already durable, so send them now.
             self.out.messages_now.append(&mut self.out.messages_after_persist);
         }
     }
 
-    /// Gives the next page of entries to the machine.
+    /// Adds the next batch of committed entries to the `Ready`, for the machine to apply.
     fn deliver(&mut self) {
         let upto = self.appliable();
         if upto <= self.delivered || self.installing.is_some() {
@@ -247,12 +251,13 @@ impl Node {
         self.commit.min(change.and_then(Index::prev).unwrap_or(self.commit))
     }
 
-    /// Returns the last index that is durable on this node. It is this node's vote on the commit
+    /// Returns the last index that is durable on this node. A leader uses it as its own match
     /// index.
     fn durable(&self) -> Index {
         self.persist.durable()
     }
 
+    /// Applies Raft's rules for newer and older terms, and then dispatches the message.
     fn on_message(&mut self, envelope: Envelope) {
         let Envelope { from, to, term, message } = envelope;
         if to != self.config.id || from == self.config.id {
@@ -264,17 +269,16 @@ impl Node {
                     return;
                 }
                 match &message {
-                    // A pre-vote does not change the term. This applies to the question and to a
-                    // granted response.
+                    // Neither a pre-vote request nor a granted pre-vote changes this node's term.
                     Message::PreVote { .. } | Message::PreVoteResponse { granted: true, .. } => {}
                     _ => self.become_follower(term, None),
                 }
             }
             Ordering::Less => match &message {
                 Message::PreVote { .. } | Message::PreVoteResponse { .. } => {}
-                // This node campaigned alone during a partition, so its term is newer. It ignores
-                // the leader, and the other nodes reject its pre-votes. With this response, the
-                // leader learns that it needs a newer term to get this node back.
+                // Tell the sender about the newer term. This node may have raised its term by
+                // campaigning during a partition. It then ignores the leader, and the others reject
+                // its pre-votes, so it can only return once the leader has learned that term.
                 Message::Append { .. }
                 | Message::Heartbeat { .. }
                 | Message::InstallSnapshot { .. }
@@ -332,10 +336,11 @@ impl Node {
         self.out.messages_now.push(Envelope { from, to, term, message });
     }
 
-    /// Sends a message that is only true when everything so far is durable.
+    /// Queues a message, such as a vote or an `Accept`, that must not be sent until all writes so
+    /// far are durable.
     fn promise(&mut self, to: NodeId, message: Message) {
         let (from, term) = (self.config.id, self.term);
-        // The last of several acceptances in one turn includes the earlier ones.
+        // An `Accept` covers all lower indexes, so merge consecutive ones to the same leader.
         if let Message::AppendResponse(AppendResponse::Accept { matched }) = &message
             && let Some(Envelope {
                 to: before_to,
@@ -552,7 +557,7 @@ pub struct PeerStatus {
     pub next: Index,
     /// How appends are sent.
     pub state: PeerState,
-    /// How many are on their way.
+    /// The number of unacknowledged appends.
     pub inflight: usize,
     /// Whether it was heard from since the last quorum check.
     pub active: bool,

@@ -1,5 +1,6 @@
-//! Knows which data is durable and which writes are still running. The core does not wait for the
-//! disk, because [`Input::Persisted`](super::Input::Persisted) reports the end of a write later.
+//! Tracks which data is durable, and which *hand-overs* (the writes of one `Ready`) are still
+//! running. The core does not wait for the disk, because
+//! [`Input::Persisted`](super::Input::Persisted) reports the end of a write later.
 //!
 //! - Hand-overs become durable in order. A reported hand-over counts only when all earlier ones
 //!   have been reported too.
@@ -50,12 +51,12 @@ impl Persist {
         self.vote
     }
 
-    /// Tells whether a hand-over is still on its way.
+    /// Tells whether any write is not durable yet.
     pub(crate) fn is_busy(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Creates the ticket of a new hand-over.
+    /// Registers a new batch of writes, and returns its ticket.
     pub(crate) fn hand_over(&mut self, last: LogPosition, vote: (Term, Option<NodeId>)) -> Ticket {
         let ticket = Ticket { number: self.next, last };
         self.next += 1;
@@ -97,7 +98,7 @@ impl Persist {
         }
     }
 
-    /// Counts a tick. Returns how many ticks the oldest hand-over has been running.
+    /// Counts a tick. Returns for how many ticks writes have been pending without one completing.
     pub(crate) fn tick(&mut self) -> u32 {
         if self.pending.is_empty() {
             self.stalled_ticks = 0;

@@ -44,7 +44,7 @@ use crate::log::Log;
 pub enum PeerState {
     /// One append at a time.
     Probe {
-        /// Whether one is on its way.
+        /// Whether the leader is waiting for a response before it probes again.
         waiting: bool,
     },
     /// Pipelined.
@@ -60,7 +60,8 @@ pub(crate) struct Progress {
     next: Index,
     state: PeerState,
     window: Window,
-    /// Whether the entries from `next` on were sent in *Probe*.
+    /// Whether a probe has already carried the entries from `next` on. Further probes are then
+    /// empty.
     probed: bool,
     /// Entries for this peer that the driver has read back, because the log in memory begins after
     /// them.
@@ -74,7 +75,7 @@ pub(crate) struct Progress {
     /// The highest commit index that an append has told the peer. It is at most the end of that
     /// append.
     pub(crate) commit_sent: Index,
-    /// Whether a heartbeat of the clock still awaits its response.
+    /// Whether the last periodic heartbeat still awaits its response.
     pub(crate) asked: bool,
     /// Whether to send an append even if there is no new entry.
     pub(crate) needs_append: bool,
@@ -114,7 +115,7 @@ impl Progress {
         self.state
     }
 
-    /// Returns how many appends are on their way.
+    /// Returns the number of unacknowledged appends.
     pub(crate) fn inflight(&self) -> usize {
         self.window.sent.len()
     }
@@ -179,7 +180,7 @@ impl Progress {
     /// at which the logs may agree. Tells whether the response has new information.
     pub(crate) fn on_reject(&mut self, prev: Index, hint: Index) -> bool {
         match self.state {
-            // The response is older than the last match.
+            // Ignore a stale rejection: the peer has acknowledged `prev` since.
             PeerState::Probe { .. } | PeerState::Replicate if prev <= self.matched => false,
             PeerState::Replicate => {
                 self.become_probe(self.matched.next());
@@ -195,7 +196,7 @@ impl Progress {
         }
     }
 
-    /// Handles a response to a heartbeat. The peer is alive, so the leader may ask it again.
+    /// Handles a response to a heartbeat. The peer is alive, so the leader may probe it again.
     pub(crate) fn on_heartbeat(&mut self) {
         if let PeerState::Probe { waiting } = &mut self.state {
             *waiting = false;
@@ -224,13 +225,13 @@ impl Progress {
         }
         let held = if ok { at.max(self.matched) } else { self.matched };
         self.become_probe(held.next());
-        // The peer sends a response when it has installed the snapshot. If not, the response to a
-        // heartbeat causes a retry.
+        // Wait for the `Accept` that the peer sends after installing the snapshot. If none comes,
+        // the next heartbeat response resumes probing.
         self.state = PeerState::Probe { waiting: true };
     }
 
-    /// Moves the next probe to the end of a copy that the peer fetches. The log may have lost the
-    /// entries before it, and a probe there would turn into a needless snapshot.
+    /// Notes that the peer is fetching a copy of the state up to `at`, and probes from there.
+    /// Earlier entries may be trimmed, so probing them would trigger a needless snapshot.
     pub(crate) fn on_copy(&mut self, at: Index) {
         if matches!(self.state, PeerState::Probe { .. }) && self.next <= at {
             self.become_probe(at.next());

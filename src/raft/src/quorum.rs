@@ -5,7 +5,7 @@ use mainstay_types::NodeId;
 
 use super::membership::ConfState;
 
-/// The numbers of up to this many voters are sorted on the stack.
+/// With up to this many voters, `agreed` sorts on the stack and does not allocate.
 const SMALL: usize = 9;
 
 /// Returns the greatest number that a quorum has reached. `of` returns the number of each voter.

@@ -10,7 +10,7 @@
 //! - The number of a round is used only once between two starts of the node, and responses from
 //!   other terms are dropped earlier. So a response never confirms a round that began after it.
 //! - A follower numbers its requests to the leader, beginning with a random number. So a late
-//!   response never matches a question from after a restart or to another leader.
+//!   response never matches a request from after a restart or to another leader.
 //! - Waiting rounds are ordered by number, and their indexes never decrease.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,7 +28,7 @@ pub(crate) enum Asker {
     Peer {
         /// The follower.
         from: NodeId,
-        /// The follower's number for its question.
+        /// The id of the follower's ReadIndex request.
         forward: u64,
     },
 }
@@ -53,7 +53,7 @@ pub(crate) struct Reads {
     waiting: Vec<Asker>,
     rounds: VecDeque<Round>,
     round: u64,
-    /// As follower: reads that arrived after the last question to the leader.
+    /// As follower: reads that arrived after the last ReadIndex request to the leader.
     unasked: Vec<ReadId>,
     asked: BTreeMap<u64, Forward>,
     next_forward: u64,
@@ -108,12 +108,12 @@ impl Reads {
         !self.rounds.is_empty()
     }
 
-    /// Follower: adds a read to the next question.
+    /// Follower: adds a read to the next ReadIndex request.
     pub(crate) fn ask(&mut self, id: ReadId) {
         self.unasked.push(id);
     }
 
-    /// Follower: begins one question for all reads since the last question, and returns its number.
+    /// Follower: groups all new reads into one ReadIndex request, and returns its id.
     pub(crate) fn begin_forward(&mut self) -> Option<u64> {
         if self.unasked.is_empty() {
             return None;
@@ -145,7 +145,7 @@ impl Reads {
         expired
     }
 
-    /// Takes all reads, because the leader has changed. The numbers of the rounds continue.
+    /// Takes all reads, because the leader has changed. The round counter is not reset.
     pub(crate) fn abandon(&mut self) -> Vec<Asker> {
         let mut all = std::mem::take(&mut self.waiting);
         all.extend(self.rounds.drain(..).flat_map(|round| round.askers));

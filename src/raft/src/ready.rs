@@ -29,8 +29,8 @@ pub struct Ready {
     ///
     /// [`Input::Persisted`]: super::Input::Persisted
     pub ticket: Option<Ticket>,
-    /// Promises. Send them only when the ticket is durable. If the node crashes before, they must
-    /// be lost too.
+    /// Messages that depend on these writes, such as votes and acknowledgements. Send them only
+    /// when the ticket is durable, so that a crash before then loses them too.
     pub messages_after_persist: Vec<Envelope>,
     /// The received snapshot to install (see `node/snapshot.rs`). Install it after all earlier
     /// hand-overs and before all later ones.
@@ -188,7 +188,7 @@ pub enum Violation {
     TwoLeaders {
         /// The term.
         term: Term,
-        /// The second one.
+        /// The other node that claims to lead.
         other: NodeId,
     },
     /// A leader sent entries that contradict entries committed on this node.

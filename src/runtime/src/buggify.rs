@@ -38,7 +38,7 @@ macro_rules! buggify {
 
 /// Installs the decider for the whole process. A second call has no effect.
 pub fn install(decider: Decider) {
-    // A second simulation in the same process installs the same function.
+    // Ignore the error: a second simulation in the same process installs the same function.
     let _ = DECIDER.set(decider);
 }
 

@@ -26,7 +26,8 @@ pub(super) async fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
 
 /// Returns the SRV records of a name.
 pub(super) async fn services(name: &str) -> io::Result<Vec<Service>> {
-    // NB: A conversion from a string would reject some names that DNS accepts.
+    // NB: Use `from_ascii`, because the default conversion from a string rejects some valid DNS
+    // names.
     let asked = Name::from_ascii(name)
         .map_err(|error| io::Error::other(format!("lookup {name}: {error}")))?;
     let answer = resolver().await?.srv_lookup(asked).await;

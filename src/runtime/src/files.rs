@@ -35,7 +35,7 @@ impl Disk for Files {
     fn open_uncached(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         use rustix::fs::{OFlags, fcntl_setfl};
         let file = std::fs::File::open(path)?;
-        // Some file systems have no direct I/O.
+        // Fall back to cached reads if the file system has no direct I/O.
         let is_direct = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
         Ok(if is_direct { Box::new(Direct(file)) } else { Box::new(file) })
     }
@@ -83,8 +83,8 @@ impl Disk for Files {
     }
 
     fn file_id(&self, path: &Path) -> io::Result<FileId> {
-        // NB: Ask for no timestamps. Otherwise, Linux 6.13 and later update the inode at the next
-        // write.
+        // NB: Use `statx` to ask only for the inode number. After a query of the timestamps, Linux
+        // 6.13 and later update the inode at the next write.
         #[cfg(target_os = "linux")]
         {
             use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
@@ -118,7 +118,8 @@ impl Disk for Files {
     }
 }
 
-/// Returns a number of blocks in bytes. A file system without a size, such as ramfs, has no limit.
+/// Returns the `statvfs` block count that `blocks` selects, in bytes. Returns `u64::MAX` for a file
+/// system without a size, such as ramfs.
 fn space(dir: &Path, blocks: fn(&rustix::fs::StatVfs) -> u64) -> io::Result<u64> {
     match rustix::fs::statvfs(dir) {
         Ok(stat) if stat.f_blocks > 0 => Ok(blocks(&stat).saturating_mul(stat.f_frsize)),
@@ -195,7 +196,8 @@ impl DiskFile for Direct {
         let start = memory.as_ptr().addr().wrapping_neg() % ALIGN;
         let blocks = &mut memory[start..][..len];
         match DiskFile::read_at(&self.0, blocks, offset - skipped as u64) {
-            // The file system needs a larger alignment, or it rejects the odd end of the file.
+            // The file system needs a larger alignment, or rejects the unaligned end of the file.
+            // Turn off `O_DIRECT` and read again.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 fcntl_setfl(&self.0, OFlags::empty())?;
                 DiskFile::read_at(&self.0, buf, offset)

@@ -62,7 +62,7 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
 }
 
 impl<T> Versioned<T> {
-    fn look(&self) -> Ref<'_, T> {
+    fn read_value(&self) -> Ref<'_, T> {
         Ref(self.value.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -70,7 +70,7 @@ impl<T> Versioned<T> {
 impl<T> Sender<T> {
     /// Returns a reference to the value.
     pub fn borrow(&self) -> Ref<'_, T> {
-        self.0.look()
+        self.0.read_value()
     }
 
     /// Changes the value.
@@ -113,13 +113,13 @@ impl<T> Clone for Receiver<T> {
 impl<T> Receiver<T> {
     /// Returns a reference to the value. An unseen change still counts as unseen.
     pub fn borrow(&self) -> Ref<'_, T> {
-        self.shared.look()
+        self.shared.read_value()
     }
 
     /// Returns a reference to the value, which then counts as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
-        let value = self.shared.look();
-        // The value cannot change while it is locked.
+        let value = self.shared.read_value();
+        // The read lock is held, so this version belongs to `value`.
         self.seen = self.shared.version.load(Ordering::Acquire);
         value
     }
@@ -128,7 +128,8 @@ impl<T> Receiver<T> {
     /// gone.
     pub async fn changed(&mut self) -> Result<(), Closed> {
         loop {
-            // NB: Create this before the check, so that a later change wakes it.
+            // NB: Create the `Notified` future before reading the version, so that no later change
+            // is missed.
             let woken = self.shared.waiters.notified();
             let closed = self.shared.closed.load(Ordering::Acquire);
             let version = self.shared.version.load(Ordering::Acquire);

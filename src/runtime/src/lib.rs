@@ -5,9 +5,9 @@
 //! implementations of its trait, the [`System`]. [`tokio`] is for production. The other one is in
 //! `sim/`, where one seed decides every delay, every order of tasks and every fault.
 //!
-//! All of them are behind pointers. So no code is generic over its runtime, and the compiler
-//! translates each function once. The price is a call through a pointer for each use, and an
-//! allocation for each task, timer and connection.
+//! All of them are trait objects. So no code is generic over its runtime, and each function is
+//! compiled once. The price is a dynamic call for each use, and an allocation for each task, timer
+//! and connection.
 //!
 //! Vocabulary:
 //! - An *executor* is the thread on which a task runs ([`Executor`]).
@@ -127,7 +127,7 @@ impl Runtime {
         self.0.spawn_boxed(executor, name, Box::pin(task))
     }
 
-    /// Returns the lookups of host names.
+    /// Returns the DNS resolver.
     #[must_use]
     pub fn names(&self) -> &dyn Resolver {
         &*self.0
@@ -227,8 +227,8 @@ pub trait System: Resolver + 'static {
         4
     }
 
-    /// Returns the maximum number of files and sockets that this process may open, without those
-    /// that further serving threads need for themselves.
+    /// Returns the maximum number of files and sockets that this process may open, minus those that
+    /// the additional serving threads need for themselves.
     fn descriptors_max(&self) -> usize {
         usize::MAX
     }
@@ -277,7 +277,7 @@ pub struct Process {
     pub descriptors_max: u64,
     /// The bytes that all processes of the same network name space have received over IP.
     pub received_bytes: u64,
-    /// The bytes that they have sent.
+    /// The bytes that all processes of the same network namespace have sent over IP.
     pub sent_bytes: u64,
     /// The number of log lines that could not be written.
     pub lost_lines: u64,
@@ -534,8 +534,8 @@ pub trait Disk: Send + Sync + 'static {
     /// Makes the names in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Tells whether the path may exist. An error, such as a missing permission, proves no absence.
-    /// The next use of the path reports it.
+    /// Tells whether the path may exist. If that is unknown, for example for lack of permission, it
+    /// returns `true`, and the next use of the path reports the error.
     fn exists(&self, path: &Path) -> bool;
 
     /// Returns the identity of the file that a path names now. The default only tells existing
@@ -611,9 +611,10 @@ impl Lock {
     }
 }
 
-/// The identity of a file. A copy has another one.
+/// The identity of a file: its device and inode numbers.
 ///
-/// NB: Some FUSE file systems give a file a new number after a rename, or while nobody has it open.
+/// NB: Some FUSE file systems give a file a new inode number after a rename, or while nobody has it
+/// open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileId {
     /// The file system.
@@ -623,7 +624,7 @@ pub struct FileId {
 }
 
 impl FileId {
-    /// Like [`FileId::check`], for an open file whose number may have changed.
+    /// Like [`FileId::check`], for an open file whose inode number may have changed.
     pub fn check_open(self, disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> io::Result<()> {
         self.check(disk, path).or_else(|error| file.id().map_err(|_| error)?.check(disk, path))
     }
@@ -636,7 +637,7 @@ impl FileId {
             Ok(id) if id == self => return Ok(()),
             Ok(_) => "replaced",
             Err(error) if error.kind() == io::ErrorKind::NotFound => "deleted or moved",
-            // These errors say nothing about the file.
+            // These errors do not show that the file was replaced, so let the check pass.
             Err(error) if matches!(error.kind(), PermissionDenied | OutOfMemory | Interrupted) => {
                 return Ok(());
             }

@@ -1,8 +1,8 @@
 //! Fits the number of threads to the limits of the process.
 //!
-//! The threads grow with the CPUs, but an operator's limits on open files and on addresses do not.
-//! Settings that work on a small machine must also work on a large one. So the process leaves the
-//! CPUs unused that it cannot afford.
+//! The number of threads grows with the CPUs, but an operator's limits on open files and address
+//! space do not. Settings that work on a small machine must also work on a large one. So the
+//! process uses only as many CPUs as those limits allow.
 
 use std::io;
 
@@ -13,10 +13,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// certificate.
 const THREAD_DESCRIPTORS: usize = 5;
 
-/// A CPU brings up to two threads, and the C library reserves 66 MiB of addresses for each of them.
+/// The address space per CPU. Each CPU adds up to two threads, and libc reserves 66 MiB for each.
 const CPU_ADDRESS_BYTES: usize = 132 << 20;
 
-/// By default, the threads take at most one of this many parts of a limit.
+/// By default, the threads use at most `1 / PARTS` of each limit.
 const PARTS: usize = 8;
 
 /// The limits of a process. `usize::MAX` means that there is none.
@@ -43,10 +43,11 @@ impl Limits {
         available.min(by_descriptors).min(by_addresses).clamp(1, SERVING_THREADS_MAX)
     }
 
-    /// Returns the descriptors that the further serving threads leave to the rest of the process.
+    /// Returns how many file descriptors remain after each serving thread but the first has taken
+    /// its own.
     ///
     /// # Errors
-    /// If they would take more than half.
+    /// If those threads would take more than half of the limit.
     pub(super) fn descriptors_left(self, serving_threads: usize) -> io::Result<usize> {
         let taken = serving_threads.saturating_sub(1) * THREAD_DESCRIPTORS;
         let (needed, limit) = (2 * taken, self.descriptors);
@@ -60,7 +61,7 @@ impl Limits {
     }
 }
 
-/// Returns the operator's limit on addresses in bytes, or `usize::MAX` if there is none.
+/// Returns the operator's limit on address space in bytes, or `usize::MAX` if there is none.
 pub fn address_bytes_max() -> usize {
     current(Resource::As)
 }

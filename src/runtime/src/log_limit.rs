@@ -1,4 +1,4 @@
-//! Limits the log lines about problems that last.
+//! Rate-limits the log lines about persistent problems.
 //!
 //! A member notices many problems again and again: a peer that does not respond, a peer that it
 //! rejects, or a client without TLS. [`LogLimit`] lets the first line about each problem through,
@@ -54,8 +54,8 @@ impl LogLimit {
         Self { clock, interval, recent: Arc::default() }
     }
 
-    /// Calls `write` if a line about this problem is due. `who` is the other side, and `why` is the
-    /// reason.
+    /// Calls `write` unless the rate limit suppresses the line. A problem is identified by `who`,
+    /// such as a peer or client, and by the reason `why`.
     ///
     /// `write` gets the timestamp of the problem's beginning. It also gets the number of lines that
     /// were left out since the last one, or `None` if there were none.

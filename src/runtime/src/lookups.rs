@@ -1,4 +1,5 @@
-//! Lets a slow lookup of a name serve the next attempt of a caller that has given up.
+//! Shares and briefly caches DNS lookups, so that a caller that has timed out gets the answer when
+//! it retries.
 //!
 //! If the first name server is down, each answer takes five seconds, which is also the time limit
 //! of many callers. If each attempt began a new lookup, none would ever succeed. So a lookup always

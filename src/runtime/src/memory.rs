@@ -12,11 +12,11 @@ pub struct Memory {
     pub limit: Option<usize>,
 }
 
-/// The memory that is assumed if the kernel does not tell.
+/// The machine's memory to assume if `/proc/meminfo` is unavailable.
 const UNKNOWN_MACHINE: usize = 8 << 30;
 
 impl Memory {
-    /// Asks the kernel.
+    /// Reads the machine's memory and the cgroup limit of this process.
     #[must_use]
     pub fn of_this_process() -> Self {
         Self::of_process(Path::new("/proc/self"))
@@ -51,13 +51,13 @@ impl Memory {
     }
 }
 
-/// Returns the lowest limit in the hierarchy of one line of `mountinfo`. The formats are in proc(5)
-/// and cgroups(7).
+/// Returns the lowest memory limit of the process's cgroup and its ancestors under `mount`, a line
+/// of `mountinfo`. `groups` is the content of `/proc/PID/cgroup`. See proc(5) and cgroups(7).
 fn limit_under(mount: &str, groups: &str, file: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
     let (paths, kind) = mount.split_once(" - ")?;
     let has = |list: &str, controller: &str| list.split(',').any(|it| it == controller);
     let (controller, files): (_, &[&str]) = match kind.split(' ').collect::<Vec<_>>()[..] {
-        // Above `memory.high`, the kernel slows the process down.
+        // Treat `memory.high` as a limit too, because the kernel throttles the process above it.
         ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
         ["cgroup", _, options] if has(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
         _ => return None,
@@ -68,7 +68,8 @@ fn limit_under(mount: &str, groups: &str, file: &dyn Fn(&Path) -> Option<String>
     })?;
     let mut paths = paths.split(' ').skip(3).map(Path::new);
     let (root, top) = (paths.next()?, paths.next()?);
-    // A container may see only its own part of the hierarchy.
+    // A container may mount only a subtree of the hierarchy, so make the cgroup's path relative to
+    // the root of the mount.
     let own = top.join(Path::new(group).strip_prefix(root).unwrap_or(Path::new("")));
     let dirs = own.ancestors().take_while(|dir| dir.starts_with(top));
     let files = dirs.flat_map(|dir| files.iter().map(move |name| dir.join(name)));

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use super::{Process, Program};
 
-/// Reads the current data. Only the log knows how many of its lines were lost.
+/// Reads the current statistics of this process. `lost_lines` is the logger's count of dropped
+/// lines.
 pub(super) fn read(lost_lines: u64) -> Option<Process> {
     let text = |name: &str| fs::read_to_string(name).ok();
     let ticks = rustix::param::clock_ticks_per_second();
@@ -42,7 +43,7 @@ pub(super) fn program() -> Option<Program> {
     let mut threads = Vec::new();
     for entry in fs::read_dir("/proc/self/task").ok()? {
         let path = entry.ok()?.path();
-        // A thread may end at any time.
+        // Skip a thread that has exited since the directory was listed.
         let Ok(text) = fs::read_to_string(path.join("stat")) else { continue };
         let name = text.split_once('(')?.1.rsplit_once(')')?.0.to_owned();
         let id = path.file_name()?.to_str()?.parse().ok()?;
@@ -52,8 +53,8 @@ pub(super) fn program() -> Option<Program> {
     Some(Program { arguments: std::env::args().collect(), threads })
 }
 
-fn duration(ticks: u64, a_second: u64) -> Duration {
-    Duration::from_millis(ticks * 1000 / a_second.max(1))
+fn duration(ticks: u64, ticks_per_second: u64) -> Duration {
+    Duration::from_millis(ticks * 1000 / ticks_per_second.max(1))
 }
 
 #[derive(Debug, PartialEq)]

@@ -46,8 +46,8 @@ static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
         };
         *algorithms = [*algorithms, own].concat().leak();
     }
-    // This must be the last one. A peer with a key on another curve must not choose it, because
-    // ring does not have this combination.
+    // List the P-521 scheme last, as the least preferred. Otherwise, a TLS 1.2 peer might use its
+    // hash, SHA-512, with a key on another curve, which ring cannot verify.
     mapping.push((SCHEME, &OWN[2..]));
     WebPkiSupportedAlgorithms { all: [ring.all, &OWN].concat().leak(), mapping: mapping.leak() }
 });

@@ -20,6 +20,6 @@ pub fn count(units: usize) {
 
 /// Installs the counter for the whole process. A second call has no effect.
 pub fn install(counter: fn(usize)) {
-    // A second simulation in the same process installs the same function.
+    // Ignore the error: a second simulation in the same process installs the same function.
     let _ = COUNTER.set(counter);
 }

@@ -31,29 +31,29 @@
 //! A connection stays on one serving thread, and each of these threads has a `LocalMember` of its
 //! own. They share the following:
 //!
-//! | shared | why two threads cannot harm it |
+//! | shared | why concurrent use is safe |
 //! |---|---|
 //! | the ids of requests | one atomic addition makes each of them (`request_ids`) |
 //! | the driver's queue | it has any number of senders; the requests of a connection come from one thread, in order |
 //! | the driver's responses | each thread gets its own (`replies`) |
 //! | the watch hub | each call leaves it consistent; a stream is woken on its own thread (`stream_waker`) |
-//! | the store and the hub together | the store has a revision first, so each request to the hub names it (`watch_stream`) |
+//! | the store and the hub together | the store may be ahead of the hub, so each request to the hub carries the store's revision (`watch_stream`) |
 //! | the store and other state | a lease ends under one lock with its keys; the Status method reports at least the store's index |
 //! | users and tokens | the table of users alone decides that a token has ended; a new token waits for the driver |
 //! | responses and the member's status | the driver publishes the status first |
 //! | deferred deletions | a read decides under the lock of its view whether it must go to `background` |
 //! | descriptors, addresses | the runtime fits the threads to the limits, and keeps their descriptors from clients |
 //! | the store | a view never changes, and changes come from the machine only |
-//! | the workers for long work | a lock for the queue; every job has a worker that was told about it (`worker_pool`) |
-//! | the member's status | who waits for a change registers before the look ([`latest`](mainstay_runtime::latest)) |
+//! | the workers for long work | a lock for the queue; every job is scheduled on a worker (`worker_pool`) |
+//! | the member's status | a waiter registers before it reads the value ([`latest`](mainstay_runtime::latest)) |
 //! | an event with `prev_kv` | it is encoded without a lock, and the first result counts |
-//! | certificates | files are read without a lock; who finds another certificate reads it again under the lock |
+//! | certificates | files are read without a lock; a thread that finds a new certificate reads it again under the lock |
 //! | tokens, disk space, memory for responses, metrics | short locks and atomic numbers |
 //!
 //! Nobody holds one of these locks while waiting, or for a long computation. `sim/interleavings`
 //! runs these structures through thousands of interleavings.
 //!
-//! The following rules ensure this:
+//! These rules keep long work from delaying heartbeats and short requests:
 //! - The `engine` thread never waits for a client's work, so no client can delay a heartbeat.
 //! - Wherever requests of clients wait, their connections share a `fair_queue`. So a client with
 //!   few requests does not wait for all requests of another one. Renewals of leases and requests

@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-/// The most threads that serve clients. Each one needs one of the store's 1,024 places for readers,
+/// The maximum number of threads that serve clients. Each needs one of LMDB's 1,024 reader slots,
 /// and the workers need some too.
 pub const SERVING_THREADS_MAX: usize = 256;
 
@@ -49,7 +49,7 @@ macro_rules! counter {
         impl $name {
             /// Returns the number after this one.
             ///
-            /// If the number has no successor. No cluster can reach this.
+            /// Panics on overflow, which no real cluster can reach.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect("the counter does not overflow"))
@@ -133,8 +133,8 @@ impl fmt::Display for FormatLevel {
     }
 }
 
-/// Data counts for the quota as if it had shrunk at most this many times. Kubernetes objects shrink
-/// up to about twenty times.
+/// The highest compression ratio that the quota honours: data counts as at least its uncompressed
+/// size divided by this. Kubernetes objects reach a ratio of about 20.
 pub const QUOTA_COMPRESSION_MAX: u64 = 50;
 
 /// The source of a request. Fair queues and limits treat each origin separately.

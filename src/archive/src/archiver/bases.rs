@@ -24,19 +24,20 @@ const PART_BYTES: usize = 8 << 20;
 /// How often the archiver checks whether a base is due, and whether the newest one exists.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often it checks that the objects of the latest state still exist.
+/// How often the archiver checks that the objects needed for the latest state still exist.
 const LIST_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The least time between two bases that changed users cause.
+/// The minimum time between two bases that are triggered by changes of users or roles.
 const AUTH_PAUSE: Duration = Duration::from_secs(60);
 
-/// The most earlier bases that a base names.
+/// The maximum length of `Base::earlier`.
 const EARLIER_MAX: usize = 64;
 
 /// The longest wait for the next byte of a backup.
-const PIECE_LIMIT: Duration = Duration::from_secs(120);
+const STALL_LIMIT: Duration = Duration::from_secs(120);
 
 impl WriterEpoch<'_> {
+    /// Makes bases whenever they are needed, once this epoch has stored its first segment.
     pub(super) async fn keep_bases(&self) -> Result<Infallible, End> {
         let (runtime, mut pause) = (&self.archiver.runtime, RETRY_PAUSE);
         let mut users_at = runtime.now();
@@ -55,7 +56,8 @@ impl WriterEpoch<'_> {
                     if runtime.now() - began > LIST_INTERVAL / 2 {
                         pause = RETRY_PAUSE;
                     }
-                    // Each attempt can cost the cluster a whole backup.
+                    // Back off exponentially, because each attempt can cost the cluster a whole
+                    // backup.
                     runtime.sleep(pause).await;
                     pause = (pause * 2).min(LIST_INTERVAL).min(self.archiver.options.base_interval);
                 }
@@ -64,8 +66,9 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Looks at the archive, and makes a base if one becomes due before the next look. Changed
-    /// users count from `users_at` on.
+    /// Checks the archive for losses, and expires old history. Then waits up to `LIST_INTERVAL` for
+    /// a reason to make a base, and makes it. A change of users or roles does not trigger a base
+    /// before `users_at`.
     async fn next_base(&self, users_at: &mut Instant) -> Result<(), End> {
         let Archiver { runtime, options, .. } = self.archiver;
         let archive = self.open_as_writer().await?;
@@ -82,10 +85,11 @@ impl WriterEpoch<'_> {
             }
         }
         let (until, name) = (runtime.now() + LIST_INTERVAL, newest.name());
+        // A listing starts after the given name, so shorten the name to include the newest base.
         let from_newest = async || archive.list(BASES, &name[..name.len() - 1]).await;
         let bases = from_newest().await?;
         while runtime.now() < until {
-            if let Some(reason) = self.reason_after(&newest) {
+            if let Some(reason) = self.reason_for_new_base(&newest) {
                 return self.try_base(reason).await;
             } else if runtime.now() >= *users_at
                 && self.collected().upkeep.auth_version != newest.auth_version
@@ -96,7 +100,8 @@ impl WriterEpoch<'_> {
             }
             self.collected().upkeep.base_failure.clear();
             runtime.sleep(CHECK_INTERVAL.min(options.base_interval / 4)).await;
-            // The metrics must follow soon if somebody empties the bucket or acknowledges a loss,
+            // Check the archive again early if the bases or waivers have changed, to keep the
+            // metrics current. That happens if somebody empties the bucket or acknowledges a loss,
             // or if an earlier writer's base arrives late.
             let has_losses = self.collected().has_losses;
             if bases.is_empty()
@@ -109,26 +114,29 @@ impl WriterEpoch<'_> {
         Ok(())
     }
 
-    /// NB: After a very long pause, the numbers of this archiver's next segments can be free again,
-    /// because an expiry has deleted them. No reader follows such segments, as long as no base is
-    /// tied to them.
+    /// Opens the archive. Fails with `End::Deposed` if it was replaced, or has a base beyond this
+    /// archiver's last segment.
+    ///
+    /// NB: Conditional writes alone are not enough. After a very long pause, this archiver's next
+    /// segment numbers can be free again, because another writer has used and expired them. Readers
+    /// ignore such stale segments, as long as no base refers to them.
     async fn open_as_writer(&self) -> Result<Archive, End> {
         let archive = self.archiver.open_or_begin().await?;
         let own = self.collected().head.position.sequence;
-        let is_passed = archive.bases.last().is_some_and(|base| base.after.sequence > own);
-        if is_passed || archive.identity != Some(self.identity) {
+        let is_overtaken = archive.bases.last().is_some_and(|base| base.after.sequence > own);
+        if is_overtaken || archive.identity != Some(self.identity) {
             Err(End::Deposed)
         } else {
             Ok(archive)
         }
     }
 
-    /// Records the losses that the listings show. Returns the newest base, if it is sound and
-    /// reaches the end of the log.
+    /// Lists the archive and records any losses. Returns the newest base, if the latest state can
+    /// be restored from it.
     async fn survey(&self, archive: &Archive) -> Result<Option<Base>, Error> {
         let mut end = self.collected().head.position.clone();
         end.upkeep = Some(self.collected().upkeep.clone());
-        // The whole log can have millions of objects.
+        // List only the segments since the newest base, because the whole log can have millions.
         let first = archive.bases.last().map_or(0, |base| base.after.sequence);
         let found = archive.survey(end, first, false).await?;
         let has_other_users = self.has_other_users(found.newest.as_ref()).await?;
@@ -146,8 +154,9 @@ impl WriterEpoch<'_> {
         Ok(collected.base.clone())
     }
 
-    /// A restored cluster can have the same keys, and other users with the same version. So an
-    /// epoch compares the users themselves before it relies on a base.
+    /// Tells whether the cluster's users and roles have diverged from those of the base `newest`. A
+    /// restored cluster can have different users under the same auth version, so this compares
+    /// their hash too. The check is skipped once this epoch has accepted a base.
     async fn has_other_users(&self, newest: Option<&Base>) -> Result<bool, Error> {
         let is_unchecked = self.collected().base.is_none();
         let Some(base) = newest.filter(|base| is_unchecked && !base.accounts.is_empty()) else {
@@ -159,8 +168,8 @@ impl WriterEpoch<'_> {
             || (version == base.auth_version && accounts != base.accounts))
     }
 
-    /// Returns why the next base is due, if it is.
-    fn reason_after(&self, newest: &Base) -> Option<&'static str> {
+    /// Returns why a new base is needed, or `None` if `newest` is still good enough.
+    fn reason_for_new_base(&self, newest: &Base) -> Option<&'static str> {
         let (Archiver { options, keys, owes_base, .. }, collected) =
             (self.archiver, self.collected());
         let age = Duration::from_millis(self.archiver.wall_ms().abs_diff(newest.time_ms));
@@ -191,13 +200,15 @@ impl WriterEpoch<'_> {
         made
     }
 
+    /// Downloads and checks a backup, and uploads it in parts. The base's description is stored
+    /// last, so readers never see an incomplete base.
     async fn make_base(&self) -> Result<(), End> {
         let (archiver, head) = (self.archiver, self.collected().head.clone());
         assert!(!head.hash.is_empty(), "the base would be tied to no stored segment");
         let (users_ms, auth_version) =
             (archiver.wall_ms(), cluster::auth_version(&archiver.client).await?);
         let accounts = accounts_hash(&archiver.client).await;
-        // After this read, the member has applied everything in the log.
+        // This linearizable read makes the member apply all archived revisions before the backup.
         archiver.probe(self.identity, head.position.revision).await?;
         let (file, time_ms) = self.download().await?;
         let checked = file.clone();
@@ -234,8 +245,9 @@ impl WriterEpoch<'_> {
             base.parts.push(hash);
             base.part_bytes.push(part.len() as u64);
         }
-        // A base never runs ahead of the log. So the log vouches for the history of all bases, and
-        // no base hides a loss.
+        // Publish the base only once the log has reached its revision and stored all known losses.
+        // Then checking the log's history also covers every base, and a new base cannot hide a
+        // loss.
         let is_logged = || {
             let collected = self.collected();
             let end = &collected.head.position;
@@ -264,7 +276,7 @@ impl WriterEpoch<'_> {
         archiver.owes_base.store(false, Ordering::Relaxed);
         let collected = &mut *self.collected();
         (collected.upkeep.base, collected.upkeep.base_failure) = (name, String::new());
-        // The version only grows, and `note_users` may know a later one.
+        // Do not overwrite a newer auth version that `note_users` has seen during the backup.
         if collected.upkeep.auth_version <= auth_version || collected.base.is_none() {
             collected.upkeep.auth_version = auth_version;
         }
@@ -272,17 +284,18 @@ impl WriterEpoch<'_> {
         Ok(())
     }
 
-    /// Returns a backup, and the time of its first bytes.
+    /// Streams a backup from the cluster into a temporary file. Also returns when its first bytes
+    /// arrived.
     async fn download(&self) -> Result<(Spool, u64), Error> {
         let Archiver { client, scratch, base_worker, .. } = self.archiver;
         let stalled = |_| Error::Cluster("the backup has stalled".into());
         let (file, mut time_ms) = (scratch()?, None);
         let mut snapshot = client
-            .unless_silent(PIECE_LIMIT, client.snapshot(CALL_LIMIT))
+            .unless_silent(STALL_LIMIT, client.snapshot(CALL_LIMIT))
             .await
             .map_err(stalled)??;
         while let Some(piece) =
-            client.unless_silent(PIECE_LIMIT, snapshot.next()).await.map_err(stalled)??
+            client.unless_silent(STALL_LIMIT, snapshot.next()).await.map_err(stalled)??
         {
             time_ms.get_or_insert(self.archiver.wall_ms());
             let file = file.clone();

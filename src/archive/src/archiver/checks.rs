@@ -1,5 +1,5 @@
-//! Collects the evidence that the archive is right: the cluster's hashes, the version of its users,
-//! and real restores.
+//! Collects evidence that the archive is correct: the cluster's HashKV, its auth version, and trial
+//! restores.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -12,18 +12,19 @@ use super::{Archiver, RETRY_PAUSE, WriterEpoch};
 use crate::format::{Base, Checkpoint, WAIVERS};
 use crate::{Error, Verified, cluster};
 
-/// The time between two checkpoints while the cluster changes. The next archiver fetches the events
-/// since the last one again.
+/// The time between two HashKV checkpoints while the cluster changes. A starting archiver has to
+/// fetch all events since the last checkpoint again.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// HashKV reads the whole store, so a pause of this many times its duration follows.
+/// HashKV reads the whole store. To limit the load, each call is followed by a pause of this many
+/// times its duration.
 const CHECKPOINT_REST: u32 = 20;
 
 /// The first pause after a verification that could not be completed. It doubles each time.
 const VERIFY_PAUSE: Duration = Duration::from_secs(10);
 
 impl WriterEpoch<'_> {
-    /// Takes a checkpoint regularly, and after each compaction.
+    /// Records the cluster's HashKV as a checkpoint, periodically and after each compaction.
     pub(super) async fn note_hashes(&self) -> Infallible {
         let Archiver { runtime, client, .. } = self.archiver;
         let mut last = runtime.now();
@@ -47,7 +48,8 @@ impl WriterEpoch<'_> {
                     self.collected().checkpoint = Some(Checkpoint { digest, ..found });
                     runtime.sleep((runtime.now() - last) * CHECKPOINT_REST).await;
                 }
-                // The cluster has compacted this revision, so the next one decides.
+                // This revision is compacted and cannot be hashed. Wait for the next one, and
+                // retry.
                 Ok(None) => {
                     while self.collected().revision == revision {
                         runtime.sleep(RETRY_PAUSE).await
@@ -61,7 +63,7 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Finds out whether the cluster still has the users and roles of the newest base.
+    /// Polls the cluster's auth version, and advances `users_ms` while it matches the newest base.
     pub(super) async fn note_users(&self) -> Infallible {
         let Archiver { runtime, client, .. } = self.archiver;
         loop {
@@ -85,13 +87,14 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Lists the whole archive as often as it is verified. `bases` only looks at the objects of the
-    /// latest state.
+    /// Lists the whole archive once per `verify_interval`, to find losses in older history.
+    /// `keep_bases` only lists the segments since the newest base.
     pub(super) async fn list_often(&self) -> Infallible {
         let Archiver { runtime, options, bucket, has_old_losses, .. } = self.archiver;
         let (mut next, mut waivers) = (runtime.now(), Vec::new());
         let mut list = async || {
-            // The metrics must follow soon if somebody acknowledges a loss.
+            // While a loss is unacknowledged, list again as soon as the waivers change, so that the
+            // metrics reflect an acknowledgement quickly.
             let is_open = has_old_losses.load(Ordering::Relaxed);
             if runtime.now() < next
                 && !(is_open && bucket.list(WAIVERS, "").await.map_err(Error::Bucket)? != waivers)
@@ -116,8 +119,8 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Verifies the archive on schedule. After a failure, it tries again as soon as a base follows
-    /// the last loss.
+    /// Verifies the archive once per `verify_interval`, and retries a failure with backoff. After a
+    /// loss, it first waits for a base that the loss does not affect.
     pub(super) async fn verify_often(&self) -> Infallible {
         let Archiver { runtime, options, .. } = self.archiver;
         let mut pause = VERIFY_PAUSE;
@@ -148,6 +151,7 @@ impl WriterEpoch<'_> {
         }
     }
 
+    /// Runs one verification. Records damaged objects, or a mismatch with the cluster, as losses.
     async fn verify(&self) -> Result<(), Error> {
         let Archiver { client, scratch, verify_worker, .. } = self.archiver;
         let archive = self.archiver.open().await?;
@@ -157,7 +161,8 @@ impl WriterEpoch<'_> {
             let (sequence, time_ms) = archive.bases.last().map(Base::label).unwrap_or_default();
             losses.push(((sequence, time_ms + 1), text.clone()));
         }
-        // `bases` looks after the older bases, and knows which ones are waived.
+        // Record only the losses that affect the newest base. Older ones are left to `keep_bases`,
+        // which takes waivers into account.
         let mut collected = self.collected();
         let newest = collected.base.as_ref().map(Base::label);
         losses.retain(|(label, _)| Some(*label) > newest);

@@ -1,12 +1,12 @@
 //! Collects the cluster's revisions, with their times.
 //!
-//! The watch begins after the log's checkpoint. It first repeats the end of the log, and the
-//! digests of both must be equal. It never resumes by itself, because a restored cluster could
-//! respond instead. See `proof.rs`.
+//! The watch starts just after the log's last HashKV checkpoint. So it first replays events that
+//! are already archived, and their digest must match the log's. A broken watch is never resumed
+//! automatically, because it could reconnect to a restored cluster. See `proof.rs`.
 //!
-//! **Events have no time.** So the archiver asks for the cluster's revision four times a second. A
-//! revision was made after the last probe that did not find it, and before the first one that did.
-//! This also holds while the watch is behind.
+//! **Events have no timestamps.** So the archiver *probes* the cluster's revision four times a
+//! second. A revision was made after the last probe that did not find it, and before the first one
+//! that did. This also holds while the watch is behind.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -26,17 +26,18 @@ use crate::reader::Head;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// While the bucket fails, the archiver collects this much. Then it leaves further events to the
-/// cluster's history.
+/// The maximum size of the buffered events, for example while the bucket is down. Beyond it, the
+/// archiver stops reading the watch, and relies on the cluster's history to catch up later.
 const COLLECTED_BYTES_MAX: usize = 128 << 20;
 
-/// The maximum number of probes that wait for their revisions. It is enough for a day.
+/// The maximum number of queued probes whose revisions the watch has not delivered yet. It is
+/// enough for a day.
 const PROBES_MAX: usize = 345_600;
 
-/// A watch that is behind and delivers no byte for this long is made again.
+/// A watch that is behind and delivers no data for this long is restarted.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// The result of a linearizable read.
+/// The cluster's revision from a linearizable read, with the times of request and response.
 #[derive(Clone, Copy)]
 pub(super) struct Probe {
     pub revision: i64,
@@ -44,50 +45,50 @@ pub(super) struct Probe {
     responded_ms: u64,
 }
 
-/// What an epoch has learnt and not stored yet.
+/// The writer's in-memory state: what it has read from the cluster and not stored yet.
 ///
-/// Invariant: the revisions are consecutive and end with `revision`. The first waiting probe has
-/// a later revision.
+/// Invariant: `revisions` are consecutive and end with `revision`. The first of `probes` has a
+/// later revision.
 #[derive(Default)]
 pub(super) struct Collected {
     /// The end of the stored log.
     pub head: Head,
-    /// Whether this epoch has written that segment.
+    /// Whether this epoch has stored at least one segment.
     pub has_written: bool,
-    /// Whether this epoch has looked at the archive, so that it knows the next two fields.
+    /// Whether this epoch has listed the archive, so that `base` and `has_losses` are valid.
     pub is_surveyed: bool,
-    /// The newest base, if it is usable and belongs to the run.
+    /// The newest base, if it is usable and no gap follows it.
     pub base: Option<Base>,
     /// Whether the archive has a loss that nobody has acknowledged.
     pub has_losses: bool,
     /// Whether the watch exists.
     pub has_watch: bool,
-    /// Whether the watch has repeated the end of the log.
+    /// Whether the watch has replayed the archived events since the checkpoint, and they matched.
     has_repeated: bool,
     /// Whether the cluster has the hash that the archive expects.
     pub has_equal_hash: bool,
-    /// Whether the first round of questions about leases has ended. An earlier segment could lack
-    /// leases of any age.
+    /// Whether the first round of lease TTL requests has ended. The first segment waits for it, or
+    /// it could lack leases that were granted while no archiver was running.
     pub has_asked_leases: bool,
-    /// Whether nothing more is collected.
+    /// Whether the epoch is ending, so that only the buffered revisions remain to be stored.
     pub is_closed: bool,
-    /// Each with the digest after it.
+    /// The buffered revisions, each with the log's digest up to and including it.
     pub revisions: VecDeque<(Revision, Bytes)>,
     /// The encoded size of `revisions`.
     pub bytes: usize,
     pub revision: i64,
     pub digest: Bytes,
-    /// Until the epoch is verified, this is what the cluster must show. It is `None` if the log has
-    /// no such hash.
+    /// The newest HashKV result. Until `is_verified`, it is the archived one that the cluster must
+    /// reproduce, or `None` if the log has no usable one.
     pub checkpoint: Option<Checkpoint>,
     pub upkeep: Upkeep,
     pub users_ms: u64,
-    /// The cluster has acknowledged no later revision before this time.
+    /// Every revision that the cluster acknowledged before this time has been collected.
     pub complete_ms: u64,
     pub compacted: i64,
     pub raft_index: u64,
     pub leases: Vec<LeaseNote>,
-    /// The leases that events have named since `leases.rs` has last looked.
+    /// The lease ids seen in events since `ask_for_ttls` last drained this set.
     pub named_leases: BTreeSet<i64>,
     probes: VecDeque<Probe>,
 }
@@ -113,16 +114,18 @@ impl Collected {
             probes: [probe].into(),
             ..Self::default()
         };
-        collected.settle_probes();
+        collected.drop_reached_probes();
         collected
     }
 
-    /// Tells whether the cluster has shown that it continues the log.
+    /// Tells whether the cluster's history is proven to match the log, by events and by HashKV.
     pub(crate) fn is_verified(&self) -> bool {
         self.has_repeated && self.has_equal_hash
     }
 
-    fn settle_probes(&mut self) {
+    /// Drops the probes whose revisions the watch has delivered, and advances `complete_ms` to the
+    /// time at which the last of them was sent.
+    fn drop_reached_probes(&mut self) {
         while let Some(probe) = self.probes.front().filter(|probe| probe.revision <= self.revision)
         {
             self.complete_ms = probe.asked_ms;
@@ -130,7 +133,8 @@ impl Collected {
         }
     }
 
-    /// Takes the revision and the digest up to which the watch has repeated the log.
+    /// Checks the watch's replay of already archived events, which has reached `revision`. At the
+    /// end of the log, its digest must equal the log's. Before that, this does nothing.
     fn verify(&mut self, (revision, digest): &(i64, Bytes)) -> Result<(), Error> {
         if *revision == self.revision {
             if *digest != self.digest {
@@ -144,6 +148,8 @@ impl Collected {
         Ok(())
     }
 
+    /// Buffers a new revision. Its `seen_ms` comes from the first probe that reported it, or is
+    /// `now_ms` if the watch was faster than the probes.
     fn add(&mut self, number: i64, events: &[Event], now_ms: u64) {
         assert!(self.has_repeated, "revision {number} comes before the log was compared");
         assert_eq!(number, self.revision + 1, "the revisions are not consecutive");
@@ -161,12 +167,13 @@ impl Collected {
         self.digest = extend(&self.digest, events);
         self.revisions.push_back((revision, self.digest.clone()));
         self.revision = number;
-        self.settle_probes();
+        self.drop_reached_probes();
     }
 }
 
 impl Archiver {
-    /// Asks for the revision of a cluster that has made the revision `known`.
+    /// Reads the cluster's current revision. Fails if it is below `known`, if the cluster id is
+    /// wrong, or if the local clock has jumped.
     pub(super) async fn probe(&self, identity: Identity, known: i64) -> Result<Probe, Error> {
         let asked_ms = self.wall_ms();
         let found = cluster::present(&self.client).await?;
@@ -177,12 +184,15 @@ impl Archiver {
     }
 }
 
-/// Ends an epoch. The next one decides whether it can still continue the log.
+/// Returns a retryable error that ends the writer's epoch. The next epoch checks again whether the
+/// log can be continued.
 pub(super) fn interrupted(reason: &str) -> End {
     Error::Cluster(reason.to_owned()).into()
 }
 
 impl WriterEpoch<'_> {
+    /// Watches all keys, and buffers their events until the watch fails. The watch starts after the
+    /// checkpoint, so it first replays archived revisions for comparison.
     pub(super) async fn read_events(&self) -> Result<Infallible, End> {
         let Archiver { client, runtime, .. } = self.archiver;
         let mut repeated = {
@@ -216,7 +226,7 @@ impl WriterEpoch<'_> {
             } else if response.canceled {
                 return Err(Error::Cluster(response.cancel_reason).into());
             }
-            // A member that lags reports an old revision, so only the id counts.
+            // Check only the cluster id, because a lagging member may report an old revision.
             let header = ResponseHeader { revision: 0, ..response.header.unwrap_or_default() };
             cluster::check(&header, self.identity, 0)?;
             if response.created {
@@ -231,8 +241,9 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Collects the events of one response, which has only whole revisions. Returns whether they
-    /// follow the last ones.
+    /// Processes the events of one watch response, which has only whole revisions. New revisions
+    /// are buffered, and already archived ones extend the digest in `repeated`. Returns `false` if
+    /// the revisions are not consecutive.
     fn take(&self, events: &[Event], repeated: &mut (i64, Bytes)) -> Result<bool, Error> {
         let number = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let (now_ms, mut collected) = (self.archiver.wall_ms(), self.collected());
@@ -251,6 +262,7 @@ impl WriterEpoch<'_> {
         Ok(true)
     }
 
+    /// Polls the cluster's revision. The results give the events their timestamps.
     pub(super) async fn probe_often(&self) -> Result<Infallible, End> {
         loop {
             self.archiver.runtime.sleep(PROBE_INTERVAL).await;
@@ -260,7 +272,7 @@ impl WriterEpoch<'_> {
                     let mut collected = self.collected();
                     collected.probes.truncate(PROBES_MAX);
                     collected.probes.push_back(probe);
-                    collected.settle_probes();
+                    collected.drop_reached_probes();
                 }
                 Err(error @ Error::Cluster(_)) => {
                     self.archiver.failed("ask for the revision", &error).await
@@ -274,7 +286,7 @@ impl WriterEpoch<'_> {
     pub(super) async fn note_progress(&self) -> Infallible {
         loop {
             let known = self.collected().compacted;
-            // The probes report a cluster that fails.
+            // Ignore errors here: `probe_often` already reports an unreachable cluster.
             if let Ok(compacted) = compact_revision(&self.archiver.client, ZERO, known).await {
                 self.collected().compacted = compacted;
             }

@@ -1,4 +1,4 @@
-//! Asks for leases, because a watch only shows their ids.
+//! Polls the cluster for leases and their TTLs, because watch events only carry lease ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -13,30 +13,31 @@ use crate::Error;
 use crate::cluster::CALL_LIMIT;
 use crate::format::LeaseNote;
 
-/// The time between two lists of all leases. Only a list shows leases without keys, and the end of
-/// a lease.
+/// The time between two listings of all leases. Only a listing reveals leases that have no keys, or
+/// that have ended.
 const LIST_INTERVAL: Duration = Duration::from_secs(8);
 
 /// The pause between two rounds of requests, and the maximum number of requests in a round. They
 /// limit the load on the cluster.
 const ROUND: (Duration, usize) = (Duration::from_millis(50), 100);
 
-/// The least time between two questions about a noted lease.
+/// The minimum time before the TTL of an already archived lease is fetched again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Leases {
     /// The leases that are in the log, with their TTLs.
     noted: BTreeMap<i64, i64>,
-    /// The noted leases that events have named again. Their ids may have been granted anew, with
-    /// other TTLs.
+    /// The leases in `noted` that have appeared in events again. Their TTLs are rechecked, because
+    /// an id can be granted anew with another TTL.
     used: BTreeSet<i64>,
     recheck_at: Instant,
-    /// The leases to ask for. The last one is the most urgent.
+    /// The leases whose TTLs are still to be fetched. The last one is fetched first.
     wanted: Vec<i64>,
 }
 
 impl WriterEpoch<'_> {
+    /// Keeps the log's leases current: lists them periodically, and fetches TTLs in between.
     pub(super) async fn note_leases(&self) -> Infallible {
         let runtime = &self.archiver.runtime;
         let (mut leases, mut list_at) = (Leases::default(), runtime.now());
@@ -56,6 +57,7 @@ impl WriterEpoch<'_> {
         }
     }
 
+    /// Lists the cluster's leases, records those that have ended, and queues new ones in `wanted`.
     async fn list_leases(&self, leases: &mut Leases) -> Result<(), Error> {
         let listed =
             self.archiver.client.lease_leases(LeaseLeasesRequest {}, Some(CALL_LIMIT)).await?;
@@ -73,6 +75,8 @@ impl WriterEpoch<'_> {
         Ok(())
     }
 
+    /// Fetches the TTLs of one batch of leases, and records those that are new or have changed.
+    /// Known leases are rechecked only when no others are waiting.
     async fn ask_for_ttls(&self, leases: &mut Leases) -> Result<(), Error> {
         let Archiver { client, runtime, .. } = self.archiver;
         let named = std::mem::take(&mut self.collected().named_leases);

@@ -1,13 +1,13 @@
 //! Writes an archive. The archiver changes no key in the cluster, and it keeps no state on its own
 //! machine.
 //!
-//! **The bucket holds the election.** The archiver that creates the next segment is the writer. One
-//! that finds the number taken stands by, until the log stops growing. So a wrong guess about a
-//! dead writer costs one request, and never mixes two histories.
+//! **Conditional writes elect the writer.** The archiver that creates the next segment is the
+//! writer. An archiver that finds the segment's number taken stands by until the log stops growing.
+//! So wrongly assuming that the writer is dead costs one request, and never mixes two histories.
 //!
-//! The time as the writer is an *epoch*. It starts from the last segment, and it ends when the
-//! watch breaks. During an epoch, these loops run side by side, so a slow one does not delay the
-//! segments:
+//! One uninterrupted period as the writer is an *epoch*. It starts from the last segment, and it
+//! ends when the watch breaks. During an epoch, these loops run side by side, so a slow one does
+//! not delay the segments:
 //! - `follow` reads the events, and gives them their times.
 //! - `proof` compares the cluster's history with the log's.
 //! - `leases` asks for leases.
@@ -44,8 +44,8 @@ use crate::{Archive, Bucket, Defect, Error, Keys, Scratch, TOLERANCE_MS, cluster
 /// The pause before anything that has failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// The longest time between two segments. An empty segment proves that the archiver lives and that
-/// nothing has changed.
+/// The longest time between two segments. An empty segment proves that the archiver is alive and
+/// that nothing has changed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a stopping archiver tries to store its last segment.
@@ -58,7 +58,7 @@ pub struct Options {
     pub interval: Duration,
     /// The longest time between two bases.
     pub base_interval: Duration,
-    /// A new base is due when the events since the last one have this size, and are larger than
+    /// A new base is made once the events since the last base exceed both this size and the size of
     /// that base.
     pub base_bytes: u64,
     /// Whether the archiver makes a base at its start in any case.
@@ -105,14 +105,15 @@ pub struct Archiver {
     keys: Keys,
     scratch: Scratch,
     options: Options,
-    /// Whether a base is due, whatever the archive has.
+    /// Forces a new base. It is set by `Options::new_base`, or if the cluster was restored.
     owes_base: AtomicBool,
     /// Whether the last listing of the whole archive has shown a loss that nobody has acknowledged.
     has_old_losses: AtomicBool,
-    /// The wall time minus the monotonic time at the beginning of the epoch, in milliseconds.
+    /// Wall time minus monotonic time, in milliseconds, sampled when this archiver last tried to
+    /// become the writer.
     clock_offset: AtomicU64,
-    /// The last position that this archiver has written or read. It shows if the bucket loses the
-    /// end of the log.
+    /// The last log position that this archiver has written or read. It is used to detect that the
+    /// bucket has lost the newest segments.
     seen: Mutex<Option<(Identity, Position)>>,
     metrics: Arc<Metrics>,
     problems: LogLimit,
@@ -121,7 +122,7 @@ pub struct Archiver {
     verify_worker: Worker,
 }
 
-/// What the loops of one epoch share.
+/// The state shared by the loops of one epoch: an uninterrupted period as the archive's writer.
 struct WriterEpoch<'a> {
     archiver: &'a Archiver,
     identity: Identity,
@@ -130,7 +131,7 @@ struct WriterEpoch<'a> {
 
 /// Why an epoch has ended.
 enum End {
-    /// Nothing can prove that the cluster continues the log, for this reason.
+    /// The cluster's history cannot be proven to continue the log. The string says why.
     Gap(String),
     /// Another archiver has written the next segment.
     Deposed,
@@ -203,6 +204,7 @@ impl Archiver {
                 Err(error) => (End::Failed(error), None),
             };
             self.metrics.is_writer.set(0);
+            // A deposed archiver stays on standby until it has managed to begin an epoch.
             is_deposed = matches!(end, End::Deposed) || (is_deposed && reached.is_none());
             match end {
                 End::Stopped => return Ok(()),
@@ -222,7 +224,11 @@ impl Archiver {
         }
     }
 
-    /// `gap` is a segment after which the log cannot continue, with the reason.
+    /// Prepares to become the writer: finds the end of the log, and chooses how to prove that the
+    /// cluster continues it. If `is_deposed`, it first waits for the current writer to go silent.
+    ///
+    /// `gap` is the number of a segment after which an earlier epoch could not continue, and the
+    /// reason. It only applies if the log still ends there.
     async fn begin_epoch(
         &self,
         is_deposed: bool,
@@ -236,7 +242,7 @@ impl Archiver {
         let mut head = archive.head().await?;
         archive.check_keys(&head)?;
         self.note_lost_end(identity, &mut head);
-        self.clock_offset.store(self.present_offset(), Ordering::Relaxed);
+        self.clock_offset.store(self.current_offset(), Ordering::Relaxed);
         // NB: Ask the cluster after the archive. Otherwise, another writer could make the archive
         // seem ahead of the cluster.
         let mut probe = self.probe(identity, head.position.revision).await?;
@@ -263,7 +269,8 @@ impl Archiver {
             }
             head.begin_run(&probe);
         } else if let Err(Error::Rejected(_)) = went_back {
-            // A restored cluster can have the same keys, but other users and leases.
+            // The Raft index went back, so the cluster was restored. Even if its keys match, its
+            // users and leases may differ, so force a new base.
             self.owes_base.store(true, Ordering::Relaxed);
         }
         head.position.set_clock(probe.asked_ms);
@@ -279,7 +286,8 @@ impl Archiver {
     pub async fn init(&self) -> Result<Archive, Error> {
         let archive = self.open_or_begin().await?;
         if let Some(identity) = archive.identity.filter(|_| archive.bases.is_empty()) {
-            // This empty segment tells a new archive from one that has lost all but its header.
+            // Write an empty segment 0, to distinguish a new archive from one that has lost
+            // everything but its header.
             let (name, first) = (segment_name(0), Segment { identity, ..Segment::default() });
             let stored = self.keys.seal(&name, encode_object(&first));
             self.bucket.create(&name, stored).await.map_err(Error::Bucket)?;
@@ -287,8 +295,8 @@ impl Archiver {
         Ok(archive)
     }
 
-    /// Opens the archive, and writes its header if that is missing. Until the first segment, it
-    /// also tests conditional writes.
+    /// Opens the archive, and writes its header if that is missing. Writing the header also tests
+    /// that the bucket supports conditional writes.
     async fn open_or_begin(&self) -> Result<Archive, Error> {
         let archive = self.open().await?;
         let seen = self.seen().as_ref().map(|seen| seen.0);
@@ -310,6 +318,7 @@ impl Archiver {
         };
         let create = || self.bucket.create(IDENTITY, Header::encoded(identity, self.keys.ids()));
         let is_due = seen.is_none() || archive.lacks_header();
+        // Create the header twice: the second attempt must find the name taken.
         if is_due
             && create().await.map_err(Error::Bucket)?
             && create().await.map_err(Error::Bucket)?
@@ -350,7 +359,8 @@ impl Archiver {
         position.upkeep.get_or_insert_default().note_loss((position.sequence + 1, 0), text);
     }
 
-    /// Returns the record that an epoch continues.
+    /// Returns the `Upkeep` record for a new epoch: the one stored at `end`, updated with this
+    /// archiver's intervals and the newest base.
     fn upkeep(&self, archive: &Archive, end: &Position, now_ms: u64) -> Upkeep {
         let (mut upkeep, newest) = (end.upkeep.clone().unwrap_or_default(), archive.bases.last());
         if upkeep.began_ms == 0 {
@@ -367,16 +377,17 @@ impl Archiver {
         }
     }
 
-    /// Waits until the writer has missed three segments.
+    /// Follows the log until the current writer seems dead: it has stored nothing for three
+    /// intervals although the cluster is ahead, or for three idle intervals in any case.
     async fn stand_by(&self) -> Result<(), Error> {
         let archive = self.open().await?;
         let (mut position, interval) = (archive.head().await?.position, self.options.interval);
-        let (mut grown, mut level) = (self.runtime.now(), self.runtime.now());
+        let (mut grown_at, mut synced_at) = (self.runtime.now(), self.runtime.now());
         loop {
             let now = self.runtime.now();
             match archive.segment(position.sequence + 1).await {
                 Ok((segment, _)) => {
-                    (position, grown, level) =
+                    (position, grown_at, synced_at) =
                         (segment.end, self.runtime.now(), self.runtime.now());
                     *self.seen() = Some((segment.identity, position.clone()));
                     set(&self.metrics.revision, position.revision);
@@ -386,22 +397,24 @@ impl Archiver {
                 Err(error @ Error::Bucket(_)) => self.failed("read the archive", &error).await,
                 Err(error) => return Err(error),
             }
-            if now - level > 3 * interval || now - grown > 3 * IDLE_INTERVAL.max(interval) {
+            if now - synced_at > 3 * interval || now - grown_at > 3 * IDLE_INTERVAL.max(interval) {
                 return Ok(());
             }
             if cluster::present(&self.client).await?.revision == position.revision {
-                level = self.runtime.now();
+                synced_at = self.runtime.now();
             }
             self.runtime.sleep(interval).await;
         }
     }
 
-    /// Stores an object, however long that takes. Returns `false` if another object has its name.
+    /// Stores an object, and retries until the bucket responds. Returns `false` if the name is
+    /// taken by an object with different content.
     async fn store(&self, name: &str, content: &Bytes) -> bool {
         let is_stored = loop {
             let found = match self.bucket.create(name, content.clone()).await {
                 Ok(true) => break true,
-                // The object may come from an earlier attempt whose response was lost.
+                // The name is taken, perhaps by our own earlier attempt whose response was lost.
+                // Fetch the object to compare its content.
                 Ok(false) => self.bucket.get(name).await,
                 Err(error) => Err(error),
             };
@@ -420,7 +433,8 @@ impl Archiver {
     async fn failed(&self, work: &str, error: &Error) {
         self.metrics.failures.inc();
         let error = error.to_string();
-        // The end of a bucket's error has the id of the request, so it differs each time.
+        // Rate-limit the log by the start of the message only. A bucket's error ends with a request
+        // id, which differs each time.
         let kind: String = error.chars().take(60).collect();
         self.problems.log(work, &kind, |since, left_out| {
             warn!(work, error, since, left_out, "the archiver has failed and tries again");
@@ -432,19 +446,20 @@ impl Archiver {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn present_offset(&self) -> u64 {
+    /// Returns wall time minus monotonic time, in milliseconds. It changes when the clock is set.
+    fn current_offset(&self) -> u64 {
         millis(self.runtime.wall()).wrapping_sub(millis(self.runtime.now().0))
     }
 
-    /// Returns the wall time as if the clock had not been set since the epoch began. So the times
-    /// of an epoch never jump.
+    /// Returns the wall time, derived from the monotonic clock and `clock_offset`. So it never
+    /// jumps within one writer epoch, even if the system clock is set.
     fn wall_ms(&self) -> u64 {
         millis(self.runtime.now().0).wrapping_add(self.clock_offset.load(Ordering::Relaxed))
     }
 
-    /// Fails if the clock has been set since the epoch began.
+    /// Fails if the system clock has jumped since this writer epoch began.
     fn check_clock(&self) -> Result<(), Error> {
-        let step = self.present_offset().wrapping_sub(self.clock_offset.load(Ordering::Relaxed));
+        let step = self.current_offset().wrapping_sub(self.clock_offset.load(Ordering::Relaxed));
         match step.cast_signed().unsigned_abs() > TOLERANCE_MS / 4 {
             true => Err(Error::Clock),
             false => Ok(()),
@@ -453,7 +468,8 @@ impl Archiver {
 }
 
 impl Head {
-    /// Lets the log continue at the cluster's present revision.
+    /// Leaves a gap in the log: the next segment starts a new hash chain at the cluster's current
+    /// revision.
     fn begin_run(&mut self, probe: &Probe) {
         let position = &mut self.position;
         let (after, next) = (position.revision, probe.revision);
@@ -464,6 +480,7 @@ impl Head {
 }
 
 impl WriterEpoch<'_> {
+    /// Runs all loops until one ends or `stop` completes, and then stores the remaining revisions.
     async fn run(&self, proof: Proof, mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>) -> End {
         let mut writing = pin!(self.write_segments());
         let end = tokio::select! {
@@ -481,7 +498,8 @@ impl WriterEpoch<'_> {
             never = self.verify_often() => match never {},
             never = self.list_often() => match never {},
         };
-        // If the cluster is lost, these are its last writes.
+        // Store the revisions that are still buffered. If the cluster is gone, they are the only
+        // copy of its last writes.
         self.collected().is_closed = true;
         if !matches!(end, End::Stopped) {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! Proves that the cluster continues the log.
+//! Proves that the cluster has the same history as the archive, before the log is extended.
 //!
 //! A restored cluster can have the same id and the same revisions with other content. So an epoch
 //! stores nothing before it has compared the whole history: up to a checkpoint by HashKV, and from
@@ -25,11 +25,11 @@ const COMPACTED: &str = "a compaction has interrupted the comparison of hashes";
 
 /// What an epoch compares the cluster's hash with.
 pub(super) enum Proof {
-    /// A checkpoint of the log.
+    /// A HashKV result that is stored in the log.
     Checkpoint(Checkpoint),
-    /// The archive's last revision.
+    /// The hash of the archive's last revision, which must first be rebuilt.
     Rebuild(Box<Archive>),
-    /// Nothing, for this reason. A new run begins.
+    /// No comparison is possible, for this reason. The log continues after a gap.
     Gap(String),
 }
 
@@ -44,8 +44,8 @@ fn compare(found: &Checkpoint, hash: u32) -> Result<(), Error> {
 }
 
 impl Archiver {
-    /// Compares the log's last checkpoint, if the cluster still has it. That proves no continuity,
-    /// but it exposes most restores.
+    /// Compares the log's last checkpoint with the cluster's HashKV, unless a compaction prevents
+    /// that. A match says nothing about later revisions, but this detects most restored clusters.
     pub(super) async fn check_last_hash(&self, end: &Position) -> Result<(), Error> {
         let Some(own) = &end.checkpoint else { return Ok(()) };
         let found = cluster::checkpoint(&self.client, own.revision).await?;
@@ -54,7 +54,8 @@ impl Archiver {
             .map_or(Ok(()), |found| compare(&found, own.hash))
     }
 
-    /// Chooses the cheapest proof for a log that ends here.
+    /// Chooses the cheapest way to prove that the cluster has the log's history up to `end`.
+    /// `present` is the cluster's current revision.
     pub(super) async fn choose_proof(
         &self,
         archive: Archive,
@@ -68,7 +69,8 @@ impl Archiver {
                 "the cluster's compact revision went back from {known} to {compacted}"
             )));
         }
-        // NB: HashKV fails for the compact revision itself, unless that is still the newest one.
+        // NB: A checkpoint is only comparable under the same compact revision. And HashKV fails for
+        // the compact revision itself, unless that is still the newest revision.
         let is_current = |it: &Checkpoint| {
             it.compacted == compacted && (it.revision > compacted || it.revision == present)
         };
@@ -81,10 +83,11 @@ impl Archiver {
 }
 
 impl WriterEpoch<'_> {
-    /// Compares the hashes, while the events are collected. So no compaction overtakes a long
-    /// proof.
+    /// Compares the cluster's HashKV with the archive's, and returns only on failure. Events are
+    /// collected concurrently, so a compaction during a slow comparison cannot remove them first.
     pub(super) async fn prove(&self, proof: Proof) -> Result<Infallible, End> {
-        // NB: The watch comes first. It breaks if the cluster is replaced after the hash.
+        // NB: Wait for the watch before hashing. If the cluster is then replaced after the hash,
+        // the watch breaks and ends the epoch.
         while !self.collected().has_watch {
             self.archiver.runtime.sleep(RETRY_PAUSE / 10).await;
         }
@@ -117,13 +120,15 @@ impl WriterEpoch<'_> {
         found.ok_or_else(|| interrupted(COMPACTED))
     }
 
-    /// Returns a hash of the cluster, and the one that the archive gives for it.
+    /// Rebuilds the archive's last revision. Returns the cluster's HashKV result, and the hash that
+    /// the rebuilt state has at the same revision.
     async fn rebuild(&self, archive: &Archive, end: &Position) -> Result<(Checkpoint, u32), End> {
         let Archiver { client, runtime, scratch, verify_worker, .. } = self.archiver;
         let (found, later) = match cluster::checkpoint(client, end.revision).await? {
             Some(found) => (Checkpoint { digest: end.digest.clone(), ..found }, Vec::new()),
-            // The last revision is the compact revision, and the cluster has moved on. The next one
-            // still has a hash.
+            // HashKV fails for the archive's last revision if the cluster has compacted exactly
+            // there and moved on. Wait for the next revision from the watch, and compare at that
+            // one.
             None => loop {
                 let next = self.collected().revisions.front().cloned();
                 if let Some((next, digest)) = next {

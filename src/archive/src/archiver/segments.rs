@@ -14,16 +14,16 @@ use crate::health::{is_base_overdue, upkeep_problems};
 use crate::reader::Head;
 use crate::{Problem, millis, offload};
 
-/// No further revision begins after this many bytes of a segment. A full segment does not wait for
-/// its time.
+/// A segment takes no further revision once it has this size. A full segment is written at once,
+/// without waiting for the interval.
 const SEGMENT_BYTES: usize = 16 << 20;
 
 /// How often the archiver checks whether a segment is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 impl WriterEpoch<'_> {
-    /// Ends when another archiver has written the next segment, or when a closed epoch has nothing
-    /// left.
+    /// Stores the buffered revisions as segments. Returns when another archiver has written the
+    /// next segment, or when the epoch is closed and nothing is left to store.
     pub(super) async fn write_segments(&self) {
         let Archiver { runtime, options, metrics, keys, .. } = self.archiver;
         let mut last_cut = runtime.now();
@@ -84,6 +84,7 @@ impl WriterEpoch<'_> {
         let Some(base) = &collected.base else {
             metrics.restorable.set(0);
             let has_failed = has_losses || !collected.upkeep.base_failure.is_empty();
+            // Having no usable base is a warning (1), or an error (2) after a loss or a failure.
             return metrics.status.set(1 + usize::from(has_failed));
         };
         let seconds =
@@ -98,6 +99,7 @@ impl WriterEpoch<'_> {
 }
 
 impl Collected {
+    /// Tells whether to write a segment now. `waited` is the time since the last one.
     fn is_due(&self, waited: Duration, interval: Duration) -> bool {
         let stored = &self.head.position;
         let has_news = !self.revisions.is_empty()
@@ -106,14 +108,15 @@ impl Collected {
             || self.users_ms.abs_diff(stored.users_ms) > millis(6 * IDLE_INTERVAL)
             || self.checkpoint != stored.checkpoint
             || Some(&self.upkeep) != stored.upkeep.as_ref();
-        // An archiver that cannot reach the cluster writes nothing, so that another one takes over.
+        // Write an empty heartbeat segment only if a probe has advanced `complete_ms`. So an
+        // archiver that cannot reach the cluster goes silent, and a standby takes over.
         let is_idle = waited >= IDLE_INTERVAL && self.complete_ms != stored.complete_ms;
         let is_urgent = !self.has_written || self.is_closed || self.bytes >= SEGMENT_BYTES;
         let is_ready = self.is_verified() && (self.has_asked_leases || self.is_closed);
         is_ready && (is_urgent || (waited >= interval && (has_news || is_idle)))
     }
 
-    /// Takes the content of the next segment.
+    /// Builds the next segment, and removes its revisions and lease changes from the buffer.
     fn cut(&mut self, identity: Identity) -> Segment {
         assert!(self.is_verified(), "the cluster has not shown that it continues the log");
         let (mut revisions, mut bytes, mut digest) =

@@ -1,8 +1,8 @@
 //! Writes a state as a backup in etcd's format.
 //!
-//! The backup repeats the cluster's last compaction. So it is no larger than the cluster's store
-//! was, and HashKV gives the same result for both. The memory depends on the number of keys, and
-//! not on their values.
+//! The cluster's last compaction is applied to the backup. So the backup is no larger than the
+//! cluster's store was, and HashKV gives the same result for both. Memory use depends on the number
+//! of keys, not on the size of their values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,19 +25,19 @@ const UNKNOWN_TTL: i64 = 60;
 pub struct Written {
     /// Its SHA-256.
     pub hash: [u8; 32],
-    /// The number of leases with keys whose TTL the archive does not know. They have a minute.
+    /// The number of leases with keys whose TTL the archive does not know. They get a TTL of 60 s.
     pub guessed_ttls: usize,
 }
 
 type Rows = BTreeMap<Bytes, Bytes>;
 
-/// Everything that both passes of the writer need.
+/// The input of both passes over a backup. The first measures the layout, and the second writes.
 struct Content {
     /// The compact revision if it is later than that of the base, or else 0.
     compacted: Revision,
-    /// For each key that exists at that revision, its row.
+    /// The rows that survive the compaction: the newest one of each key that exists at `compacted`.
     kept: BTreeMap<Vec<u8>, RowKey>,
-    /// All buckets except `key`.
+    /// All bbolt buckets except `key`.
     small: BTreeMap<Bytes, Rows>,
     guessed_ttls: usize,
 }
@@ -60,6 +60,8 @@ impl State {
         Ok(Written { hash, guessed_ttls: content.guessed_ttls })
     }
 
+    /// Works out which rows survive the compaction, and updates the base's leases, alarms and
+    /// compaction markers for the restore point.
     fn content(&self) -> Result<Content, Error> {
         let is_later =
             MetaBucket::read(&self.base)?.compact().unwrap_or_default().0 < self.compacted;
@@ -86,8 +88,8 @@ impl State {
             small.entry(rows::LEASE.into()).or_default(),
             leased.into_values().collect(),
         );
-        // An alarm of the base may have ended since. If its cause is still there, the new members
-        // raise it again.
+        // Drop the base's alarms, which may have been cleared since. If a cause persists, the
+        // restored members raise the alarm again.
         small.entry(rows::ALARM.into()).or_default().clear();
         if is_later {
             let fact = Bytes::copy_from_slice(&rows::revision_fact(compacted));
@@ -98,8 +100,9 @@ impl State {
         Ok(Content { compacted, kept, small, guessed_ttls })
     }
 
-    /// Applies the notes to the leases of the base. A lease with keys always exists, because its
-    /// keys would otherwise never expire. Returns the number of leases whose TTL is not known.
+    /// Applies the archived lease changes to the base's `leases`. Every lease in `with_keys` is
+    /// kept or created, because its keys would otherwise never expire. Returns the number of leases
+    /// whose TTL had to be guessed.
     fn update_leases(&self, leases: &mut Rows, with_keys: BTreeSet<i64>) -> usize {
         let key = |id: i64| Bytes::copy_from_slice(&id.to_be_bytes());
         let row = |id, ttl| Bytes::from(Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec());
@@ -119,6 +122,7 @@ impl State {
         leases.len() - known
     }
 
+    /// Makes one pass over the backup: feeds all buckets to `writer`, and its pages to `out`.
     fn write(
         &self,
         content: &Content,
@@ -127,7 +131,8 @@ impl State {
     ) -> Result<Layout, Error> {
         writer.bucket(rows::KEY);
         self.rows(|row, kv| {
-            // No compaction removes the row without a key, which `--bump-revision` adds.
+            // Keep the rows that survive the compaction. That always includes the row with an empty
+            // key, which `--bump-revision` adds.
             if row.main >= content.compacted
                 || kv.key.is_empty()
                 || content.kept.get(&kv.key[..]) == Some(&row)

@@ -9,7 +9,7 @@ use mainstay_runtime::Runtime;
 use super::{Archive, RestorePoint};
 use crate::{Error, millis};
 
-/// An archiver writes at least this often, apart from its interval.
+/// A running archiver writes a segment within this time plus its configured interval.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(12);
 
 /// Without a response from the cluster, an archive counts as current up to this age. An idle
@@ -31,8 +31,8 @@ pub enum Staleness {
 }
 
 impl Archive {
-    /// Waits a little for the revision that a cluster has reported. Returns `None` if the archive
-    /// has it. The caller must read `end_revision` from the archive before it asks the cluster.
+    /// Waits briefly for the revision in `cluster` to reach the archive. Returns `None` if it does.
+    /// The caller must read `end_revision` from the archive before it queries the cluster.
     ///
     /// # Errors
     /// If the bucket fails.
@@ -75,6 +75,7 @@ impl Archive {
                 RestorePoint::Revision(wanted) if wanted > revision => {}
                 _ => return Ok(true),
             }
+            // Give up early if the log ended so long ago that no archiver seems to be running.
             if runtime.now() > until || complete_ms + millis(limit) < now_ms {
                 return Ok(false);
             }

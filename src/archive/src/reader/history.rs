@@ -20,10 +20,10 @@ pub struct Change {
     pub value_bytes: usize,
     /// The lease, or 0.
     pub lease: i64,
-    /// When the archiver saw the change, in milliseconds since the Unix epoch. A server knows no
-    /// times.
+    /// When the archiver saw the change, in milliseconds since the Unix epoch. `None` if the change
+    /// was read from a server, which stores no timestamps.
     pub seen_ms: Option<u64>,
-    /// Whether the change happened at most a second before that.
+    /// Whether the change happened at most a second before `seen_ms`.
     pub is_exact: bool,
 }
 
@@ -45,7 +45,7 @@ impl Change {
 impl Archive {
     /// Calls `each` with the changes of the wanted keys in their order, from the last base before
     /// `from`, or else from the oldest base. After a gap or an unusable object, it continues with
-    /// the next base. Returns a sentence for each part that it has left out.
+    /// the next base. Returns a message for each part of the history that it has skipped.
     ///
     /// # Errors
     /// If the bucket or a temporary file fails.
@@ -68,6 +68,8 @@ impl Archive {
             ));
         }
         for base in &self.bases[first..] {
+            // `broken_at` is the first segment that has not been read. A base before it adds
+            // nothing.
             if base.after.sequence < broken_at {
                 continue;
             }

@@ -33,16 +33,17 @@ pub struct Inventory {
     pub(crate) stored_ms: Option<u64>,
     /// The newest usable base.
     pub(crate) newest: Option<Base>,
-    /// The losses that no waiver covers, by the first label of a base that they do not affect.
+    /// The losses that no waiver covers. The key is the lowest `Label` that a base must have to be
+    /// unaffected by them.
     pub(crate) losses: BTreeMap<Label, Vec<LostHistory>>,
-    /// The objects of these losses.
+    /// The names of the missing or damaged objects in `losses`.
     pub(crate) lost: Vec<Names>,
-    /// Sentences about wrong objects that no restore needs.
+    /// Messages about damaged or unrelated objects that no restore needs.
     pub(crate) strays: Vec<String>,
 }
 
 impl Inventory {
-    /// Returns the label of the latest losses, and their description.
+    /// Returns the last entry of `losses`, with its messages joined into one.
     pub(crate) fn last_loss(&self) -> Option<(Label, String)> {
         let (label, losses) = self.losses.last_key_value()?;
         Some((*label, Vec::from_iter(losses.iter().map(ToString::to_string)).join("; ")))
@@ -56,14 +57,15 @@ pub(crate) enum LostHistory {
     Object(String, Defect),
     #[error("the objects {} to {} are missing", .0.first, .0.last)]
     Segments(Names),
-    /// Only the log records this loss, so a repair does not end it.
+    /// A loss that an archiver has recorded in the log. It is reported even if the objects have
+    /// been put back since.
     #[error("an archiver has found that {0}")]
     Recorded(String),
 }
 
 impl LostHistory {
-    /// Tells whether a record with the same label describes this loss. The stored format has only
-    /// sentences, so a change of their wording makes a report show the loss twice.
+    /// Tells whether `record`, from the log, describes this same loss. Records store only a
+    /// message, so changing the wording makes a report show the loss twice.
     fn is_recorded_as(&self, record: &Loss) -> bool {
         record.text.starts_with(&self.to_string())
     }
@@ -90,19 +92,19 @@ fn stray(name: &str) -> String {
 }
 
 impl Archive {
-    /// Makes an inventory. Without `verify`, it finds all missing objects, but only the damage that
-    /// this reader has met.
+    /// Makes an inventory. With `verify`, it reads every object. Without, it still finds all
+    /// missing objects, but only the damage that this reader has already encountered.
     ///
     /// # Errors
     /// If the bucket fails.
     pub async fn inventory(&self, verify: bool) -> Result<Inventory, Error> {
-        // NB: Find the end first. A listing can lack a segment that is written meanwhile, and have
-        // the one after it.
+        // NB: Find the end of the log before listing it. A listing can miss a concurrently written
+        // segment and still include the next one, which would look like a loss.
         self.survey(self.head().await?.position, 0, verify).await
     }
 
-    /// Returns lines about a restore point that the archive cannot give: the reason, the unusable
-    /// objects, and the periods that are left.
+    /// Explains why `point` cannot be restored. The lines give the reason, the unusable objects,
+    /// and the periods that can still be restored.
     pub async fn explain_missing(&self, point: RestorePoint, reason: &str) -> Vec<String> {
         let left = match self.inventory(false).await.map(|inventory| inventory.windows) {
             Ok(windows) if windows.is_empty() => vec!["nothing can be restored".to_owned()],
@@ -122,19 +124,22 @@ impl Archive {
     ) -> Result<Inventory, Error> {
         (self.progress)("listing the objects");
         let mut inventory = Inventory { end: end.clone(), ..Inventory::default() };
-        // The groups before these are empty, or nobody needs them.
+        // Skip the part of the log before both the last expiry and the oldest base. Its segments
+        // are deleted or no longer needed.
         let waivers = self.list(WAIVERS, "").await?;
         let expired = waivers.iter().rev().find_map(|it| label_of(&it.name)).unwrap_or_default();
         let oldest = self.bases.first().map_or(0, |base| base.after.sequence).min(expired.0);
         let sequences = self.list_log(first.max(oldest), &mut inventory).await?;
-        // NB: List in this order. An expiry writes its waiver, and then deletes an old base before
-        // everything that the base needs.
+        // NB: List segments, parts, bases and (in `find_losses`) waivers in this order, so that a
+        // concurrent expiry does not look like a loss. An expiry writes its waiver first, then
+        // deletes the base, and only then the base's segments and parts.
         let (parts, bases) = (self.list(PARTS, "").await?, self.list(BASES, "").await?);
         let sizes: BTreeMap<&String, u64> =
             parts.iter().chain(&bases).map(|it| (&it.name, it.bytes)).collect();
         let foreign = sizes.keys().filter(|name| label_of(name).is_none());
         inventory.strays.extend(foreign.map(|name| stray(name)));
         inventory.base_bytes = sizes.values().sum();
+        // The last segment of the latest window. Only a base beyond it opens a new window.
         let mut covered = None;
         for base in self.bases.iter().filter(|base| sizes.contains_key(&base.name())) {
             if !self.has_parts(base, &sizes, verify).await? {
@@ -155,7 +160,8 @@ impl Archive {
             }
         }
         inventory.has_latest = covered == Some(end.sequence);
-        // Each base names those before it, and the log names the newest one.
+        // Detect missing bases: each base records the names of its predecessors, and the log
+        // records the name of the newest base.
         let named = self
             .bases
             .iter()
@@ -168,8 +174,8 @@ impl Archive {
         Ok(inventory)
     }
 
-    /// Returns the numbers of the segments from `first` on. There can be millions, so it lists one
-    /// group at a time.
+    /// Returns the numbers of the segments from `first` on, and adds their count and size to
+    /// `inventory`. There can be millions, so it lists one folder at a time.
     async fn list_log(
         &self,
         first: u64,
@@ -181,7 +187,8 @@ impl Archive {
         for group in (first / GROUP_SEGMENTS).min(last_group)..=last_group {
             let start = first.max(group * GROUP_SEGMENTS);
             let before = start.checked_sub(1).map(segment_name).unwrap_or_default();
-            // The last listing also finds what follows the log.
+            // For the last folder, list all the rest of `log/`, to find stray objects beyond the
+            // end too.
             let folder = if group < last_group { group_name(start) } else { LOG.to_owned() };
             for Object { name, bytes, stored_ms } in self.list(&folder, &before).await? {
                 inventory.segment_bytes += bytes;
@@ -199,7 +206,8 @@ impl Archive {
         Ok(sequences)
     }
 
-    /// Returns the label before which nothing is missed, and the later acknowledgements.
+    /// Reads the waivers. Returns the point in the history before which objects need not exist, and
+    /// the losses that were acknowledged since the last expiry.
     async fn waivers(
         &self,
         inventory: &mut Inventory,
@@ -222,7 +230,9 @@ impl Archive {
         Ok((start.max(expired.unwrap_or_default()), acknowledged))
     }
 
-    /// Sorts the unusable objects into losses and strays, and forgets those that are waived.
+    /// Fills in `inventory.losses` from holes in the `listed` segments, unusable objects, and the
+    /// losses that the log records. Skips whatever a waiver covers. Unusable objects that no
+    /// restore needs go to `inventory.strays`.
     async fn find_losses(
         &self,
         inventory: &mut Inventory,
@@ -259,7 +269,7 @@ impl Archive {
         let holes = lost.len();
         for (name, problem) in unusable.iter() {
             let names = Names::of(name);
-            // An object beyond the end of the log is no part of the history.
+            // An object beyond the end of the log is not part of the history, so it is not a loss.
             match label_after(name).filter(|label| label.0 <= end.sequence) {
                 _ if lost[..holes].iter().any(|hole| hole.contains(&names)) => {}
                 Some(label) => {
@@ -282,6 +292,8 @@ impl Archive {
         Ok(())
     }
 
+    /// Tells whether all parts of `base` exist with the right size, and records those that do not.
+    /// With `verify`, it also downloads them and checks their hashes.
     async fn has_parts(
         &self,
         base: &Base,
@@ -306,7 +318,7 @@ impl Archive {
         Ok(has_all)
     }
 
-    /// Returns the last position that a base reaches, by reading all segments.
+    /// Returns the last log position that can be restored from `base`, by reading all segments.
     async fn read_to_end(&self, base: &Base, last: u64) -> Result<Position, Error> {
         let (mut end, mut segments) = (base.after.clone(), self.segments(base, last));
         while let Some(read) = segments.next().await {
@@ -319,7 +331,8 @@ impl Archive {
         Ok(end)
     }
 
-    /// Returns the last position that a base reaches, by reading one segment of each later run.
+    /// Like `read_to_end`, but relies on the listing. It starts before the first missing or
+    /// unusable segment and jumps back over the gaps, reading only one segment per gap.
     async fn search_end(
         &self,
         base: &Base,

@@ -30,8 +30,8 @@ use crate::format::{
 };
 use crate::{Bucket, Defect, Error, Keys, Object, Scratch};
 
-/// The attempts to fetch an object. A restore needs thousands, and one broken connection must not
-/// end it.
+/// How often the fetch of an object is attempted. A restore fetches thousands of objects, and one
+/// broken connection must not fail it.
 const ATTEMPTS: usize = 3;
 
 /// The number of objects that are fetched at the same time.
@@ -58,8 +58,8 @@ pub struct Archive {
 #[derive(Clone, Default)]
 pub(crate) struct Head {
     pub position: Position,
-    /// The hash of the last segment. It is empty if that segment is not usable, so that the next
-    /// one must begin a new run.
+    /// The hash of the last segment. It is empty if that segment is not usable, in which case the
+    /// log can only continue after a gap.
     pub hash: Bytes,
 }
 
@@ -88,12 +88,13 @@ impl Archive {
         let (mut found, mut is_locked) = (Vec::<(String, Base)>::new(), false);
         for (read, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
             is_locked |= matches!(read, Err(Error::Object { problem: Defect::NoKey, .. }));
-            // An expiry may have deleted an old base since the listing.
+            // Skip a missing base silently: an expiry may have deleted it since the listing.
             if !matches!(read, Err(Error::Object { problem: Defect::Missing, .. })) {
                 found.extend(this.tolerate(read)?.map(|(base, _)| (name, base)));
             }
         }
-        // Anybody can forge the header, so it does not overrule an authentic base.
+        // The header is not authenticated. So check our keys against its key ids only if they have
+        // not already authenticated a base.
         let ids = this.keys.ids();
         if found.is_empty() || ids.is_empty() {
             let first_keys = header.as_ref().map(|header| &header.keys[..]);
@@ -110,7 +111,8 @@ impl Archive {
         }
         let stated =
             header.map(|it| Identity { archive_id: it.archive_id, cluster_id: it.cluster_id });
-        // The loss of one small object must not cost the whole archive.
+        // If the header is lost, or no authenticated base agrees with it, use the identity that
+        // most bases have. Losing the header must not make the whole archive unreadable.
         let votes =
             |identity: &Identity| found.iter().filter(|(_, it)| it.identity == *identity).count();
         let stated = stated.filter(|it| ids.is_empty() || found.is_empty() || votes(it) > 0);
@@ -137,7 +139,8 @@ impl Archive {
         })
     }
 
-    /// Checks that the keys were not replaced by others. Call it after [`Archive::head`].
+    /// Fails if our keys decrypt neither the newest base nor the last segment, which means that the
+    /// archive now uses other keys. Call it after [`Archive::head`].
     pub(crate) fn check_keys(&self, head: &Head) -> Result<(), Error> {
         let newest = self.bases.last().map(Base::name).unwrap_or_default();
         let unusable = self.unusable();
@@ -149,7 +152,7 @@ impl Archive {
         if is_base_locked && is_log_locked { Err(self.wrong_key()) } else { Ok(()) }
     }
 
-    /// Lets long work call `report` often, with a message about its progress.
+    /// Sets a callback that receives progress messages during long operations.
     #[must_use]
     pub fn with_progress(self, report: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { progress: Box::new(report), ..self }
@@ -174,7 +177,7 @@ impl Archive {
         Duration::from_millis(upkeep.map_or(0, |upkeep| upkeep.interval_ms))
     }
 
-    /// Returns a sentence for each unusable object that this reader has met.
+    /// Returns a message for each unusable object that this reader has encountered.
     pub fn problems(&self) -> Vec<String> {
         self.unusable()
             .iter()
@@ -182,8 +185,8 @@ impl Archive {
             .collect()
     }
 
-    /// Returns the problems that concern the history up to a segment, each with the first label of
-    /// a base that it does not affect.
+    /// Returns a message for each unusable object found so far in the history up to segment `last`.
+    /// Each comes with the lowest `Label` that a base must have to be unaffected.
     pub(crate) fn losses(&self, last: u64) -> Vec<(format::Label, String)> {
         let loss = |(name, problem): (&String, &Defect)| {
             let label = format::label_after(name).filter(|label| label.0 <= last)?;
@@ -221,7 +224,7 @@ impl Archive {
         read.map_err(Error::Bucket)?.ok_or_else(|| Error::object(name, Defect::Missing))
     }
 
-    /// Returns an authentic record and its hash.
+    /// Fetches, decrypts, authenticates and decodes a record. Returns it with its hash.
     async fn record<M: prost::Message + Default>(&self, name: &str) -> Result<(M, Bytes), Error> {
         let encoded = self.keys.open(name, self.fetch(name).await?)?;
         Ok((decode_object(name, &encoded)?, format::hash_in(&encoded)))
@@ -233,7 +236,7 @@ impl Archive {
         is_own.then_some(waiver).ok_or_else(|| Error::object(name, Defect::Foreign))
     }
 
-    /// Returns the numbers of the segments after this one.
+    /// Lists the numbers of the segments after segment `after`.
     pub(crate) async fn sequences(&self, after: u64) -> Result<Vec<u64>, Error> {
         let listed = self.list(LOG, &segment_name(after)).await?;
         Ok(listed.iter().filter_map(|object| sequence_of(&object.name)).collect())
@@ -249,9 +252,9 @@ impl Archive {
         Ok((segment, hash))
     }
 
-    /// Finds the end of the log: the last usable segment, and the unusable ones that follow it
-    /// without a hole. Later objects are strays. The position is that of the usable segment, with
-    /// the number of the very last one.
+    /// Finds the end of the log, and returns the position of the last usable segment. If unusable
+    /// segments directly follow it, `sequence` is advanced past them and the hash is empty.
+    /// Unusable objects beyond a hole in the numbering are ignored.
     pub(crate) async fn head(&self) -> Result<Head, Error> {
         let known = self.bases.last().map(|base| base.after.clone()).unwrap_or_default();
         let sequences = self.sequences(known.sequence.saturating_sub(1)).await?;
@@ -268,8 +271,8 @@ impl Archive {
         Ok(head)
     }
 
-    /// Returns the segments after a base, up to the number `last`. Each one continues the one
-    /// before. A gap is an error.
+    /// Streams the segments after `base`, up to number `last`. It checks that the hash chain and
+    /// the revisions are unbroken, and yields an error at a gap.
     fn segments<'a>(&'a self, base: &Base, last: u64) -> BoxStream<'a, Result<Segment, Error>> {
         let (mut before, mut previous) = (base.after.clone(), base.after_hash.clone());
         let fetched =
@@ -298,7 +301,8 @@ impl Archive {
         checked.boxed()
     }
 
-    /// Passes the checked parts of a base to `each`, with their names and as they are stored.
+    /// Fetches the parts of a base and verifies their hashes. Calls `each` with the name and the
+    /// stored (compressed, possibly encrypted) bytes of every part.
     pub(crate) async fn parts(
         &self,
         base: &Base,
@@ -323,6 +327,7 @@ impl Archive {
         Ok(())
     }
 
+    /// Reassembles the backup of a base in a temporary file, and opens it.
     async fn download(&self, base: &Base, scratch: &Scratch) -> Result<Image, Error> {
         let file = scratch()?;
         let append = |name: &str, part| {

@@ -17,7 +17,7 @@ use super::Archive;
 use crate::format::{Base, Checkpoint, LeaseNote, Position, Revision, Segment};
 use crate::{Error, Scratch, Spool, TOLERANCE_MS, date};
 
-/// The most segments after a restore point that are searched for the TTLs of its leases.
+/// How many segments after a restore point are searched, at most, for the TTLs of its leases.
 const LOOK_AHEAD: usize = 100;
 
 /// A point in the history of a cluster.
@@ -69,11 +69,11 @@ pub struct State {
     base_compacted: i64,
     /// The last known compact revision.
     pub(super) compacted: i64,
-    /// The notes about leases since the base. The last ones are later than the restore point.
+    /// The lease changes since the base. The last ones may be later than the restore point.
     pub(super) leases: Vec<LeaseNote>,
-    /// The leases that the revisions after the base name.
+    /// The lease ids that occur in the events after the base.
     named_leases: BTreeSet<i64>,
-    /// The revisions after the base, as encoded segments with these lengths.
+    /// The revisions after the base: a temporary file of encoded segments, and the length of each.
     changes: (Spool, Vec<usize>),
 }
 
@@ -90,7 +90,7 @@ impl Archive {
         state.check().map(|()| state)
     }
 
-    /// Is like [`Archive::state`], without the comparison with the cluster's hash.
+    /// Like [`Archive::state`], without the comparison with the cluster's hash.
     ///
     /// # Errors
     /// If the archive does not have exactly this restore point.
@@ -108,8 +108,9 @@ impl Archive {
         Ok(state)
     }
 
-    /// Returns the bases that are not later than a restore point, and the segments whose times
-    /// count for it.
+    /// Returns the bases that are not later than `point`, and the numbers of the segments whose
+    /// timestamps can be compared with it. For a time, those are the segments of its clock span.
+    /// Otherwise, they are all segments.
     pub(super) fn bases_before(
         &self,
         end: &Position,
@@ -127,7 +128,8 @@ impl Archive {
         Ok((self.bases.iter().filter(is_before).collect(), span))
     }
 
-    /// Fetches a restore point from the log up to `end`.
+    /// Rebuilds the state at `point` from the newest usable base before it, and the log up to
+    /// `end`.
     pub(crate) async fn rebuild(
         &self,
         end: &Position,
@@ -161,6 +163,9 @@ impl Archive {
         Err(Error::RestorePoint("the archive has no usable base from before that".to_owned()))
     }
 
+    /// Applies the segments after `base` to `state`, up to `point` or segment `last`. Timestamps
+    /// are only compared within the segments in `span`; earlier segments are applied in full. Fails
+    /// if `point` is not reached.
     async fn replay(
         &self,
         base: &Base,
@@ -170,10 +175,11 @@ impl Archive {
         mut state: State,
     ) -> Result<State, Error> {
         let mut segments = self.segments(base, last);
-        // The cluster had no later revision than the state's before this time.
+        // `state` has every revision from before this time. It starts at 0 if the base is from an
+        // earlier clock span, whose times are not comparable.
         let mut complete_ms =
             if base.after.sequence < span.start { 0 } else { base.after.complete_ms };
-        // The base was current at its own time.
+        // `state` is also complete up to the time of the backup, even if the log ends earlier.
         let mut least_ms = if base.after.sequence < span.start { 0 } else { base.time_ms };
         let has_passed = |revision, complete_ms| match point {
             RestorePoint::Latest => false,
@@ -189,7 +195,8 @@ impl Archive {
                 }
                 Some(Ok(segment)) => {
                     if segment.end.span_start() == segment.end.sequence {
-                        // Everything so far has happened earlier, whatever its clock has shown.
+                        // A new clock span begins. Zero the earlier timestamps, so that everything
+                        // applied so far counts as older, even if the previous clock was ahead.
                         (state.time_ms, least_ms) = (0, 0);
                         state.leases.iter_mut().for_each(|note| note.seen_ms = 0);
                     }
@@ -227,9 +234,9 @@ impl Archive {
 }
 
 impl State {
-    /// Adds the revisions of a segment up to the restore point. Returns until when the state was
-    /// the newest one. If the segment has later revisions, it also returns the error for the case
-    /// that this time is too early.
+    /// Adds the revisions of a segment up to `point`. Returns the time until which the resulting
+    /// state is known to have been current. If the segment goes beyond `point`, it also returns the
+    /// error to report in case that time falls short of the requested one.
     fn add(
         &mut self,
         mut segment: Segment,
@@ -248,6 +255,7 @@ impl State {
             self.changes.0.append(&encoded)?;
             self.changes.1.push(encoded.len());
         }
+        // Keep the newest HashKV checkpoint that can be recomputed from this state.
         if let Some(found) = segment.end.checkpoint.take()
             && found.revision <= self.revision
             && found.compacted.max(1) >= self.base_compacted
@@ -277,11 +285,12 @@ impl State {
         self.add(Segment { revisions, ..Segment::default() }, RestorePoint::Latest).map(drop)
     }
 
-    /// Returns the revision of the cluster's hash with which the keys are compared.
+    /// Returns the revision of the archived HashKV result that this state is checked against.
     pub fn checked_revision(&self) -> Option<i64> {
         self.checkpoint.as_ref().map(|checkpoint| checkpoint.revision)
     }
 
+    /// Compares the keys with the archived HashKV result, if there is one.
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.checkpoint.iter().try_for_each(|it| self.compare(it, "that the cluster has reported"))
     }
@@ -297,8 +306,8 @@ impl State {
         Ok(())
     }
 
-    /// Returns the result of HashKV in a cluster with this compact revision, or `None` if the base
-    /// has a later one.
+    /// Computes the HashKV of `revision` for a cluster that is compacted at `compacted`. Returns
+    /// `None` if the base is already compacted further.
     pub(crate) fn hash(&self, revision: i64, compacted: i64) -> Result<Option<u32>, Error> {
         if compacted.max(1) < self.base_compacted {
             return Ok(None);
@@ -314,8 +323,9 @@ impl State {
         Ok(Some(hash_rows(rows, finished, compact, types::Revision(revision))?.0))
     }
 
-    /// The archiver asks for a lease after its first key. So this reads on until the TTLs of all
-    /// named leases are known.
+    /// Searches the segments after the restore point for lease TTLs that are still unknown. The
+    /// archiver may fetch a TTL only after it has seen a key with that lease, so the TTL can be in
+    /// a later segment than the key.
     async fn find_ttls(
         &mut self,
         later: BoxStream<'_, Result<Segment, Error>>,
@@ -341,7 +351,7 @@ impl State {
         Ok(())
     }
 
-    /// Passes all rows of the bucket `key` to `each`, in their order.
+    /// Passes all MVCC rows to `each` in revision order: first the base's, then the replayed ones.
     pub(super) fn rows(
         &self,
         mut each: impl FnMut(RowKey, KeyValue) -> Result<(), Error>,
@@ -371,7 +381,7 @@ impl State {
             if row.tombstone {
                 keys.remove(&kv.key);
             } else if !kv.key.is_empty() && is_wanted(&kv.key) {
-                // A slice would keep its whole segment in memory.
+                // Copy the bytes, because a `Bytes` slice would keep its whole segment in memory.
                 let [key, value] = [&kv.key, &kv.value].map(|it| Bytes::copy_from_slice(it));
                 keys.insert(key.clone(), KeyValue { key, value, ..kv });
             }
@@ -381,6 +391,7 @@ impl State {
     }
 }
 
+/// Passes all MVCC rows of a backup to `each`, in revision order.
 pub(super) fn base_rows(
     image: &Image,
     mut each: impl FnMut(RowKey, KeyValue) -> Result<(), Error>,

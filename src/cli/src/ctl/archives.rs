@@ -53,12 +53,13 @@ pub(super) fn restore_point_of(
         .transpose()
 }
 
-/// Makes files without a name in `TMPDIR`, so that nothing stays after an interruption.
+/// Returns a factory for anonymous files in `TMPDIR`, which cannot outlive the process.
 pub(super) fn scratch() -> Scratch {
     Arc::new(|| Ok(Spool::new(tempfile::tempfile()?)))
 }
 
-/// Reads the keys for an archive. Only a local one may have none, unless the user allows that.
+/// Reads an archive's encryption keys from `--archive-key-file`. They are optional only for a local
+/// archive, or with `--allow-unencrypted`.
 pub(super) fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
     let Some(path) = &shell.globals.archive_key_file else {
         let is_bucket = ["s3://", "gs://", "az://"].iter().any(|scheme| url.starts_with(scheme));
@@ -81,8 +82,8 @@ pub(super) fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
         .map_err(|error| failed(format!("the key file {}: {error}", path.display())))
 }
 
-/// Examines an archive, and compares it with the cluster if that responds. This is the verdict of
-/// `archive status`.
+/// Builds the report of `archive status`: examines an archive, and compares it with the cluster if
+/// the cluster is reachable.
 pub(super) async fn examine(
     shell: &Shell,
     url: &str,
@@ -90,7 +91,7 @@ pub(super) async fn examine(
     lag_max: Duration,
 ) -> Outcome<Report> {
     let archive = open(shell, url, std::io::stderr().is_terminal()).await?;
-    // The report can take long, and it ends where the log ended at its beginning.
+    // The report can take a while. It covers the archive as it was when the examination began.
     let mut report =
         archive.report(depth, shell.runtime.wall(), lag_max, &scratch()).await.map_err(failed)?;
     if let Some(client) = living_cluster(shell).await? {
@@ -99,7 +100,7 @@ pub(super) async fn examine(
     Ok(report)
 }
 
-/// Returns a client if a member responds soon, even with an error.
+/// Returns a client if a member responds within the dial timeout, even if only to deny access.
 pub(super) async fn living_cluster(shell: &Shell) -> Outcome<Option<Client>> {
     let client = shell.client()?;
     let status = client.status(Default::default(), Some(shell.globals.dial_timeout)).await;
@@ -127,7 +128,8 @@ pub(super) async fn open(shell: &Shell, url: &str, shows_progress: bool) -> Outc
     }))
 }
 
-/// Returns the cluster's id and its present revision. The user must be allowed to read `key`.
+/// Returns a header with the cluster's id and current revision. The user must be allowed to read
+/// `key`.
 pub(super) async fn present(shell: &Shell, client: &Client, key: Bytes) -> Outcome<ResponseHeader> {
     let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
     Ok(client.range(request, shell.limit()).await?.header.unwrap_or_default())
@@ -140,7 +142,8 @@ pub(super) async fn state(shell: &Shell, archive: &Archive, point: RestorePoint)
     explain(archive, point, archive.state(point, &scratch()).await).await
 }
 
-/// Adds advice to the failure to fetch a restore point.
+/// Converts the result of fetching a restore point: adds advice to an error, and prints the
+/// archive's problems as warnings after a success.
 pub(super) async fn explain<T>(
     archive: &Archive,
     point: RestorePoint,

@@ -20,19 +20,20 @@ use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, PutMode,
 
 use super::failure::{Failure, Outcome, failed};
 
-/// A request fails if nothing arrives for this long. A limit for the whole request would never let
-/// a large object pass a slow link.
+/// A request fails if no data arrives for this long. With a timeout for the whole request instead,
+/// a large object could never be transferred over a slow link.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
 
-/// An upload shows no progress, so it gets one more second for this many bytes.
+/// The progress of an upload cannot be observed, so its timeout is extended by the time that it
+/// would take at this rate.
 const UPLOAD_BYTES_PER_SECOND: u64 = 50_000;
 
-/// Opens the place that a URL names. With `creates`, it makes a missing local directory, which only
-/// its owner can read.
+/// Opens the bucket or directory at `url`. With `creates`, a missing local directory is created,
+/// readable only by its owner.
 pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<dyn Bucket>> {
-    // An error means that there already is a provider.
+    // This fails only if a crypto provider is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    // The archiver repeats requests by itself, and a person should see an error soon.
+    // Keep retries short: the archiver has its own, and an interactive user should see errors soon.
     let retry = RetryConfig {
         max_retries: 4,
         retry_timeout: Duration::from_secs(60),
@@ -46,7 +47,8 @@ pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<d
         ("gs", false) => below(gs.with_bucket_name(name).with_retry(retry).build(), prefix),
         ("az", false) => below(az.with_container_name(name).with_retry(retry).build(), prefix),
         ("file", true) if !prefix.is_empty() => {
-            // The library has no setting for the modes of its files and folders.
+            // `object_store` has no setting for file modes, so keep its files private with the
+            // umask.
             rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
             let found = match creates {
                 true => std::fs::DirBuilder::new().recursive(true).mode(0o700).create(rest),
@@ -81,6 +83,7 @@ fn builders() -> (AmazonS3Builder, GoogleCloudStorageBuilder, MicrosoftAzureBuil
     )
 }
 
+/// Restricts an object store to the objects under `prefix`.
 fn below(
     store: Result<impl ObjectStore, Error>,
     prefix: &str,
@@ -94,7 +97,8 @@ struct Store {
 }
 
 impl Store {
-    /// Waits for the next step of a request that uploads `bytes`.
+    /// Awaits one step of a request, and fails if it stalls. `bytes` is the size of the upload, if
+    /// any, and `name` is for the error message.
     async fn step<T>(
         &self,
         name: &str,
@@ -161,8 +165,8 @@ impl Bucket for Store {
     }
 }
 
-/// Adds the first cause to an error. Without it, a refused connection and a wrong certificate have
-/// the same message.
+/// Appends the root cause to an error's message. Without it, a refused connection and a wrong
+/// certificate look the same.
 fn explained(error: Error) -> io::Error {
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |it| it.source());
     let (text, cause) =

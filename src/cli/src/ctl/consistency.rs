@@ -1,9 +1,9 @@
 //! Compares the keys of the voters, for `top` and `doctor`. Each voter hashes its whole store for
 //! that.
 //!
-//! After a consistent read, a member has every revision that any member had before. If it lacks
-//! one, its data differs. The others are compared by their hashes at that revision, which are only
-//! comparable at the same compact revision.
+//! After a linearizable read, a member must have every revision that any member had before. If it
+//! lacks one, its data differs. The remaining members are compared by their hashes at the newest
+//! such revision. Hashes are comparable only at the same compact revision.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,25 +60,28 @@ pub(super) fn compare(
         };
         Voter { id: NodeId(seen.member.id), name: seen.name(), client }
     });
-    // Endpoints that stand for members may be only some of them.
+    // Without a member list, the probe has only the given endpoints. They may not cover all voters,
+    // so nothing is compared.
     let (voters, is_listed) = (voters.collect(), probe.is_listed);
     async move {
         if is_listed { rounds(voters, limit).await } else { undone("No member lists the members.") }
     }
 }
 
+/// Returns the result for a comparison that could not be made.
 fn undone(reason: &str) -> Comparison {
     Comparison { verdict: Verdict::Equal, left_out: vec![reason.to_owned()] }
 }
 
+/// Compares the voters' hashes. Makes up to three attempts, because compactions can interfere.
 async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
     if voters.len() == 1 {
         return Comparison { verdict: Verdict::Equal, left_out: Vec::new() };
     }
     let mut compactions_before = Vec::new();
-    // NB: At the compact revision itself, etcd rejects the request or responds from a memory that a
-    // restart erases. So the second round asks for the current revision, which is the same
-    // everywhere in an idle cluster.
+    // NB: If the requested revision is the compact revision, etcd rejects HashKV, or responds from
+    // a cache that a restart clears. So the second attempt asks for the current revision (0), which
+    // is the same on all members of an idle cluster.
     for asks_for_current in [false, true, false] {
         let first = join_all(voters.iter().map(|it| revision(it, limit))).await;
         let newest = first.iter().flatten().copied().max().unwrap_or(0);
@@ -101,8 +104,8 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
         let all = |of: fn(&Hash) -> i64| hashes.values().flatten().map(of).collect::<Vec<_>>();
         let (revisions, compactions) = (all(|it| it.revision), all(|it| it.compact_revision));
         let is_uniform = compactions.windows(2).all(|pair| pair[0] == pair[1]);
-        // A compaction is in the log. If the compact revisions stay different, no compaction has
-        // come in between.
+        // Different compact revisions may only mean that a compaction raced with the requests. But
+        // compactions are replicated, so if two attempts see the same difference, it is real.
         let is_comparable = revisions.iter().all(|it| *it == newest)
             && (is_uniform || compactions == compactions_before);
         if is_comparable && !was_compacted {
@@ -145,8 +148,9 @@ async fn hash(
         Some(Rejection::Compacted) => NoHash::Compacted,
         _ => NoHash::Failed(format!("gives no hash: {}", Silence::from(error).reason)),
     })?;
-    // The header has the hashed revision or a later one. So if all headers have `newest`, all have
-    // hashed that.
+    // For revision 0, use the header's revision, which is the hashed one or later. The voter had
+    // already reached `newest`, so a header with `newest` proves that exactly this revision was
+    // hashed.
     let revision = if asked == 0 { it.header.unwrap_or_default().revision } else { asked };
     Ok(Some(Hash { revision, compact_revision: it.compact_revision, hash: it.hash }))
 }

@@ -69,7 +69,7 @@ impl From<client::Error> for Failure {
             "msg": "retrying of unary invoker failed",
             "error": error.detail(),
         });
-        // etcdctl authenticates while it makes its client.
+        // etcdctl authenticates while connecting, so a failed login exits as a bad connection.
         let code = match &error {
             client::Error::Authenticate(_) => exit::BAD_CONNECTION,
             _ => exit::ERROR,
@@ -85,7 +85,8 @@ impl From<client::Error> for Failure {
     }
 }
 
-/// Says why a call found no connection. etcdctl's message, which scripts match, hides that.
+/// Explains why a call could not connect. This is printed separately, because the error message
+/// must remain etcdctl's, which scripts match and which omits the cause.
 pub(crate) fn connection_problem(error: &client::Error) -> Option<String> {
     let client::Error::Deadline(Some(reason)) = error else { return None };
     Some(format!(

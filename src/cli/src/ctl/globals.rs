@@ -148,6 +148,8 @@ impl<'a> Merged<'a> {
         matches.value_source(name) == Some(ValueSource::CommandLine)
     }
 
+    /// Returns the value of a flag's environment variable, unless it is empty. The flags in
+    /// `OWN_VARIABLES` override their variables, while `new` rejects such conflicts for the others.
     fn variable(&self, name: &str) -> Option<&str> {
         let variable = match OWN_VARIABLES.iter().find(|(flag, _)| *flag == name) {
             Some(_) if Self::is_given(self.matches, name) => return None,
@@ -166,7 +168,7 @@ impl<'a> Merged<'a> {
         from_environment.or_else(|| self.matches.get_one::<T>(name).cloned())
     }
 
-    /// Tells whether anybody asked for another value than the default.
+    /// Tells whether a flag was set explicitly, on the command line or in the environment.
     pub(crate) fn is_set(&self, name: &str) -> bool {
         Self::is_given(self.matches, name) || self.variable(name).is_some()
     }
@@ -241,8 +243,8 @@ impl Globals {
         })
     }
 
-    /// Replaces the endpoints by those in the SRV records of a DNS domain, if there is one. If it
-    /// lists none that may be used, the endpoints stay.
+    /// With `--discovery-srv`, replaces the endpoints with those in the domain's SRV records. If no
+    /// record is usable, the endpoints stay unchanged.
     pub(crate) async fn discover(&mut self, dns: &dyn Resolver) -> Outcome {
         if self.discovery_srv.is_empty() {
             return Ok(());

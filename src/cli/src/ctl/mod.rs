@@ -47,8 +47,8 @@ use self::printer::{Format, Printable, Style};
 /// The name of the program in its messages.
 pub const NAME: &str = "mainstayctl";
 
-/// Makes a future that waits for a signal to stop. From that moment on, such a signal does not end
-/// the process.
+/// Installs handlers for the stop signals, and returns a future that waits for one. After the call,
+/// these signals no longer end the process.
 pub type Signals = Box<dyn Fn() -> std::io::Result<BoxFuture<'static, &'static str>> + Send + Sync>;
 
 /// Runs a command line and returns the exit code. The first argument is the name of the program.
@@ -58,8 +58,8 @@ pub fn run(
     environment: BTreeMap<String, String>,
     signals: Signals,
 ) -> BoxFuture<'static, u8> {
-    // NB: Without the box, the compiler would translate all commands in the program instead of this
-    // library.
+    // NB: Boxing makes the compiler generate the code of all commands in this library. With an
+    // `async fn`, it would do so in the binary crate.
     Box::pin(execute(runtime, args, environment, signals))
 }
 
@@ -96,7 +96,7 @@ async fn execute(
     }
 }
 
-/// The data that commands with a connection to a server need.
+/// The context of every command that talks to a server: global flags, output style and credentials.
 pub(crate) struct Shell {
     runtime: Runtime,
     globals: Globals,
@@ -161,7 +161,8 @@ impl Shell {
             cacert: it.cacert.clone(),
             insecure_transport: it.insecure_transport,
             insecure_skip_tls_verify: it.insecure_skip_tls_verify,
-            // With safe discovery, the servers must prove that they belong to the domain.
+            // With `--insecure-discovery=false`, the servers' certificates must be valid for the
+            // discovery domain.
             domain: (!it.insecure_discovery && !it.discovery_srv.is_empty())
                 .then(|| it.discovery_srv.clone()),
         };
@@ -255,7 +256,8 @@ struct Security {
     domain: Option<String>,
 }
 
-/// Writes to stdout without a buffer, because the reader of a pipe may wait for it.
+/// Writes to stdout and flushes at once, because the reader of a pipe may be waiting for the
+/// output.
 fn print(bytes: &[u8]) -> Outcome {
     let mut stdout = std::io::stdout().lock();
     stdout

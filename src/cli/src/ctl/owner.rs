@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use mainstay_store::datadir::DataDirPaths;
 use rustix::fs::{CWD, Dir, FileType, Gid, Mode, OFlags, Uid, fchown, fstat, openat};
 
-/// When this is dropped, root's files in a data directory go to the directory's owner.
+/// A guard that, when dropped, chowns root's files in a data directory to the directory's owner.
 pub(crate) struct KeepOwner(Option<([PathBuf; 2], Uid, Gid)>);
 
 impl KeepOwner {
@@ -25,6 +25,8 @@ impl KeepOwner {
         )
     }
 
+    /// Records the owner of `top`, or of its parent if `top` does not exist. The guard does nothing
+    /// unless this process runs as root and that owner is another user.
     fn nearest(paths: &DataDirPaths, top: &Path) -> Self {
         let owner = top.ancestors().take(2).find_map(|dir| dir.metadata().ok());
         Self(owner.filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root()).map(|it| {
@@ -37,18 +39,18 @@ impl Drop for KeepOwner {
     fn drop(&mut self) {
         let Some((dirs, uid, gid)) = &self.0 else { return };
         for dir in dirs {
-            if let Err(error) = give(&CWD, dir, *uid, *gid) {
+            if let Err(error) = chown_tree(&CWD, dir, *uid, *gid) {
                 eprintln!("Warning: some files in {} belong to root: {error}", dir.display());
             }
         }
     }
 }
 
-/// Changes the owner of root's files in a tree. NB: The new owner controls that tree, so no link
-/// may lead out of it.
-fn give(parent: &dyn AsFd, name: &Path, uid: Uid, gid: Gid) -> rustix::io::Result<()> {
+/// Recursively chowns the files that root owns. NB: Symlinks and files with several hard links are
+/// skipped, because the new owner controls the tree and could link to files outside it.
+fn chown_tree(parent: &dyn AsFd, name: &Path, uid: Uid, gid: Gid) -> rustix::io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-    // A link cannot be opened, and a running server may have removed the file.
+    // Skip what cannot be opened, such as a symlink or a file that a running server has removed.
     let Ok(file) = openat(parent, name, flags, Mode::empty()) else { return Ok(()) };
     let stat = fstat(&file)?;
     let is_dir = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
@@ -59,7 +61,7 @@ fn give(parent: &dyn AsFd, name: &Path, uid: Uid, gid: Gid) -> rustix::io::Resul
         if let Ok(name) = entry?.file_name().to_str()
             && !matches!(name, "." | ".." | "lost+found")
         {
-            give(&file, Path::new(name), uid, gid)?;
+            chown_tree(&file, Path::new(name), uid, gid)?;
         }
     }
     Ok(())

@@ -28,16 +28,16 @@ pub(super) fn metrics_flag() -> Arg {
 /// The state of a cluster at one moment.
 #[derive(Clone, Default)]
 pub(super) struct Probe {
-    /// The members, ordered by name. If nobody has listed them, each given endpoint stands for one.
+    /// The members, ordered by name. Without a member list, each given endpoint counts as a member.
     pub members: Vec<Seen>,
-    /// Whether a member has listed the members.
+    /// Whether any member has returned the member list.
     pub is_listed: bool,
     /// The endpoints that belong to another cluster than the first one that responds. That cluster
     /// may have the same id.
     pub foreign_endpoints: Vec<String>,
 }
 
-/// The state of one member.
+/// What a probe has observed of one member.
 #[derive(Clone)]
 pub(super) struct Seen {
     pub member: Member,
@@ -48,11 +48,11 @@ pub(super) struct Seen {
     pub metrics: Option<Reading>,
 }
 
-/// The reason why a member has not reported its status.
+/// The reason why a request to a member failed.
 #[derive(Clone)]
 pub(super) struct Silence {
     pub reason: String,
-    /// The member runs, and does not accept the user.
+    /// Whether the member is running, but denied access to this user.
     pub is_denied: bool,
 }
 
@@ -63,7 +63,8 @@ pub(super) struct Reading {
     /// The wall time of this machine.
     pub time: Duration,
     pub scrape: Scrape,
-    /// The least and the most seconds by which the member's clock can be ahead of this machine's.
+    /// Lower and upper bounds, in seconds, on how far the member's clock is ahead of this
+    /// machine's.
     pub clock_ahead: Option<(f64, f64)>,
 }
 
@@ -120,8 +121,8 @@ impl Seen {
         self.status.is_err() && (self.repair().is_some() || self.import_stage().is_some())
     }
 
-    /// Returns the member's stats since the oldest of these probes that has reached the same
-    /// process.
+    /// Returns the member's stats since the oldest of the `earlier` probes. Probes from before the
+    /// member's last restart are ignored, because a restart resets the counters.
     pub(crate) fn stats<'s>(&self, earlier: impl IntoIterator<Item = &'s Probe>) -> Stats {
         let Some(now) = &self.metrics else { return Stats::default() };
         let started = |seen: &Seen| seen.metric("process_start_time_seconds");
@@ -161,7 +162,7 @@ impl Probe {
         self.members.iter().filter_map(|seen| Some((seen, seen.status.as_ref().ok()?)))
     }
 
-    /// Returns the member with the newest knowledge. One that has a leader comes first.
+    /// Returns the most up-to-date member that responds, preferring those that have a leader.
     pub(crate) fn newest(&self) -> Option<(&Seen, &StatusResponse)> {
         self.responding().max_by_key(|(seen, it)| {
             (
@@ -224,8 +225,8 @@ impl Responses {
         self.status.as_ref().ok()?.header.as_ref().map(|it| (it.cluster_id, it.member_id))
     }
 
-    /// Returns the start of the member's process. Behind a load balancer, the metrics may be those
-    /// of another member.
+    /// Returns the start time of the member's process. Returns `None` if the metrics came from
+    /// another member than the status, which can happen behind a load balancer.
     fn started(&self) -> Option<f64> {
         let (scrape, id) = (&self.metrics.as_ref()?.scrape, format!("{:x}", self.ids()?.1));
         scrape.sum("etcd_server_id", Some(("server_id", &[&id])))?;
@@ -236,7 +237,8 @@ impl Responses {
     /// with the same flags give such clusters, and so does `--force-new-cluster`.
     fn is_split_from(&self, other: &Self) -> bool {
         if self.ids() == other.ids() {
-            // One id stands for two processes, or for two members with their own URLs.
+            // Both responses claim to be the same member. They are not if the processes started at
+            // different times, or if they list single-member clusters with different client URLs.
             let urls = |it: &Self| {
                 Some(
                     it.members
@@ -251,7 +253,8 @@ impl Responses {
                     .zip(urls(other))
                     .is_some_and(|(a, b)| a.len() == 1 && b.len() == 1 && a != b);
         }
-        // A leader knows its members. One that was just removed soon exits.
+        // The clusters are separate if one member leads, and the other is neither in its member
+        // list nor follows it. A member that was just removed may look the same, but it soon exits.
         let disowns = |one: &Self, other: &Self| {
             let (status, members) = (one.status.as_ref().ok()?, one.members.as_ref()?);
             let (id, its_leader) = (other.ids()?.1, other.status.as_ref().ok()?.leader);
@@ -283,6 +286,8 @@ impl<'s> Prober<'s> {
         self.clients.iter().find(|(url, _)| url == endpoint).map(|(_, client)| client)
     }
 
+    /// Probes the cluster in two rounds: first the known URLs, and then any new ones from the
+    /// member list. Metrics are matched to members by `etcd_server_id`.
     pub(crate) async fn probe(&mut self) -> Probe {
         let for_metrics =
             join_all(self.metrics_clients.iter().map(|client| read(client, self.limit)));
@@ -325,7 +330,8 @@ impl<'s> Prober<'s> {
         Probe { members, is_listed: !self.members.is_empty(), foreign_endpoints }
     }
 
-    /// Asks the clients from this position on.
+    /// Fetches the status, the member list and the metrics from all of `clients[first..]`
+    /// concurrently.
     async fn ask(&self, first: usize) -> Vec<Responses> {
         let limit = self.limit;
         let each = self.clients[first..].iter().map(|(endpoint, client)| async move {
@@ -357,7 +363,7 @@ impl<'s> Prober<'s> {
         foreign
     }
 
-    /// Takes the list of the member that has applied the most.
+    /// Adopts the member list from the response with the highest applied index.
     fn learn_members(&mut self, all: &[Responses]) {
         let lists = all.iter().filter_map(|it| {
             Some((it.status.as_ref().ok()?.raft_applied_index, it.members.as_ref()?))
@@ -367,8 +373,8 @@ impl<'s> Prober<'s> {
         }
     }
 
-    /// Keeps the URL at which a member has responded, and all URLs of the other members. Returns
-    /// the position of the first new client.
+    /// Updates `clients` to the given endpoints plus, for each member, the URL at which it
+    /// responded, or all its URLs if it did not. Returns the index of the first new client.
     fn update_clients(&mut self, all: &[Responses]) -> usize {
         let urls = |member: &Member| match self.response_of(member, all) {
             Some(response) => vec![response.endpoint.clone()],
@@ -392,6 +398,7 @@ impl<'s> Prober<'s> {
         all.iter().find(|it| it.ids() == Some((self.cluster_id.unwrap_or(0), member.id)))
     }
 
+    /// Finds a listed member's status among the responses, or works out why there is none.
     fn find(&self, member: &Member, all: &[Responses], foreign: &[String]) -> Seen {
         let silence = |reason: &str| Err(Silence { reason: reason.to_owned(), is_denied: false });
         let tried = all.iter().find(|it| member.client_urls.contains(&it.endpoint));
@@ -410,6 +417,7 @@ impl<'s> Prober<'s> {
                 None => (String::new(), silence("it has never started")),
             },
         };
+        // A member under repair or import may report no id, so match its metrics by URL.
         let metrics =
             tried.filter(|_| status.is_err()).and_then(|it| it.metrics.clone()).filter(|it| {
                 it.scrape.value("etcd_server_id").is_none()
@@ -423,7 +431,7 @@ fn import_stage(metrics: &Scrape) -> Option<&str> {
     metrics.label("mainstay_import_info", None, "stage")
 }
 
-/// Lets an endpoint stand for a member.
+/// Makes up a member for an endpoint, for use when the member list is unknown.
 fn unlisted(it: &Responses) -> Seen {
     let member = Member {
         id: it.ids().map_or(0, |ids| ids.1),
@@ -439,6 +447,7 @@ fn unlisted(it: &Responses) -> Seen {
     }
 }
 
+/// Scrapes `/metrics`, and estimates the offset of the member's clock.
 async fn read(client: &Client, limit: Duration) -> Option<Reading> {
     let runtime = client.runtime();
     let asked = runtime.wall().as_secs_f64();
@@ -446,6 +455,7 @@ async fn read(client: &Client, limit: Duration) -> Option<Reading> {
     let (at, arrived) = (runtime.now(), runtime.wall().as_secs_f64());
     let scrape = Scrape::parse(&String::from_utf8_lossy(&page.body));
     let exact = scrape.value("mainstay_time_seconds").map(|time| (time, time));
+    // Fall back on the HTTP `Date` header, which is truncated to whole seconds.
     let clock = exact.or(page.date.map(|date| (date.as_secs_f64(), date.as_secs_f64() + 1.0)));
     let clock_ahead = clock.map(|(earliest, latest)| (earliest - arrived, latest - asked));
     Some(Reading { at, time: runtime.wall(), scrape, clock_ahead })
@@ -453,7 +463,7 @@ async fn read(client: &Client, limit: Duration) -> Option<Reading> {
 
 impl From<Error> for Silence {
     fn from(error: Error) -> Self {
-        // A request without a user, and a wrong password, count as invalid arguments.
+        // The server returns `InvalidArgument` for a missing user name or a wrong password.
         let is_denied = matches!(
             error.code(),
             Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument

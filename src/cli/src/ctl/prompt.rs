@@ -16,7 +16,7 @@ pub(super) fn password(question: &str) -> Outcome<String> {
         let _quiet = Quiet::new();
         std::io::stdin().lock().read_line(&mut line)
     };
-    // The end of the line was not echoed either.
+    // Print a newline, because the user's Enter was not echoed.
     stdout.write_all(b"\n").and_then(|()| stdout.flush()).map_err(failed)?;
     read.map_err(failed)?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
@@ -63,8 +63,8 @@ pub(super) fn word() -> Outcome<String> {
     Ok(line.split_whitespace().next().unwrap_or_default().to_owned())
 }
 
-/// A terminal without echo. Dropping this restores its settings. A shell does the
-/// same for a program that a signal has ended.
+/// A guard that turns off the terminal's echo until it is dropped. If a signal kills the program
+/// first, the shell restores the settings.
 struct Quiet(Option<Termios>);
 
 impl Quiet {

@@ -173,7 +173,8 @@ impl Restore {
         if replaces {
             move_aside(runtime, &paths, &mut unfinished.hold())?;
         }
-        // The folder of the log may have had the name of another format level.
+        // Resolve the paths again: the name of the WAL's folder depends on the format level, so it
+        // may have changed when the old data was moved aside.
         let paths = DataDirPaths::new(&*runtime.disk(), &data_dir, wal_dir.as_deref());
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
         let options = RestoreOptions { bump_revision, level: member.level };
@@ -250,8 +251,8 @@ fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config>
     }))?;
     config.format_level_max = file.map_or(0, |file| file.format_level_max);
     if config.initial_cluster_follows {
-        // The server replaces the default of this flag by its own name and URLs, and etcdutl does
-        // not.
+        // `--initial-cluster` has its default value, which the server's parser replaces with the
+        // member's own name and URLs. etcdutl does not, so undo that.
         let url = Url::parse("http://localhost:2380").expect("it is one");
         config.initial_cluster = vec![("default".to_owned(), vec![url])];
     }
@@ -293,7 +294,7 @@ fn check_room(
     if let Some(dir) = wal_dir.filter(|dir| !datadir::is_unused(disk, dir, is_without_data)) {
         return Err(failed(format!("wal-dir {} exists and is not empty", shown(dir))));
     }
-    // The volume of the log can be mounted in that of the data.
+    // Also allow the entry that leads to `wal_dir`, whose volume may be mounted inside `data_dir`.
     let expected = |name: &str| {
         name == "member"
             || name.starts_with(OLD_MEMBER)
@@ -308,13 +309,13 @@ fn check_room(
     Ok(())
 }
 
-/// Renames the folder of a stopped member. If the restore does not finish, it gets its name back.
+/// Renames `member` to `member.old.TIME`. The rename is undone if the restore does not finish.
 fn move_aside(runtime: &Runtime, paths: &DataDirPaths, removals: &mut Removals) -> Outcome {
     let (disk, member) = (runtime.disk(), paths.member.clone());
     if !disk.exists(&member) {
         return Ok(());
     } else if takeover::progress(&*disk, paths).is_ok_and(|it| it == takeover::Progress::Pending) {
-        // etcd does not hold the lock below.
+        // etcd does not take the lock used below, so that lock cannot prove that etcd has stopped.
         return Err(failed("the data directory is one of etcd: stop etcd, and move it away"));
     }
     let _lock = datadir::take(&*disk, paths).map_err(failed)?;
@@ -326,8 +327,8 @@ fn move_aside(runtime: &Runtime, paths: &DataDirPaths, removals: &mut Removals) 
     Ok(())
 }
 
-/// Creates and locks the directories. If the restore does not finish, only those stay that existed
-/// before, and they are empty.
+/// Creates and locks the directories. If the restore does not finish, the new directories are
+/// removed, and those that already existed are emptied.
 fn occupy(
     runtime: &Runtime,
     paths: &DataDirPaths,
@@ -342,7 +343,7 @@ fn occupy(
         removals.add(move || std::fs::remove_dir(&dir));
     }
     let lock = datadir::take(&*disk, paths).map_err(failed)?;
-    // Another restore may have ended a moment ago.
+    // Check again under the lock, because another restore may have just finished.
     check_room(&*disk, paths, data_dir, wal_dir, false)?;
     let paths = paths.clone();
     removals.add(move || {
@@ -361,23 +362,23 @@ fn make(
     options: RestoreOptions,
     unfinished: &Unfinished,
 ) -> Result<(i64, usize), MakeError> {
-    let mut told = (0, 0);
-    // Only the long step, which stays within the store's directory, may run while a signal removes
-    // the files.
+    let mut summary = (0, 0);
+    // Block the signal handler's cleanup, except during the long call of `restore`. That call
+    // writes only inside the store's directory, so the files can safely be removed while it runs.
     let mut held = Some(unfinished.hold());
     let fill = |dir: &Path| -> Result<_, MakeError> {
         held = None;
         let restored = restore(image, dir, options);
         held = Some(unfinished.hold());
         let Restored { storage, revision, alarms } = restored?;
-        told = (revision.0, alarms);
+        summary = (revision.0, alarms);
         Ok(storage)
     };
     let random = || runtime.random_u64();
     let crash_point = |name| runtime.crash_point(name);
     let log = WalOptions::default();
     datadir::restore(&*runtime.disk(), paths, member, log, random, crash_point, fill)?;
-    Ok(told)
+    Ok(summary)
 }
 
 /// Runs all steps of an import, and reports the progress every second.

@@ -3,7 +3,7 @@
 //!
 //! kubeadm names each member after its node, and the store itself holds those nodes and their pods.
 //! So the keys tell which supervisor a cluster has. If no member can be read, the advice has the
-//! commands for both.
+//! commands for both systemd and a static pod.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::cli::text;
 /// The manifest of kubeadm's static pod.
 const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
 
-/// The place of the manifest while the pod must not run.
+/// Where the manifest is moved ("parked") to stop the pod.
 const PARKED: &str = "/etc/kubernetes/etcd.yaml";
 
 /// How long a member may take to say whether it has a key.
@@ -44,8 +44,8 @@ pub(super) enum Action<'a> {
     Restart,
     /// Find out why it is down, and start it.
     Revive,
-    /// Keep a copy of this data directory, which is a word for a shell, and let the member copy the
-    /// store of another one.
+    /// Keep a copy of this data directory, whose path is already quoted for a shell, and let the
+    /// member fetch the store of a peer.
     Rebuild(&'a str),
     /// Give these flags these values, and restart.
     Set(&'a [(&'a str, f64)]),
@@ -82,8 +82,8 @@ impl Supervisor {
             .value_parser(["systemd", "static-pod", "helm"])
     }
 
-    /// Returns the supervisor that the flag or the variable names, or else the one that the keys of
-    /// a member show.
+    /// Returns the supervisor from `--supervisor` or the environment, or else detects it from the
+    /// Kubernetes keys in the store. Returns `None` if they cannot be read.
     pub(crate) async fn find(
         matches: &ArgMatches,
         variable: Option<&String>,
@@ -107,7 +107,8 @@ impl Supervisor {
         };
         let is_kubeadm = has("/registry/configmaps/kube-system/kubeadm-config".to_owned()).await?;
         for name in members {
-            // A pod is missing while its manifest is parked, but the node stays.
+            // Also look for a node with this name, because the pod is missing while its manifest is
+            // moved away.
             if has(format!("/registry/pods/kube-system/etcd-{name}")).await?
                 || is_kubeadm && has(format!("/registry/minions/{name}")).await?
             {
@@ -117,8 +118,8 @@ impl Supervisor {
         Some(Self::Systemd)
     }
 
-    /// Returns the supervisors that need advice. Each comes with the words that tell it from the
-    /// other one, if there are two.
+    /// Returns the supervisors to print commands for, each with a suffix for the instruction. If
+    /// none was `found`, these are systemd and a static pod. Otherwise, the suffix is empty.
     pub(crate) fn candidates(found: Option<Self>) -> Vec<(Self, &'static str)> {
         let label = |it| match it {
             Self::Systemd => (it, " (with systemd)"),
@@ -143,7 +144,8 @@ impl Supervisor {
         match (self, action) {
             (Self::Helm, Action::ReadLog) => format!("kubectl logs --tail 50 {pod}"),
             (Self::Helm, Action::SearchLog(word)) => format!("kubectl logs {pod} | grep {word}"),
-            // Kubernetes starts a pod by itself, and its limits are those of its node.
+            // Only describe the pod: Kubernetes starts it automatically, and its file limit comes
+            // from its node.
             (Self::Helm, Action::ShowStatus | Action::Start | Action::AllowFiles(_)) => {
                 format!("kubectl describe {pod}")
             }
@@ -165,7 +167,7 @@ impl Supervisor {
                     + &String::from_iter(sets)
             }
             (_, Action::Revive) => format!("{}; {}", also(Action::ReadLog), also(Action::Restart)),
-            // With a wrong directory, the member must not be left stopped.
+            // Test the directory first, so that a wrong path does not leave the member stopped.
             (_, Action::Rebuild(dir)) => {
                 let copy = format!("cp -a {dir} {dir}.$(date +%s)");
                 let (stop, start) = (also(Action::Stop), also(Action::Start));
@@ -182,8 +184,9 @@ impl Supervisor {
             (Self::Systemd, Action::Start) => format!("systemctl start {service}"),
             (Self::Systemd, Action::Stop) => format!("systemctl stop {service}"),
             (Self::Systemd, Action::Restart) => format!("systemctl restart {service}"),
-            // A member does not start with both a flag and its variable, and it ignores the
-            // variables if it has a configuration file.
+            // Set the variables only if the member's command line has neither these flags nor
+            // `--config-file`. A flag together with its variable prevents the start, and a
+            // configuration file makes the member ignore variables.
             (Self::Systemd, Action::Set(flags)) => {
                 let names: Vec<_> =
                     flags.iter().map(|(flag, _)| *flag).chain(["config-file"]).collect();
@@ -208,7 +211,8 @@ impl Supervisor {
             // The kubelet restarts a pod by itself, unless its manifest is parked.
             (Self::StaticPod, Action::Start) => format!("(test -e {MANIFEST} || {})", start_pod()),
             (Self::StaticPod, Action::Stop) => stop_pod().join(" && "),
-            // The kubelet may look at its manifests only every 20 seconds.
+            // Sleep so that the kubelet notices the stop. It may scan its manifests only every 20
+            // s.
             (Self::StaticPod, Action::Restart) => {
                 format!("{} && sleep 20 && {}", also(Action::Stop), start_pod())
             }
@@ -217,7 +221,7 @@ impl Supervisor {
                     flags.iter().map(|(flag, value)| format!("--{flag}={value}")).collect();
                 format!("vi {MANIFEST}   # set {} in the command", flags.join(" "))
             }
-            // A container inherits the limits of its runtime.
+            // Raise containerd's limit, because containers inherit it.
             (Self::StaticPod, Action::AllowFiles(files)) => format!(
                 "{} && systemctl restart containerd && {}",
                 file_limit("containerd", files),
@@ -231,8 +235,8 @@ impl Supervisor {
     }
 }
 
-/// Returns the commands that stop the static pod and wait for that. A member closes its peer port
-/// last.
+/// Returns the commands that stop the static pod and wait until its peer port is closed, which is
+/// the last port that a member closes.
 fn stop_pod() -> [String; 2] {
     [
         format!("mv {MANIFEST} {PARKED}"),

@@ -48,7 +48,7 @@ pub(crate) fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
     let heads = heads.iter().enumerate().map(|(column, text)| {
         let text = text.replace('_', " ").to_uppercase();
         let width = rows.iter().map(|row| wide(&row[column])).max().unwrap_or(0).max(wide(&text));
-        // The text is centred here, because an odd space must be on the right.
+        // Centre the heading by hand, so that the extra space of uneven padding goes on the right.
         let left = (width - wide(&text)) / 2;
         Cell::new(format!("{:left$}{text}", "")).set_alignment(CellAlignment::Left)
     });
@@ -82,8 +82,8 @@ pub(crate) fn columns<const N: usize>(
     table.trim_fmt() + "\n"
 }
 
-/// Returns the output of `version` for the tool of etcd that this program replaces. Scripts parse
-/// it, so Mainstay's release is added only if the command line has Mainstay's name for the program.
+/// Returns the output of `version` in the format of `tool`, which is etcdctl or etcdutl. Scripts
+/// parse it, so Mainstay's own version is omitted if the program was invoked under that name.
 pub(crate) fn version(tool: &str, args: &[std::ffi::OsString]) -> String {
     let etcd = mainstay_config::ETCD_VERSION;
     let api = etcd.rsplit_once('.').map_or(etcd, |(api, _)| api);

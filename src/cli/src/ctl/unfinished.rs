@@ -13,7 +13,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::failure::{Outcome, failed};
 
-/// A removal can fail because the command has just added a file to the directory.
+/// How often a removal is tried. It can fail if the command has just added a file to the directory.
 const ATTEMPTS: usize = 3;
 
 /// The files of a running command. Dropping this removes them, unless [`Unfinished::keep`] was
@@ -24,13 +24,13 @@ pub(crate) struct Unfinished(Arc<Mutex<Removals>>);
 #[derive(Default)]
 pub(crate) struct Removals {
     steps: Vec<Box<dyn Fn() -> bool + Send>>,
-    /// Whether the command has its result. A signal does not change that any more.
+    /// Whether the files were already kept or removed. Later signals are ignored.
     is_over: bool,
 }
 
 impl Unfinished {
-    /// Begins to wait for a signal. Call it early, because the first process of a container ignores
-    /// signals until then.
+    /// Installs the signal handlers. Call it early, because PID 1 of a container ignores signals
+    /// for which it has no handler.
     pub(crate) fn new(runtime: &Runtime) -> Outcome<Self> {
         let (signal, hangup) = stop_signal()
             .and_then(|stop| Ok((stop, hangup_signal()?)))
@@ -46,8 +46,8 @@ impl Unfinished {
             let mut removals = shared.lock().unwrap_or_else(PoisonError::into_inner);
             if !removals.is_over {
                 removals.run();
-                // A shell leaves its loop only if the signal ends the process. The first process
-                // cannot end like that.
+                // Re-raise the signal, because a shell aborts a loop only if its child was killed
+                // by the signal. PID 1 cannot be killed that way, so it exits with the usual code.
                 if std::process::id() != 1 {
                     let _ = signal_hook::low_level::emulate_default_handler(number);
                 }
@@ -57,8 +57,8 @@ impl Unfinished {
         Ok(Self(removals))
     }
 
-    /// Makes a signal wait until the result is dropped. Create a file and add its removal in that
-    /// time.
+    /// Blocks the signal handler's cleanup until the guard is dropped. Hold the guard while
+    /// creating a file and registering its removal.
     pub(crate) fn hold(&self) -> MutexGuard<'_, Removals> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -71,7 +71,8 @@ fn defragment(runtime: &Runtime, dir: &Path) -> Outcome {
     Ok(())
 }
 
-/// Removes the compacted rows that the member has left, so that the copy does not have them.
+/// Completes any physical compaction that the member left unfinished, so that defragmentation does
+/// not copy compacted rows.
 fn finish_compaction(storage: &Storage) -> Outcome {
     let store = Store::open(storage.clone()).map_err(failed)?;
     while store.compaction_pending() {
@@ -135,6 +136,7 @@ fn minor_of(target: &str) -> Outcome<u32> {
     })
 }
 
+/// Tells whether `dir` holds etcd's database and no Mainstay store.
 fn is_etcds(disk: &dyn Disk, dir: &Path) -> bool {
     disk.exists(&dir.join("member/snap/db")) && !disk.exists(&dir.join("member/store"))
 }

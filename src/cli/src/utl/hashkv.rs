@@ -58,7 +58,6 @@ fn hash_of_directory(disk: &dyn Disk, dir: &Path, revision: i64) -> Outcome<Hash
     })
 }
 
-/// The response.
 struct Hash(HashKv);
 
 impl Hash {

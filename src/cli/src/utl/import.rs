@@ -1,5 +1,6 @@
 //! `import` converts the data of a stopped etcd member ahead of time ([`datadir::import`]). The
-//! server would do the same at its start, and only the server locks etcd out.
+//! server would do the same at its start. Unlike the server, this command leaves the directory
+//! usable by etcd.
 
 use std::path::{Path, PathBuf};
 

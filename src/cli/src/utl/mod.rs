@@ -127,7 +127,7 @@ fn help_of(definition: &mut Command, group: &str) -> Vec<u8> {
     group.render_help().to_string().into_bytes()
 }
 
-/// Prints a response in the format that was asked for.
+/// Renders a response in the format of `--write-out`.
 fn shown(response: &impl Printable, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     render(response, &Style { format: format(matches)?, hex: false })
 }

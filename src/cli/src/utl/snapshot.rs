@@ -60,7 +60,8 @@ pub(super) fn run_status(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u
     let path = path(matches, "status")?;
     super::format(matches)?;
     let image = open(disk, path)?;
-    // etcd's tool does not compare it. A backup that cannot be restored should not look sound here.
+    // Unlike etcdutl, verify the checksum, so that a backup that cannot be restored does not look
+    // healthy.
     image.check_hash().map_err(failed)?;
     shown(&Status(status(&image).map_err(failed)?), matches)
 }
@@ -107,6 +108,8 @@ impl Printable for Status {
     }
 }
 
+/// Restores a backup file, or salvages a data directory. With `--config-file`, the cluster's token
+/// gets a suffix, so that members of the old cluster cannot join.
 pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let path = path(matches, "restore")?;
     let needs_token = matches.contains_id("config-file");
@@ -142,8 +145,8 @@ fn salvage(
     path: &Path,
     unfinished: &Unfinished,
 ) -> Outcome {
-    // Initial members that are salvaged from different directories would form one cluster with
-    // different data.
+    // Allow only one initial member. Several could be salvaged from different directories, and
+    // would then form one cluster with different data.
     if !restore.is_alone() {
         return Err(Failure::bad_args(
             "a salvaged cluster starts with one member: name only this one in --initial-cluster, \

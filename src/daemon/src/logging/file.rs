@@ -32,8 +32,8 @@ impl LogFile {
         Ok(Self { path, file, bytes, rotation })
     }
 
-    /// Writes a line. If the file would become too large, the line begins a new file. If that is
-    /// not possible, the line stands in the old one.
+    /// Writes a line, and first rotates the file if it would become too large. If the rotation
+    /// fails, the line goes to the old file.
     pub(super) fn write(&mut self, line: &[u8], now: SystemTime) -> io::Result<()> {
         let len = line.len() as u64;
         if let Some(rotation) = &self.rotation
@@ -65,7 +65,7 @@ fn append_to(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// Divides the name of a file into the parts before and after the time.
+/// Returns the prefix and suffix that surround the timestamp in the name of a rotated file.
 fn parts(path: &Path) -> (String, String) {
     let text =
         |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
@@ -80,7 +80,7 @@ fn old_name(path: &Path, now: SystemTime) -> PathBuf {
     path.with_file_name(format!("{head}{}{tail}", time_text(now)))
 }
 
-/// Formats a time for a name. Names in this form have the order of their times.
+/// Formats a timestamp for a file name, so that the names sort chronologically.
 fn time_text(time: SystemTime) -> String {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     timestamp(since)[..23].replace(':', "-")

@@ -7,9 +7,9 @@
 //! Invariants:
 //! - An output writes its lines in the order of the calls to [`Output::push`].
 //! - The queue has a limit. If it is full, further lines are lost until half of it is free. A line
-//!   with their number takes their place.
+//!   with their count takes their place.
 //! - If the output rejects a line, for example because the disk is full, this line is lost too. The
-//!   number comes before the next line that the output accepts.
+//!   count of lost lines is written before the next line that the output accepts.
 //!
 //! NB: These threads do not belong to the runtime, because the log begins before the runtime and
 //! ends after it.
@@ -94,7 +94,8 @@ impl Output {
     pub(super) fn push(&self, line: Arc<Line>) {
         let mut queue = self.shared.queue();
         let bytes = line.text.len() + LINE_BYTES;
-        // The last lines before an end must not be lost because of many others.
+        // Panic and fatal lines explain why the process ends, so they get extra room in a full
+        // queue.
         let is_last = line.level >= LogLevel::Panic;
         let most = match queue.is_full {
             _ if is_last => 2 * BYTES_MAX,
@@ -115,7 +116,8 @@ impl Output {
                 _ => queue.items.push_back(Item::Lost(1)),
             }
         }
-        // While the thread writes, it needs no notice, because it looks into the queue afterwards.
+        // Wake the writer thread only if it is idle. Otherwise, it checks the queue after its
+        // current write.
         if !queue.is_writing {
             self.shared.filled.notify_one();
         }
@@ -161,7 +163,7 @@ impl LineQueue {
         mut write: impl FnMut(&Line) -> io::Result<()>,
         report: impl Fn(u64) -> Line,
     ) {
-        // The number of lost lines that the output does not show yet.
+        // The number of lost lines that have not been reported to the output yet.
         let mut lost = 0;
         loop {
             let item = self.next();

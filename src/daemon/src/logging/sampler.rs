@@ -11,7 +11,7 @@ use std::time::Duration;
 /// The length of a period.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The number of lines that are printed in a period, and the distance between the further ones.
+/// In each period, the first `LINES` lines of a message are printed, and then one in every `LINES`.
 const LINES: u64 = 100;
 
 /// The maximum number of messages that are counted. Messages are constant strings, so there are far

@@ -4,11 +4,11 @@
 //! Controllers see each write at once, so the order has these rules:
 //! - The garbage collector deletes a dependent whose owner is missing. So an owner comes first.
 //! - A controller creates the dependents that its object lacks, with new UIDs. So an object and its
-//!   direct dependents share a transaction. Objects without relatives come even earlier, because a
-//!   StatefulSet does not always own its volume claims.
+//!   direct dependents share a transaction. Objects with neither owners nor dependents come even
+//!   earlier, because a StatefulSet does not always own its volume claims.
 //! - The garbage collector remembers deleted owners. If it learns of a pod before its ReplicaSet,
-//!   it examines the ReplicaSet, takes the Deployment for deleted, and deletes both. So each
-//!   further generation is a *wave* of its own, which follows after a pause.
+//!   it examines the ReplicaSet, assumes that the Deployment is still deleted, and deletes both. So
+//!   each further generation is a *wave* of its own, which follows after a pause.
 //! - Nothing can be created in a missing namespace. So the Namespace object comes last, and keeps
 //!   controllers out until then.
 
@@ -26,7 +26,8 @@ pub struct Entry {
     pub kv: KeyValue,
     /// The decoded value.
     pub content: Content,
-    /// The UID. That of an encrypted object is known only from its dependents.
+    /// The object's UID. For an encrypted object, it is inferred from its dependents' owner
+    /// references.
     pub uid: Option<String>,
     /// What happens to the key.
     pub action: Action,
@@ -35,11 +36,12 @@ pub struct Entry {
 /// What the plan does with an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Write it if the key still has this revision, or is still missing if that is 0.
+    /// Write the key if it still has this `mod_revision`. With 0, it must still be missing.
     Put(i64),
-    /// It exists, or nobody wants it back. The text is for the plan, unless it is empty.
+    /// The key exists, or need not be restored. The printed plan shows the reason, if it is not
+    /// empty.
     Skip(String),
-    /// It cannot come back, for this reason. That makes the command fail.
+    /// The key cannot be restored, for this reason. That makes the command fail.
     LeaveOut(String),
 }
 
@@ -105,14 +107,15 @@ impl Entry {
     }
 }
 
-/// Gives an encrypted object the UID of an owner reference with its name, its namespace and its
-/// kind.
+/// Infers the UIDs of encrypted objects from the owner references of other objects, matching by
+/// name, namespace and kind.
 pub(super) fn infer_uids(entries: &mut [Entry]) {
     let mut references = BTreeMap::<String, Vec<_>>::new();
     for entry in entries.iter() {
         for owner in entry.owners() {
             let namespace = entry.key().and_then(|it| it.namespace).map(str::to_owned);
-            // The name of a resource is usually the plural of the kind.
+            // A resource's name is usually the plural of the kind, so match by prefix. Drop a final
+            // "y", so that "policy" matches "policies".
             let stem = string(&owner["kind"]).to_lowercase().trim_end_matches('y').to_owned();
             references.entry(string(&owner["name"]).to_owned()).or_default().push((
                 namespace,
@@ -132,7 +135,7 @@ pub(super) fn infer_uids(entries: &mut [Entry]) {
     }
 }
 
-/// Guesses the generation of an object whose owners cannot be read, from 0 to 2.
+/// Guesses how many levels of owners (0 to 2) are above an object whose owners cannot be read.
 fn usual_generation(resource: &str) -> usize {
     match resource {
         "deployments" | "cronjobs" => 0,
@@ -173,16 +176,19 @@ pub(super) fn leave_out_orphans(entries: &mut [Entry], existing: &BTreeSet<Strin
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     wave: usize,
-    /// The number of the topmost owner, from 1 on. It is 0 for an object without relatives.
+    /// Groups the objects with the same topmost owner: that owner's index plus 1. It is 0 for an
+    /// object with neither owners nor dependents.
     family: usize,
     /// The number of owners above the object.
     depth: usize,
 }
 
-/// Returns the waves, each with the groups that should share a transaction.
+/// Orders the writes into waves, between which the caller pauses. Each wave is a list of groups,
+/// and the entries of a group should share a transaction. The module docs explain the order.
 pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     let mut puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
-    // An owner is usually older than its dependents, which helps with encrypted objects.
+    // Sort by age, because an owner is usually older than its dependents. This also orders
+    // encrypted objects, whose owner references cannot be read.
     puts.sort_by_key(|it| it.kv.create_revision);
     let by_uid: BTreeMap<&str, usize> =
         puts.iter().enumerate().filter_map(|(at, it)| Some((it.uid.as_deref()?, at))).collect();
@@ -198,6 +204,7 @@ pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     let heads: BTreeSet<usize> = owners.iter().flatten().copied().collect();
     let mut ranks: Vec<Option<Rank>> = vec![None; puts.len()];
     let mut has_changed = true;
+    // Rank each object once all its owners have a rank. Objects in a cycle never get one.
     while std::mem::take(&mut has_changed) {
         for (at, owners) in owners.iter().enumerate() {
             let above: Option<Vec<Rank>> = owners.iter().map(|owner| ranks[*owner]).collect();
@@ -215,12 +222,13 @@ pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     let place = |at: usize| {
         let last = |wave| Rank { wave, ..Rank::default() };
         match ranks[at] {
-            // A namespace that owns something must come before that.
+            // A Namespace goes last, unless it owns other objects and so must precede them.
             _ if puts[at].key().is_some_and(|it| it.is_namespace()) && !heads.contains(&at) => {
                 last(usize::MAX)
             }
             Some(rank) if !puts[at].is_encrypted() || heads.contains(&at) => rank,
-            // The owners are unknown, or they form a cycle.
+            // The owners are unknown or form a cycle. Use one of the three waves just before the
+            // namespaces, guessed from the resource type.
             _ => {
                 last(usize::MAX - 3 + puts[at].key().map_or(2, |it| usual_generation(&it.resource)))
             }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Action, Entry, find, namespace_key, plan};
 use crate::{Content, DEFINITIONS, ObjectKey, decode, items, root_of, string};
 
-/// The remedy for a key that had a lease.
+/// The hint that is shown when a key is skipped because of a lease.
 pub const LEASE_FLAGS: &str = "add --with-lease or --without-lease";
 
 /// Reads the present keys of the cluster that gets the objects back.
@@ -61,8 +61,8 @@ pub struct Surroundings {
     pub warnings: Vec<String>,
 }
 
-/// Chooses the action for each key, whatever its value means. `present` has the present versions
-/// of the keys, in order.
+/// Chooses the action for each key, treating values as opaque bytes. `present` has the current
+/// versions of the keys, sorted by key.
 pub fn decide_keys(entries: &mut [Entry], present: &[KeyValue], options: Options) {
     for entry in entries.iter_mut() {
         entry.action = match find(present, &entry.kv.key) {
@@ -79,6 +79,7 @@ pub fn decide_keys(entries: &mut [Entry], present: &[KeyValue], options: Options
     decide_leases(entries, options.leases);
 }
 
+/// Applies the user's choice for keys that had a lease: skip them, keep the lease, or detach it.
 fn decide_leases(entries: &mut [Entry], leases: Leases) {
     for entry in entries.iter_mut().filter(|it| it.is_put() && it.kv.lease != 0) {
         match leases {
@@ -116,7 +117,8 @@ pub async fn decide_objects<C: Cluster>(
     for entry in entries.iter_mut().filter(|it| it.is_put()) {
         let (mut now, mut is_live) = (find(present, &entry.kv.key), true);
         if entry.content.is_terminating() {
-            // Some pods are ending at any time, and nobody misses them.
+            // Fail only if the user chose the restore point, and never for a pod: some pods are
+            // terminating at any point in time.
             let is_missed =
                 options.has_chosen_point && entry.key().is_some_and(|key| key.resource != "pods");
             entry.action = match is_missed {
@@ -136,14 +138,15 @@ pub async fn decide_objects<C: Cluster>(
                     Action::LeaveOut(format!("its namespace is deleted; use --namespace {name}"));
                 continue;
             } else if namespaces[&key].is_some() {
-                // The object may be gone too when the user has answered.
+                // The namespace is still being deleted. Plan as if the object were missing, because
+                // it may be gone by the time the user confirms.
                 surroundings.terminating.insert(key);
                 now = None;
             }
         }
         entry.action = now.map_or(Action::Put(0), |now| {
-            // In a namespace that was being deleted, an encrypted object has probably changed
-            // because of that.
+            // If its namespace was deleted, a changed encrypted object has probably been marked as
+            // terminating. We cannot read that mark, so overwrite the object.
             let is_suspect = !is_live && entry.is_encrypted();
             action_for_existing(entry, now, is_suspect || options.overwrites)
         });
@@ -159,7 +162,8 @@ pub async fn decide_objects<C: Cluster>(
     leave_out_clashing_services(cluster, entries).await?;
     let existing = existing_owners(cluster, entries).await?;
     for entry in entries.iter_mut().filter(|it| it.is_put_of("pods")) {
-        // The controller would see too many pods, and might delete those that run.
+        // Skip a pod whose controller still exists and replaces it. Otherwise, the controller would
+        // see too many pods, and might delete running ones.
         let is_live = home(entry)
             .is_some_and(|key| namespaces[&key].as_ref().is_some_and(|it| !it.is_terminating()));
         if is_live
@@ -185,8 +189,8 @@ pub async fn decide_objects<C: Cluster>(
     Ok(surroundings)
 }
 
-/// Returns the UIDs of the owners that exist and stay. An encrypted object counts if it has the
-/// name of an owner.
+/// Returns the UIDs of the entries' owners that exist and are not terminating. An encrypted object
+/// has no readable UID, so it counts if its name matches.
 async fn existing_owners<C: Cluster>(
     cluster: &C,
     entries: &[Entry],
@@ -206,8 +210,8 @@ async fn existing_owners<C: Cluster>(
     }
     let mut candidates = Vec::new();
     for root in roots {
-        // A reference has the kind of the owner, and not the resource that is in its key. So
-        // only the name can be searched.
+        // An owner reference gives the kind, but keys contain the resource name, so the owner's key
+        // cannot be derived. List all keys, and match by object name.
         let note = |kv: KeyValue| {
             let uids = ObjectKey::parse(&kv.key).and_then(|it| wanted.get(it.name));
             candidates.extend(uids.map(|uids| (Bytes::copy_from_slice(&kv.key), uids)));
@@ -227,8 +231,8 @@ async fn existing_owners<C: Cluster>(
     Ok(existing)
 }
 
-/// Leaves out the Services whose address or node port another Service has got meanwhile. The
-/// API server would not notice that.
+/// Leaves out the Services whose cluster IP or node port now belongs to another Service. The API
+/// server would not notice the conflict.
 async fn leave_out_clashing_services<C: Cluster>(
     cluster: &C,
     entries: &mut [Entry],
@@ -281,6 +285,7 @@ fn caveats(entries: &[Entry]) -> impl Iterator<Item = String> {
     caveats.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned())
 }
 
+/// Chooses the action for an object whose key exists in the cluster, with the value in `now`.
 fn action_for_existing(entry: &Entry, now: &KeyValue, overwrites: bool) -> Action {
     let content = decode(&now.value);
     let is_another = content
@@ -288,14 +293,14 @@ fn action_for_existing(entry: &Entry, now: &KeyValue, overwrites: bool) -> Actio
         .zip(entry.content.object())
         .is_some_and(|(now, old)| now.uid() != old.uid());
     let (kind, name) = entry.key().map(|it| (it.resource, it.name)).unwrap_or_default();
-    // Kubernetes makes these by itself, and any one is as good as the old one.
+    // Kubernetes recreates these objects itself, and the new one is as good as the old one.
     let is_replaceable = matches!(
         (&*kind, name),
         ("namespaces", _) | ("serviceaccounts", "default") | ("configmaps", "kube-root-ca.crt")
     );
     let is_controlled_pod = kind == "pods" && !entry.owners().is_empty();
     if content.is_terminating() && (kind == "pods" || is_another) {
-        // A kubelet does not resume a pod that it has begun to stop.
+        // Do not overwrite it: a kubelet does not resume a pod that it has begun to stop.
         Action::LeaveOut(
             "Kubernetes is still deleting it; repeat the command when it is gone".to_owned(),
         )
@@ -333,6 +338,7 @@ impl fmt::Display for Allocation {
     }
 }
 
+/// Returns the cluster IPs and node ports of a Service.
 fn allocations(service: &Entry) -> Vec<Allocation> {
     let spec = service.content.object().map_or(&Value::Null, |it| &it.tree["spec"]);
     let addresses = items(&spec["clusterIPs"])
@@ -348,8 +354,8 @@ fn allocations(service: &Entry) -> Vec<Allocation> {
     addresses.chain(ports.map(Allocation::NodePort)).collect()
 }
 
-/// Returns the key of another object without which this one is of no use, and the warning for its
-/// absence.
+/// Returns the key of the object that `entry` is useless without (a claim's PersistentVolume, or a
+/// custom resource's definition), and the warning to show if that object is missing.
 fn needed_beside(entry: &Entry) -> Option<(Bytes, String)> {
     let (ObjectKey { root, resource, .. }, (_, name)) = (entry.key()?, entry.title());
     if resource == "persistentvolumeclaims" {

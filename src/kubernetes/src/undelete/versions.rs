@@ -24,7 +24,7 @@ pub struct LastDeletion {
 }
 
 impl LastDeletion {
-    /// Takes the next change of the object.
+    /// Processes the next change of the object, in revision order.
     pub fn note(&mut self, revision: i64, kv: &KeyValue) {
         let content = decode(&kv.value);
         if !self.is_terminating && (kv.version == 0 || content.is_terminating()) {
@@ -57,7 +57,7 @@ impl<'a> IntactVersions<'a> {
         self.wanted.values().map(|(it, _)| it.kv.mod_revision).min()
     }
 
-    /// Takes a change of any key. The changes of one key must come oldest first.
+    /// Processes a change of any key. The changes of one key must come oldest first.
     pub fn note(&mut self, revision: i64, kv: &KeyValue) {
         let Some((entry, intact)) = self.wanted.get_mut(&kv.key) else { return };
         if !(entry.kv.create_revision..=entry.kv.mod_revision).contains(&revision) {
@@ -66,15 +66,15 @@ impl<'a> IntactVersions<'a> {
         if !decode(&kv.value).is_terminating() {
             let value = Bytes::copy_from_slice(&kv.value);
             *intact = Some(KeyValue { value, mod_revision: revision, ..entry.kv.clone() });
-            // An earlier deletion of this object was stopped.
+            // This version is not terminating, so any earlier deletion was cancelled.
             self.began = None;
         } else if intact.is_some() {
             self.began.get_or_insert(revision);
         }
     }
 
-    /// Gives each entry its intact version, or else leaves it out. Returns the revision at which
-    /// the last of the deletions began.
+    /// Replaces each entry with its last non-terminating version, or leaves it out if there is
+    /// none. Returns the revision at which the last of the deletions began.
     pub fn finish(self) -> Option<i64> {
         let reason =
             "the history has no version from before its deletion began; see --at and --archive";
@@ -88,21 +88,22 @@ impl<'a> IntactVersions<'a> {
     }
 }
 
-/// Returns where the returning objects can have dependents: their root, and their namespace if
-/// they all share one.
+/// Returns where to search for dependents of the objects to be restored: their key prefix, and
+/// their namespace if they all share one.
 pub fn scope_of_dependents(entries: &[Entry]) -> Option<(&str, Option<&str>)> {
     let keys = entries.iter().filter(|it| it.is_put()).filter_map(Entry::key);
     let homes: BTreeSet<_> = keys.map(|key| (key.root, key.namespace)).collect();
     homes.first().map(|&(root, namespace)| (root, namespace.filter(|_| homes.len() == 1)))
 }
 
-/// Adds the candidates that depend on returning objects. Otherwise, a StatefulSet would come back
-/// without its volume claims, and get empty ones. Returns whether there were any.
+/// Adds the candidates that depend on the objects to be restored. Otherwise, a StatefulSet would
+/// come back without its volume claims, and get empty ones. Returns whether there were any.
 pub fn add_dependents(entries: &mut Vec<Entry>, candidates: Vec<KeyValue>) -> bool {
     let Some((root, _)) = scope_of_dependents(entries) else { return false };
     let owners = || entries.iter().filter(|it| it.is_put());
     let mut uids: BTreeSet<String> = owners().filter_map(|it| it.uid.clone()).collect();
-    // The deletion of a CustomResourceDefinition takes its objects along, although it owns none.
+    // Deleting a CustomResourceDefinition also deletes its custom resources. So treat them as
+    // dependents, although they have no owner reference to it.
     let definitions = format!("{root}{DEFINITIONS}/");
     let resources: BTreeSet<Vec<u8>> = owners()
         .filter_map(|it| Some(it.kv.key.strip_prefix(definitions.as_bytes())?.to_vec()))

@@ -1,4 +1,4 @@
-//! The rules that say when a member is not well. The status page, `top` and `doctor` share them.
+//! The rules that say when a member is unhealthy. The status page, `top` and `doctor` share them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use mainstay_types::NodeId;
 
 use super::{Scrape, Stats, units};
 
-/// A change of the leader is recent for this time.
+/// How long a leader change counts as recent.
 pub const ELECTIONS_WINDOW: Duration = Duration::from_secs(300);
 
-/// The most recent changes of the leader in a healthy cluster. A rolling restart of five members
-/// can cause that many.
+/// The maximum number of leader changes per `ELECTIONS_WINDOW` in a healthy cluster. A rolling
+/// restart of five members can cause that many.
 const ELECTIONS_MAX: f64 = 4.0;
 
 /// One reason why a cluster is not healthy.
@@ -68,8 +68,8 @@ impl Stats {
         all
     }
 
-    /// Returns a notice if the member's flags name members that its cluster has never had. A
-    /// restore without the flags for the membership causes that.
+    /// Returns a notice if `--initial-cluster` lists members that the cluster has never had. That
+    /// happens if a backup is restored without the membership flags.
     pub fn split(&self, name: &str) -> Option<Notice> {
         let absent = self.absent_members.filter(|it| *it > 0.0)?;
         Some(Notice::error(
@@ -89,28 +89,29 @@ pub struct Elections {
 }
 
 impl Elections {
-    /// Mainstay reports the number. etcd only counts since its start, so its changes are known to
-    /// be recent if it is young, or if they are part of `change`. `time` is the member's clock.
+    /// Mainstay reports the exact number. etcd only has a total since its start. Its changes are
+    /// known to be recent if it started within the window, or if they are in `change`, the
+    /// difference between the last two scrapes. `time` is the member's wall time.
     pub(super) fn of(now: &Scrape, change: &Scrape, time: Duration) -> Option<Self> {
         const SEEN: &str = "etcd_server_leader_changes_seen_total";
         if let Some(recent) = now.value("mainstay_leader_changes_recent") {
             return Some(Self { least: recent, most: recent });
         }
-        // The first leader is no change.
+        // The counter includes the first leader, which is not a change.
         let most = (now.value(SEEN)? - 1.0).max(0.0);
         let since = time.saturating_sub(ELECTIONS_WINDOW).as_secs_f64();
         let is_young = now.value("process_start_time_seconds") >= Some(since);
         Some(Self { least: if is_young { most } else { change.value(SEEN).unwrap_or(0.0) }, most })
     }
 
-    /// Describes the changes if there are certainly too many.
+    /// Returns a warning if even the lower bound exceeds `ELECTIONS_MAX`.
     pub fn problem(self, name: &str) -> Option<String> {
         let (count, window) = (self.least, units::time(ELECTIONS_WINDOW.as_secs_f64()));
         (count > ELECTIONS_MAX)
             .then(|| format!("{name} has seen {count} changes of the leader in the last {window}"))
     }
 
-    /// Tells whether there are certainly few changes.
+    /// Tells whether even the upper bound is within `ELECTIONS_MAX`.
     pub fn are_rare(self) -> bool {
         self.most <= ELECTIONS_MAX
     }
@@ -128,8 +129,9 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Compares the hashes of members. `voters` has all voters of the cluster, also the silent
-    /// ones. A learner can be wrong, but it decides nothing, because its store is usually a copy.
+    /// Compares the hashes of members. `voters` has all voters, including those that did not
+    /// respond. A learner can be reported as wrong, but does not count towards the majority,
+    /// because its store is usually a copy of another member's.
     pub fn of<H: PartialEq>(hashes: &BTreeMap<NodeId, H>, voters: &[NodeId]) -> Self {
         let votes = || voters.iter().filter_map(|id| hashes.get(id));
         let count = |wanted: &H| votes().filter(|hash| *hash == wanted).count();

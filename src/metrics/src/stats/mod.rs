@@ -35,11 +35,11 @@ pub struct Stats {
     pub reads: Option<f64>,
     /// The rate of events to this member's watchers.
     pub events: Option<f64>,
-    /// The puts and transactions that clients have sent to this member.
+    /// The latency of the puts and transactions that clients have sent to this member.
     pub put: Option<Latency>,
-    /// The syncs of the WAL.
+    /// The latency of WAL syncs.
     pub sync: Option<Latency>,
-    /// The application of commands.
+    /// The latency of applying a command.
     pub apply: Option<Latency>,
     /// The seconds for which a write has waited for the disk, if that is longer than an election
     /// timeout.
@@ -91,7 +91,8 @@ impl Stats {
                 Some(("grpc_method", &["Range", "RangeStream"])),
             )),
             events: rate("etcd_debugging_mvcc_events_total"),
-            // Older versions of etcd only have the second one, and only with `--metrics=extensive`.
+            // Fall back to the gRPC histogram. Older versions of etcd have only that one, and only
+            // with `--metrics=extensive`.
             put: writes("etcd_server_request_duration_seconds", "type")
                 .or_else(|| writes("grpc_server_handling_seconds", "grpc_method")),
             sync: change.latency("etcd_disk_wal_fsync_duration_seconds", None),
@@ -169,6 +170,7 @@ impl Store {
         let file_bytes = metrics.value("etcd_mvcc_db_total_size_in_bytes")?;
         let used_bytes = metrics.value("etcd_mvcc_db_total_size_in_use_in_bytes")?;
         let logical_bytes = metrics.value("mainstay_store_logical_bytes").unwrap_or(0.0);
+        // The quota honours compression only up to a maximum ratio.
         let least = logical_bytes / mainstay_types::QUOTA_COMPRESSION_MAX as f64;
         Some(Self {
             file_bytes,

@@ -5,8 +5,8 @@
 //! Each write counts for exactly one row.
 //!
 //! A sample has a size limit, so looking at an overloaded cluster adds little to its load. The
-//! rates are then estimates: the sample stands for all revisions of its time. The deletion of a
-//! large range is a single event, so it stands only for itself.
+//! rates are then estimates: the sample is scaled up to all revisions of its period. A large range
+//! deletion is a one-off, so it is not scaled.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +16,15 @@ use super::units;
 const WRITES_MAX: f64 = 5000.0;
 const BYTES_MAX: f64 = 16e6;
 
-/// A revision with more writes than a transaction usually may have is the deletion of a range.
+/// A revision with more writes than this (the default `--max-txn-ops`) is taken to be a range
+/// deletion.
 const USUAL_WRITES_MAX: usize = 128;
 
 /// The limits of a prefix.
 const DEPTH_MAX: usize = 4;
 const PREFIX_BYTES_MAX: usize = 120;
 
-/// A prefix below the top level needs this part of all writes or of all bytes for a row of its own.
+/// A nested prefix needs this fraction of all writes or bytes to get its own row in the report.
 const SHARE_MIN: f64 = 0.02;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,9 +43,9 @@ impl Load {
 /// A sample of the writes in one period.
 #[derive(Debug, Default)]
 pub struct Prefixes {
-    /// For each prefix, the usual writes, and those of large deletions.
+    /// For each prefix, the load of ordinary writes and the load of large range deletions.
     loads: BTreeMap<Vec<u8>, [Load; 2]>,
-    /// All usual writes.
+    /// The load of all ordinary writes, without large range deletions.
     total: Load,
     /// How many writes were left out for each one in the sample.
     left_out: f64,
@@ -59,7 +60,7 @@ pub struct Busy {
     pub writes: f64,
     /// Bytes of keys and values per second.
     pub bytes: f64,
-    /// Whether a sample was too small for all writes.
+    /// Whether the rates are extrapolated, because a sample did not cover all writes.
     is_estimate: bool,
 }
 
@@ -72,11 +73,12 @@ impl Busy {
 }
 
 impl Prefixes {
-    /// Adds a put or a delete. Its revision has `together` of them.
+    /// Adds a put or a delete. `together` is the number of writes in its revision.
     pub fn add(&mut self, key: &[u8], value_bytes: usize, together: usize) {
         let load = Load { writes: 1.0, bytes: (key.len() + value_bytes) as f64 };
         let mut prefix = prefix_of(key);
-        // One revision can delete millions of keys.
+        // One revision can delete millions of keys, so bound the map: once it is full, count a new
+        // prefix under its nearest known ancestor. Top-level prefixes get twice the limit.
         while self.loads.len() as f64 >= WRITES_MAX
             && !prefix.is_empty()
             && !self.loads.contains_key(prefix)
@@ -105,7 +107,7 @@ impl Prefixes {
         self.left_out = (all - covered).max(0) as f64 / covered.max(1) as f64;
     }
 
-    /// Combines the samples of some seconds. The prefix with the most writes comes first.
+    /// Combines samples that span `seconds` into rates per prefix, busiest first.
     pub fn busiest<'p>(samples: impl IntoIterator<Item = &'p Self>, seconds: f64) -> Vec<Busy> {
         let (mut loads, mut total) = (BTreeMap::<&[u8], Load>::new(), Load::default());
         let mut is_estimate = false;
@@ -119,7 +121,8 @@ impl Prefixes {
             }
         }
         let (mut rows, mut previous) = (Vec::new(), None::<&[u8]>);
-        // In this order, a prefix comes after all prefixes below it.
+        // Reverse key order visits children before their parent, so a quiet prefix can be merged
+        // into its parent before that is reported.
         while let Some((prefix, load)) = loads.pop_last() {
             let share = (load.writes / total.writes).max(load.bytes / total.bytes);
             let needed = if parent(prefix).is_empty() { SHARE_MIN / 10.0 } else { SHARE_MIN };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Notice, Scrape, Stats, units};
 
-/// A repair that has ended is mentioned for this time.
+/// How long a finished repair is still reported.
 const RECENT: Duration = Duration::from_secs(24 * 3600);
 
 /// A repair that runs or waits.

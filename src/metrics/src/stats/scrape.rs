@@ -58,8 +58,8 @@ impl Scrape {
         label(self.samples(name, filter).next()?.0, wanted).filter(|it| !it.contains([',', '\\']))
     }
 
-    /// Returns how much each sample has grown since an earlier scrape, or `None` if another process
-    /// has made that one.
+    /// Returns how much each sample has grown since an earlier scrape, or `None` if the server has
+    /// restarted in between.
     pub fn since(&self, before: &Self) -> Option<Self> {
         let [then, now] =
             [before, self].map(|it| it.value("process_start_time_seconds").unwrap_or(0.0));
@@ -118,7 +118,7 @@ fn sample(line: &str) -> Option<(&str, &str, f64)> {
     value.is_finite().then_some((name, labels, value))
 }
 
-/// Finds the value of a label. It keeps its escapes.
+/// Finds the value of a label, without unescaping it.
 fn label<'l>(mut labels: &'l str, name: &str) -> Option<&'l str> {
     loop {
         let (found, rest) = labels.split_once("=\"")?;

@@ -19,7 +19,7 @@ pub fn size(bytes: u64) -> String {
     if tenths < 100 {
         format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[power])
     } else {
-        // Go rounds to the nearest whole number, and half way to the even one.
+        // Round half to even, as Go does.
         let half = tenths % 10;
         let up = half > 5 || (half == 5 && tenths / 10 % 2 == 1);
         let whole = (tenths / 10 + u128::from(up)).max(10);
@@ -61,7 +61,7 @@ pub fn time(seconds: f64) -> String {
     format!("{}{name}", number((seconds / unit * 10.0).round() / 10.0))
 }
 
-/// Formats the 99th percentile as a bound, because a histogram does not know more.
+/// Formats the 99th percentile as a bound (`<4ms`), because a histogram only knows its bucket.
 pub fn p99(latency: Option<Latency>) -> String {
     match latency.map(|latency| latency.p99) {
         None => UNKNOWN.to_owned(),
@@ -75,8 +75,8 @@ pub fn mean(latency: Option<Latency>) -> String {
     latency.map_or(UNKNOWN.to_owned(), |latency| time(latency.mean))
 }
 
-/// Escapes the control characters in a string from outside, because a terminal would interpret
-/// them. That includes those that change the direction of the text.
+/// Escapes the control characters in an untrusted string, because a terminal would interpret them.
+/// That includes Unicode's bidirectional overrides.
 pub fn printable(text: &str) -> String {
     let shown = |c: char| {
         if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {

@@ -2,8 +2,8 @@
 //!
 //! tonic encodes a response as a whole, on the serving thread. For a large response, this takes
 //! long and needs much memory. So a service can encode it on another thread and pass it on in
-//! pieces. The last pieces may not exist yet when the first ones are sent. Only the length of the
-//! message must be known, because it comes first.
+//! chunks, called *pieces* here. The last pieces may not exist yet when the first ones are sent.
+//! Only the length of the message must be known, because it comes first.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -25,8 +25,8 @@ const PIECE_BYTES: usize = 64 << 10;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// The pieces of a response with one message. If a response has this extension, its message is
-/// ignored.
+/// A pre-encoded response message, in chunks. If a response has this extension, the chunks replace
+/// the message that tonic would send.
 #[derive(Clone)]
 pub struct Encoded(Arc<Mutex<Option<Pieces>>>);
 
@@ -54,7 +54,7 @@ impl Encoded {
     }
 }
 
-/// Replaces the body of a response by its encoded pieces.
+/// Replaces the body of a response with its `Encoded` extension, if it has one.
 pub(crate) fn finished_pieces(mut response: Response<Body>) -> Response<Body> {
     let encoded = response.extensions_mut().remove::<Encoded>();
     let Some(mut pieces) = encoded.and_then(|encoded| lock(&encoded.0).take()) else {
@@ -69,7 +69,7 @@ pub(crate) fn finished_pieces(mut response: Response<Body>) -> Response<Body> {
     response.map(|_| Body::new(pieces))
 }
 
-/// Returns the bytes that precede a message of this length.
+/// Returns the five-byte gRPC prefix of an uncompressed message of `len` bytes.
 pub(crate) fn head(len: usize) -> Result<[u8; 5], Box<Status>> {
     let Ok(wire) = u32::try_from(len) else {
         let words =
@@ -86,18 +86,18 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
     if status.code() == tonic::Code::Ok {
         trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
     } else {
-        // Our own status messages need no escaping, so this adds a few entries.
+        // Ignore the error: our own status messages are always valid header values.
         let _ = status.add_header(&mut trailers);
     }
     trailers
 }
 
-/// A body that consists of pieces. Each piece is dropped after it was passed on.
+/// A body of pre-encoded chunks. It drops each chunk after passing it on.
 struct Pieces {
     /// The number of bytes that must still follow.
     left: usize,
     pieces: VecDeque<Bytes>,
-    /// The pieces that follow.
+    /// Delivers the chunks that are still being encoded.
     rest: Option<mpsc::Receiver<Result<Bytes, Status>>>,
     ended: bool,
 }

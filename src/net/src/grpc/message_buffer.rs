@@ -1,13 +1,13 @@
 //! Reads the messages of a request, and charges each one before it is allocated.
 //!
 //! tonic would allocate a message as soon as it has read its length, and decompress it without
-//! asking. So it only gets whole, uncompressed messages from here:
+//! regard to the budget. So it only gets whole, uncompressed messages from here:
 //! 1. The length is checked against the limit. A client with a large message must have
 //!    authenticated ([`Intake::authenticate`]).
 //! 2. The memory for the message and for its decoded form is reserved. Meanwhile, the stream's
 //!    window holds the client back.
 //! 3. The message is collected. A compressed one passes these steps once more, with the length from
-//!    its trailer.
+//!    its gzip trailer.
 //!
 //! tonic keeps its buffer until the stream ends. So the request stays charged for its largest
 //! message.
@@ -33,7 +33,7 @@ const HEAD: usize = 5;
 const SMALL_BYTES: usize = 64 << 10;
 /// The number of bytes that are decompressed before other tasks get their turn.
 const INFLATED_BYTES_PER_TURN: u64 = 128 << 10;
-/// The state of a decompressor.
+/// The estimated memory of a gzip decompressor.
 const INFLATER_BYTES: usize = 64 << 10;
 
 /// The rules for the messages of one request.
@@ -63,7 +63,7 @@ struct Reader<B> {
     /// The bytes that have arrived and were not passed on.
     rest: Bytes,
     charge: Charge,
-    /// The memory for the largest message after it was passed on.
+    /// The bytes that stay charged for the largest message so far, because tonic keeps its buffer.
     kept: usize,
 }
 
@@ -100,8 +100,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         Poll::Ready(Ok(true))
     }
 
-    /// Returns the next message if it is small, uncompressed, complete and affordable, like nearly
-    /// all messages.
+    /// The fast path, which nearly all messages take. Returns the next message if it is small,
+    /// uncompressed and complete, and can be charged without waiting.
     fn take_simple(&mut self) -> Option<Bytes> {
         let (&[0, ref length @ ..], rest) = self.rest.split_first_chunk::<HEAD>()? else {
             return None;
@@ -117,7 +117,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         Some(self.rest.split_to(HEAD + length))
     }
 
-    /// Reads any message.
+    /// The slow path. Reads the next message, and waits for its data and its memory as needed.
     async fn take(&mut self) -> Result<Bytes, BoxError> {
         let (mut message, most) = (Vec::new(), self.intake.bytes_max);
         self.collect(&mut message, HEAD).await?;
@@ -147,7 +147,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         if let Some(authenticate) = self.intake.authenticate.take_if(|_| length > SMALL_BYTES) {
             authenticate.await?;
         }
-        // Our copy ends when tonic has made its own, which is before the decoding.
+        // Our copy and tonic's briefly coexist, hence a factor of at least 2. Ours is freed before
+        // decoding, so it does not add to `expansion`.
         let cost = length.saturating_mul(self.intake.expansion.max(2)).saturating_add(more);
         self.charge.cover(cost).await.map_err(no_memory)
     }
@@ -159,7 +160,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
                 return Err(Status::internal("unexpected EOF").into());
             }
             let piece = self.rest.split_to(self.rest.len().min(length - message.len()));
-            // A client that only announces a message does not cause the allocation.
+            // Allocate the full length only after enough data has arrived, so that a length prefix
+            // alone cannot cause a large allocation.
             if message.len() + piece.len() >= length.min(SMALL_BYTES) {
                 message.reserve_exact(length - message.len());
             }
@@ -184,7 +186,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
             return Err(Status::resource_exhausted(words));
         }
         self.afford(length, packed.len() + INFLATER_BYTES).await?;
-        // One more byte shows a wrong length.
+        // Read up to one extra byte, to detect data that is longer than the gzip trailer claims.
         let mut message = Vec::with_capacity(HEAD + length + 1);
         message.push(0);
         message.extend(head);

@@ -27,14 +27,14 @@ use super::message_buffer::MessageBuffer;
 use super::traces::Running;
 use crate::caller::ConnectionInfo;
 
-/// Returns the time of the runtime. This type does not depend on the type of the runtime.
+/// A function that reads the runtime's monotonic clock.
 pub(crate) type Clock = Box<dyn Fn() -> Instant + Send>;
 
 /// When to log a call, and the caller to log.
 pub(crate) struct Warning {
     /// A unary call that takes longer is logged.
     pub(crate) after: Duration,
-    /// Limits the lines about rejected calls. Without it, there are none.
+    /// Rate-limits the log lines about rejected calls. `None` disables them.
     pub(crate) rejections: Option<Arc<LogLimit>>,
     pub(crate) caller: Option<Arc<ConnectionInfo>>,
 }
@@ -49,14 +49,15 @@ impl Warning {
 /// request.
 const REASON_CHARS_MAX: usize = 200;
 
-/// Tells whether a code means that the member did not do what a client needed. Clients expect the
-/// other codes in their daily work, for example after a compaction or at the end of a lease.
+/// Tells whether a status code is a failure worth logging. The other codes are routine for clients,
+/// for example after a compaction or the expiry of a lease.
 fn is_rejection(code: Code, method: &Method) -> bool {
     match code {
         Code::Ok | Code::Cancelled | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => {
             false
         }
-        // Streams, locks and elections wait for as long as the client allows.
+        // Streams, locks and elections normally wait until the client's deadline, so only count the
+        // timeouts of other calls.
         Code::DeadlineExceeded => {
             method.streams == Streams::Unary && method.service.starts_with("etcdserverpb.")
         }
@@ -71,7 +72,7 @@ pub(crate) struct Call {
     /// The start of the call and the clock, if the duration of calls is measured.
     timer: Option<(Instant, Clock)>,
     warning: Option<Warning>,
-    /// Only calls in a trace have one.
+    /// The call's span, if the call is traced.
     span: Option<Running>,
     sent_bytes: u64,
     ended: bool,
@@ -115,13 +116,14 @@ impl Call {
         Requests { calls: self.calls.clone(), index: self.index, heads: Heads::default() }
     }
 
-    fn gave_out(&mut self, passed: Passed) {
+    fn count_sent(&mut self, passed: Passed) {
         self.sent_bytes += passed.bytes;
         self.method().sent.add(passed.messages);
         self.calls.sent_bytes.add(passed.bytes);
     }
 
-    /// Ends the call if these headers or trailers contain a code.
+    /// Ends the call with the `grpc-status` in these headers or trailers, or with `Unknown` if
+    /// there is none.
     pub(crate) fn end_by(&mut self, headers: &HeaderMap) {
         let code = headers
             .get("grpc-status")
@@ -143,6 +145,8 @@ impl Call {
         });
     }
 
+    /// Records the call's code and duration, and logs a slow unary call. Does nothing if the call
+    /// has already ended.
     fn end(&mut self, code: Code) {
         if std::mem::replace(&mut self.ended, true) {
             return;
@@ -180,7 +184,7 @@ impl Drop for Call {
     }
 }
 
-/// The number of message headers in a piece, and the number of bytes that belong to messages.
+/// The number of message headers and of payload bytes in one chunk of a body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Passed {
     messages: u64,
@@ -191,7 +195,7 @@ pub(crate) struct Passed {
 /// message.
 const HEAD: usize = 5;
 
-/// Finds the message headers in the pieces of a body.
+/// Finds the gRPC message headers in a body that arrives in arbitrary chunks.
 #[derive(Debug, Default)]
 pub(crate) struct Heads {
     head: [u8; HEAD],
@@ -201,6 +205,7 @@ pub(crate) struct Heads {
 }
 
 impl Heads {
+    /// Scans the next chunk of the body, and counts its messages and payload bytes.
     pub(crate) fn pass(&mut self, mut piece: &[u8]) -> Passed {
         let mut passed = Passed::default();
 
@@ -308,7 +313,7 @@ impl http_body::Body for ResponseBody {
             match &frame {
                 Some(Ok(frame)) => {
                     if let Some(data) = frame.data_ref() {
-                        counted.call.gave_out(counted.heads.pass(data));
+                        counted.call.count_sent(counted.heads.pass(data));
                     } else if let Some(trailers) = frame.trailers_ref() {
                         counted.call.end_by(trailers);
                     }

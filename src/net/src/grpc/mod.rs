@@ -50,7 +50,8 @@ use super::grpc::metrics::{Asking, Call, Clock, ResponseBody, Warning};
 use super::grpc::traces::Tracer;
 use super::grpc::zero_copy::replace_body;
 
-/// The deadline of the client. A response that must end then has it as an extension.
+/// The client's deadline. It is attached to the response as an extension, so that the connection
+/// can stop sending when it passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Deadline(pub(crate) Instant);
 
@@ -62,7 +63,7 @@ pub struct Grpc<S> {
     calls: Option<Arc<Calls>>,
     intake: Arc<dyn Fn(&Parts) -> Intake + Send + Sync>,
     slow_call: Option<Duration>,
-    /// Each call clones this pointer, so each serving thread has its own.
+    /// Each call clones this `Arc`, so each serving thread has its own to avoid contention.
     rejections: Option<Arc<LogLimit>>,
     tracer: Option<Arc<Tracer>>,
     inner: S,
@@ -234,7 +235,7 @@ fn is_grpc(content_type: &HeaderValue) -> bool {
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
-/// Makes a response that only has headers.
+/// Makes a response with a status and no body (gRPC's "Trailers-Only").
 pub(super) fn only(status: Status) -> Response<Body> {
     status.into_http()
 }
@@ -265,7 +266,7 @@ pub fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
     }
 }
 
-/// Finds out which part of the path does not exist.
+/// Builds grpc-go's error for an unknown service or method.
 struct Unknown {
     path: Option<http::uri::PathAndQuery>,
     services: Arc<[String]>,
@@ -351,6 +352,7 @@ fn finished(
     };
     let told = || Status::from_header_map(response.headers());
     match code.as_bytes() {
+        // tonic reports an unknown path as `Unimplemented` (12) without a message. Add grpc-go's.
         b"12" if told().is_none_or(|status| status.message().is_empty()) => only(unknown.status()),
         _ => response,
     }
@@ -379,7 +381,7 @@ impl http_body::Body for Limited {
         this.deadline = None;
         this.body = Body::empty(); // This drops the handler's stream.
         let mut trailers = HeaderMap::new();
-        // The message is ASCII and needs no escaping, so this adds two entries.
+        // Ignore the error: this ASCII message is always a valid header value.
         let _ = too_late().add_header(&mut trailers);
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }

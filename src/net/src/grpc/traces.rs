@@ -4,9 +4,9 @@
 //! task sends them. The queue is limited, and a span that finds it full is dropped. So the
 //! collector cannot delay a call.
 //!
-//! The decision is that of etcd: the client decides if it sends a trace in the header
-//! `traceparent`. Otherwise, the id of the trace decides, so that all programs with the same rate
-//! choose the same traces.
+//! Sampling works as in etcd. If the client sends a `traceparent` header, its "sampled" flag
+//! decides. Otherwise, the trace id decides, so that all programs with the same rate sample the
+//! same traces.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    /// Makes a tracer and the end of its queue.
+    /// Creates a tracer and the receiving end of its span queue.
     pub fn new(runtime: &Runtime, per_million: u32) -> (Arc<Self>, mpsc::Receiver<Item>) {
         let (queue, items) = mpsc::channel(SPANS_MAX);
         let (random, clock) = (runtime.clone(), runtime.clone());

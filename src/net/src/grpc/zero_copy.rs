@@ -8,8 +8,8 @@
 //! extensions of its response. `replace_body` then replaces tonic's body. A compressed response
 //! keeps tonic's body.
 //!
-//! Each message comes with the charge for its memory. The body frees it piece by piece, as the
-//! connection takes them.
+//! Each message comes with the budget charge for its memory. The body shrinks that charge as the
+//! connection takes the message's chunks.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -31,15 +31,16 @@ use crate::lock;
 /// The maximum number of bytes of small messages that are sent together.
 const PIECE_BYTES: usize = 32 << 10;
 
-/// Bytes of at least this length are sent without a copy. For fewer, a frame of their own costs
-/// more than a copy.
+/// Buffers of at least this length are sent without a copy. For shorter ones, a separate frame
+/// costs more than the copy.
 const LARGE_BYTES: usize = 4 << 10;
 
 /// The parts of encoded messages, in their order.
 #[derive(Default)]
 pub struct Parts {
+    /// The chunks that are ready to be sent.
     whole: VecDeque<Bytes>,
-    /// The bytes after `whole`.
+    /// Collects small writes into one chunk, which follows those in `whole`.
     small: Vec<u8>,
     /// The memory of all parts.
     charge: Charge,
@@ -51,7 +52,7 @@ impl Parts {
         &mut self.small
     }
 
-    /// Appends bytes, and copies them only if they are few.
+    /// Appends a buffer, and copies it only if it is short.
     pub fn push(&mut self, bytes: Bytes) {
         if bytes.len() < LARGE_BYTES {
             self.small.extend_from_slice(&bytes);
@@ -98,11 +99,12 @@ impl<T> Stream for Messages<T> {
     }
 }
 
-/// The extension of a response with a body that copies less.
+/// A response extension that carries the zero-copy body.
 #[derive(Clone)]
 pub struct ZeroCopy(Arc<Mutex<Option<Body>>>);
 
-/// Replaces the body of a response if the service provides a better one.
+/// Replaces the body of a response with its `ZeroCopy` extension, unless the response is
+/// compressed.
 pub(crate) fn replace_body(mut response: Response<Body>) -> Response<Body> {
     let Some(better) = response.extensions_mut().remove::<ZeroCopy>() else { return response };
     let is_compressed = response.headers().contains_key("grpc-encoding");
@@ -120,7 +122,7 @@ enum End {
     Sent,
 }
 
-/// The body.
+/// A response body that batches small messages, and passes large buffers on without a copy.
 struct ZeroCopyBody<T> {
     messages: Messages<T>,
     write: fn(T, &mut Parts),

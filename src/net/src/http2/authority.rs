@@ -37,9 +37,9 @@ const PRIORITY_LEN: usize = 5;
 
 /// Reads the bytes that one client sends, and corrects them if necessary.
 pub(crate) struct Authorities {
-    /// The number of bytes that pass before the next frame.
+    /// The number of bytes to pass through unchanged before the next frame header.
     skip: usize,
-    /// The beginning of a frame or block.
+    /// The bytes of an incomplete frame header or header block, held back until the rest arrives.
     held: BytesMut,
     /// The length of the complete frames in `held` that belong to an incomplete block.
     block: usize,
@@ -97,6 +97,7 @@ impl Authorities {
         }
         let begun = Head::read(&self.held[..self.block]);
         let goes_on = |begun: Head| head.kind == CONTINUATION && head.stream == begun.stream;
+        // Stop correcting after a malformed or oversized block, and leave it to the library.
         if !begun.is_none_or(goes_on) || end > HELD_MAX {
             self.verdict = Verdict::Fine;
             return true;
@@ -113,6 +114,8 @@ impl Authorities {
         true
     }
 
+    /// Forwards a complete header block, corrected if necessary. The first block decides whether
+    /// later ones are checked.
     fn on_block(&mut self, block: BytesMut, out: &mut BytesMut) {
         if let Some(corrected) = corrected(&block) {
             out.extend_from_slice(&corrected);

@@ -1,4 +1,4 @@
-//! A socket that is written only once per turn.
+//! A socket that buffers writes, and flushes them once per poll of its connection.
 //!
 //! HTTP/2 writes to its socket once for each DATA frame and once for several headers. So a
 //! connection with many small responses would spend most of its time in system calls. Here, a write
@@ -49,7 +49,7 @@ use crate::lock;
 /// this memory.
 pub(crate) const BUFFER_MAX: usize = 128 * 1024;
 
-/// The unwritten bytes that TLS keeps in addition.
+/// The unwritten bytes that the TLS layer may buffer, in addition to our own buffer.
 const TLS_BYTES: usize = 64 * 1024;
 
 /// The maximum number of bytes per read.
@@ -68,7 +68,7 @@ thread_local! {
     static SCRATCH: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_MAX].into());
 }
 
-/// The side of the task that owns the connection. It ends the turns.
+/// The handle with which the connection's task flushes the socket at the end of each turn.
 pub(crate) struct Cork<S>(Arc<Mutex<Shared<S>>>);
 
 /// The state of a socket between two turns.
@@ -86,15 +86,15 @@ pub(crate) struct State {
     pub(crate) has_too_many_violations: bool,
 }
 
-/// The side of HTTP. It is a byte stream.
+/// The byte stream that the HTTP library reads and writes.
 pub(crate) struct Corked<S>(Arc<Mutex<Shared<S>>>);
 
-/// Reads up to a number of bytes from a socket and passes them on. At the end of the stream, it
-/// passes none on.
+/// Reads at most the given number of bytes from a socket, and passes them to the callback. At EOF,
+/// it passes an empty slice.
 pub(crate) type ReadFrom<S> =
     fn(&mut S, &mut Context<'_>, usize, &mut dyn FnMut(&[u8])) -> Poll<io::Result<()>>;
 
-/// Reads from any socket.
+/// The `ReadFrom` for any `AsyncRead`. It reads through a thread-local buffer.
 pub(crate) fn read_from<S: AsyncRead + Unpin>(
     socket: &mut S,
     cx: &mut Context<'_>,
@@ -138,7 +138,7 @@ struct Shared<S> {
     incoming: Incoming,
 }
 
-/// Looks at all bytes before HTTP gets them.
+/// The hooks that inspect incoming bytes before the HTTP library gets them.
 #[derive(Default)]
 struct Incoming {
     /// Counts pings, if this is enabled for the connection.
@@ -205,7 +205,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         let has_more = std::mem::take(&mut shared.has_more);
         if let Some(meter) = shared.incoming.meter.as_mut().filter(|_| !shared.is_blocked) {
             if was_blocked && meter.is_congested() {
-                // Nothing else wakes the reads that have waited for this.
+                // Reads were paused, without a waker, while the socket was blocked. Resume them.
                 cx.waker().wake_by_ref();
             }
             if !has_more {
@@ -262,8 +262,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         lock(&self.0).incoming.authorities = Some(Authorities::new());
     }
 
-    /// Tells whether the client has sent pings too often. If so, it queues the last frame for this
-    /// client.
+    /// Tells whether the client has sent pings too often. If so, it queues a GOAWAY frame.
     pub(crate) fn pinged_too_often(&self) -> bool {
         let mut shared = lock(&self.0);
         let pings = shared.incoming.pings.as_ref();
@@ -388,8 +387,9 @@ impl Incoming {
         }
     }
 
-    /// Handles bytes that were just read. `bytes` is empty at the end of the stream. Returns
-    /// `false` if HTTP has got nothing yet. Then `corrected` may have bytes, or more must be read.
+    /// Runs the hooks on bytes that were just read (empty at EOF). Returns `true` if the read is
+    /// complete. Returns `false` if the bytes went to `authorities` instead of `put`: the caller
+    /// must then drain `corrected`, or read more.
     fn hand_on(&mut self, bytes: &[u8], put: &mut impl FnMut(&[u8])) -> bool {
         self.on_read(bytes);
         let Some(authorities) = &mut self.authorities else {
@@ -416,6 +416,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
         mut put: impl FnMut(&[u8]),
     ) -> Poll<io::Result<()>> {
         let shared = &mut *lock(&self.0);
+        // Stop reading from a client that does not read our replies. `end_turn` wakes the task.
         if shared.is_blocked && shared.incoming.meter.as_ref().is_some_and(Meter::is_congested) {
             return Poll::Pending;
         }
@@ -486,7 +487,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
     }
 }
 
-/// hyper and h2 have different traits with the same methods.
+/// Implements the write traits of both hyper and tokio (for h2), which have the same methods.
 macro_rules! impl_write {
     ($name:path) => {
         impl<S: AsyncRead + AsyncWrite + Unpin> $name for Corked<S> {

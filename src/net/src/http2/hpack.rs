@@ -35,6 +35,7 @@ pub(crate) fn replace_authority(
     let mut copied = 0;
     let mut rest = block;
     while let Some(&first) = rest.first() {
+        // In order: indexed field, literal with indexing, table size update, other literals.
         let (prefix, literal) = match first {
             0x80.. => (7, false),
             0x40.. => (6, true),
@@ -144,8 +145,8 @@ const CODES_OF_LEN: [usize; 16] = [0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 
 /// [`SYMBOLS`].
 fn unhuffman(coded: &[u8]) -> Option<Vec<u8>> {
     let mut decoded = Vec::with_capacity(coded.len() * 2);
-    // The bits since the last complete code; their number; the first code with this length; the
-    // index of its symbol.
+    // `code` holds the `len` bits read since the last symbol. `first` is the smallest code of that
+    // length, and `place` is its index in `SYMBOLS`.
     let (mut code, mut len, mut first, mut place) = (0, 0, 0, 0);
     let bits = coded.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1));
     for bit in bits {
@@ -160,7 +161,7 @@ fn unhuffman(coded: &[u8]) -> Option<Vec<u8>> {
             place += codes;
         }
     }
-    // The rest of the last byte contains only ones. No short code begins like this.
+    // Any leftover bits must be padding: fewer than 8, and all ones.
     (len < 8 && code == (1 << len) - 1).then_some(decoded)
 }
 

@@ -15,8 +15,8 @@ use super::frames::{ACK, CONTINUATION, END_HEADERS, Frames, HEADERS, RST_STREAM,
 const UNANSWERED_MAX: usize = 256;
 /// The memory that the library may keep for the answer to one frame.
 const ANSWER_BYTES: usize = 512;
-/// A slow client may send one more frame whenever it has taken this many bytes. A reset is much
-/// shorter.
+/// For every this many bytes written, the client may send one more frame. A reset frame is much
+/// shorter, so the queued resets cannot grow this way.
 const BYTES_PER_FRAME: usize = 64;
 /// The memory for the fields of an incomplete block of headers.
 const BLOCK_BYTES: usize = 192 << 10;
@@ -74,7 +74,7 @@ impl Meter {
         self.unanswered = 0;
     }
 
-    /// Tells whether reads must wait until the client has read.
+    /// Tells whether so many frames may have unsent replies that reading must pause.
     pub(crate) fn is_congested(&self) -> bool {
         self.unanswered > UNANSWERED_MAX
     }

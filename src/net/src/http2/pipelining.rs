@@ -1,8 +1,9 @@
 //! Pipelining: runs several requests of one stream at a time, while its responses keep their order.
 //!
 //! Each stream may always have one request in progress. Further ones need a permit from their
-//! connection, and no stream waits for one. So thousands of streams cause little more work at a
-//! time than without pipelining, and a stalled stream stops no other one.
+//! connection, and a stream that gets no permit continues one request at a time. So thousands of
+//! streams cause little more work at a time than without pipelining, and a stalled stream blocks no
+//! other stream.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -33,8 +34,9 @@ impl Pipeline {
         self,
         mut requests: impl Stream<Item = F> + Unpin,
     ) -> impl Stream<Item = F::Output> + Unpin {
-        // NB: `FuturesOrdered` wakes its own task whenever it has polled all its futures. Two
-        // streams that do so end the turn of their connection, which then writes tiny packets.
+        // NB: Do not use `FuturesOrdered` here. It wakes its own task whenever it has polled all
+        // its futures. Two streams that do so end the turn of their connection, which then writes
+        // tiny packets.
         let (mut running, mut has_ended) = (VecDeque::new(), false);
         stream::poll_fn(move |cx| {
             while !has_ended {

@@ -1,9 +1,9 @@
 //! Runs the streams of a connection as a part of the connection's own task.
 //!
-//! The connections wait in the queue of their serving thread. Each has one place, and runs its
-//! streams when it is its turn. So a client with one request does not wait behind each of a
-//! thousand busy streams of another client. A request also needs fewer turns: the connection often
-//! reads it, handles it and writes the response in one.
+//! Each connection takes one slot in the run queue of its serving thread, and polls its streams
+//! whenever it is polled itself (a *turn*). So a client with one request does not wait behind each
+//! of a thousand busy streams of another client. A request also needs fewer turns: the connection
+//! often reads it, handles it and writes the response in one.
 //!
 //! Invariants:
 //! - A turn polls futures for about [`TURN_TIME`], and never more than [`TURN_POLLS_MAX`]. The
@@ -47,8 +47,8 @@ struct Started {
 #[derive(Default)]
 struct New {
     futures: Vec<BoxFuture<'static, ()>>,
-    /// Whether the connection has ended. A future may own a `Starter`, so keeping it now would keep
-    /// it forever.
+    /// Whether the connection has ended. New futures are then dropped, because one that owns a
+    /// `Starter` would form a reference cycle and leak.
     ended: bool,
 }
 
@@ -109,7 +109,7 @@ impl Streams {
         self.running.len()
     }
 
-    /// Begins a turn.
+    /// Resets the time and poll limits for a new turn.
     pub(crate) fn begin_turn(&self) {
         self.turn.begin();
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mainstay_runtime::Instant;
 
-/// Each step costs a round trip, so the steps are large.
+/// The factor by which the window grows. It is large because each step costs a round trip.
 const GROWTH: u32 = 4;
 
 /// The window of one connection.

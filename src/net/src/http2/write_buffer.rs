@@ -2,7 +2,7 @@
 //!
 //! A large response needs a large buffer for a moment, and an idle connection should need none. So
 //! the connections of a thread share one large buffer. A connection takes it when it begins to
-//! write, and leaves it when everything is written.
+//! write, and returns it when everything is written.
 
 use std::cell::RefCell;
 
@@ -10,7 +10,7 @@ use std::cell::RefCell;
 const KEPT: usize = 16 * 1024;
 
 thread_local! {
-    /// The buffer that no connection of this thread uses now.
+    /// The thread's spare buffer, while no connection has borrowed it.
     static SHARED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -28,7 +28,6 @@ impl WriteBuffer {
         &self.bytes[self.taken..]
     }
 
-    /// Adds bytes.
     pub(crate) fn push(&mut self, more: &[u8]) {
         if self.bytes.capacity() == 0 {
             self.bytes = SHARED.take();

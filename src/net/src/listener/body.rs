@@ -23,7 +23,7 @@ use crate::lock;
 /// A shorter frame is copied, because it would keep the library's whole read buffer in use.
 const SHARED_BYTES_MIN: usize = 8 << 10;
 
-/// The claim of a request covers a body of this length.
+/// A body up to this length needs no charge of its own, because the request's claim covers it.
 const WHOLE_BYTES_MAX: usize = 2 << 10;
 
 /// The body of a request.
@@ -38,10 +38,10 @@ enum Source {
 
 /// The data of a stream that its handler has not taken yet.
 struct Arrived {
-    /// `None` when nothing more arrives, or nobody wants it.
+    /// `None` once the stream has ended or the body was discarded.
     stream: Option<RecvStream>,
     pieces: VecDeque<Bytes>,
-    /// The bytes after `pieces`.
+    /// Collects short frames into one chunk, which follows those in `pieces`.
     short: Vec<u8>,
     charge: Charge,
     /// The error that follows the data.
@@ -55,7 +55,8 @@ impl Arrived {
             return;
         }
         self.charge.set(self.charge.bytes() + piece.len());
-        // The handler takes the only piece of a request at once.
+        // Keep large frames without a copy. Do the same for a final frame with nothing queued
+        // before it, because the handler reads it at once.
         if piece.len() >= SHARED_BYTES_MIN || (is_last && self.charge.bytes() == piece.len()) {
             self.end_short();
             self.pieces.push_back(piece);
@@ -88,12 +89,12 @@ impl Arrived {
     }
 }
 
-/// The side of the connection. Dropping it ends the body with an error, unless the handler has read
-/// it completely.
+/// The connection's end of a request body, which feeds it with data from h2. Dropping it ends the
+/// body with an error, unless the handler has read it completely.
 pub(super) struct Feeder(Arc<Mutex<Arrived>>);
 
 impl Feeder {
-    /// Takes the data that has arrived.
+    /// Moves newly arrived data from h2 into the body, and wakes the reader.
     pub(super) fn poll(&self, cx: &mut Context<'_>) {
         let arrived = &mut *lock(&self.0);
         let mut has_changed = false;
@@ -103,15 +104,15 @@ impl Feeder {
             has_changed = true;
             let Some(Ok(piece)) = next else {
                 arrived.error = next.and_then(Result::err).map(Into::into);
-                // NB: The library gives the rest of the connection's window back when the stream is
-                // closed.
+                // NB: Unread data need not be released here. h2 returns it to the connection's
+                // window when the stream is closed.
                 arrived.stream = None;
                 break;
             };
             let is_last = stream.is_end_stream();
             arrived.push(piece, is_last);
         }
-        // If the handler is a part of this task, it is polled next anyway.
+        // Wake the reader only if it is another task. A handler in this task is polled next anyway.
         if let Some(reader) =
             arrived.reader.take_if(|reader| has_changed && !reader.will_wake(cx.waker()))
         {
@@ -138,7 +139,8 @@ impl RequestBody {
         Self(Source::Http1(body))
     }
 
-    /// Also returns the side of the connection, unless the body is complete.
+    /// Wraps an HTTP/2 stream. Also returns a `Feeder` that the connection must poll, unless the
+    /// body is short and already complete.
     pub(super) fn http2(mut stream: RecvStream, claim: &Claim) -> (Self, Option<Feeder>) {
         let (first, error) = match stream.poll_data(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Some(Ok(piece))) => (piece, None),

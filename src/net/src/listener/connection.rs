@@ -62,7 +62,8 @@ pub(crate) async fn connection(
             biased;
             // The client has not sent a request yet, so the connection can be closed at once.
             () = reached(phases, Phase::Drain) => None,
-            // The boxes keep each phase from needing the memory of the others.
+            // Box the future of each phase, so that the task only holds memory for the current
+            // phase.
             opened = Box::pin(opened(shared, stream, &mut caller)) => opened,
         };
         let Some((socket, version, ahead)) = opened else { return Ok(()) };

@@ -62,7 +62,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         let runtime = runtime.clone();
         cork.count(Pings::new(move || runtime.now(), options.ping_interval_min));
     }
-    // A pool has room for the first windows of many streams.
+    // Size the initial stream window so that the pool has room for many full windows.
     let pool =
         options.budget.as_ref().map_or(usize::MAX, |budget| budget.limit(options.endpoint.pool()));
     let window =
@@ -118,7 +118,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         streams.begin_turn();
         streams.poll(cx);
         let mut done = accept(cx);
-        // The connection may have read new requests. Many of them can be handled at once.
+        // `accept` may have started new requests, and many finish on their first poll. Poll them,
+        // and then the connection again, so that their responses leave in this turn.
         if done.is_pending() && streams.poll(cx) {
             done = accept(cx);
         }
@@ -135,7 +136,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         if state.has_too_many_violations {
             return Poll::Ready(Err("the client has provoked too many resets".into()));
         }
-        // All streams get the same window, and a client with many of them fills the link anyway.
+        // The window applies to each stream, so divide the limit by their number. A client with
+        // many streams fills the link even with small windows.
         let window_max = window(pool / options.endpoint.largest_windows() / streams.count().max(1));
         link.poll(cx, shared, state, window_max, &mut connection)?;
         backlog.poll_shed(cx, &caller.memory, state.held, state.written).map(|()| Err(SHED.into()))
@@ -152,7 +154,7 @@ fn builder(settings: &Http2, window: u32) -> Builder {
         .max_header_list_size(settings.header_list_max)
         .max_send_buffer_size(buggify!("connection_buffers_little", 1024, settings.send_buffer_max))
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-        // See `meter.rs`.
+        // `meter.rs` replaces this limit, and explains why.
         .max_local_error_reset_streams(None);
     if settings.streams_max != u32::MAX {
         builder.max_concurrent_streams(settings.streams_max);
@@ -160,27 +162,26 @@ fn builder(settings: &Http2, window: u32) -> Builder {
     builder
 }
 
-/// What a connection knows about its link: how long it is, how much it carries, and whether it is
-/// alive.
+/// The round-trip time, receive window and keepalive state of a connection.
 struct Link {
     window: Window,
-    /// The window that the client was told.
+    /// The stream window that was last announced to the client.
     announced: u32,
     /// When the server sent its settings.
     began: Instant,
     round_trip: Option<Duration>,
-    /// The number of bytes that were read, and the time of the last ones.
+    /// The total number of bytes read, and the time of the last read.
     heard: (usize, Instant),
     pings: PingPong,
-    /// When the server asked for a sign of life, if nothing has arrived since then.
+    /// When the server sent a keepalive ping, if nothing has arrived since then.
     pinged: Option<Instant>,
     awaits_pong: bool,
     timer: BoxFuture<'static, ()>,
 }
 
 impl Link {
-    /// Handles the end of a turn. Any byte counts as a sign of life, because a pong may be behind
-    /// much data.
+    /// Grows the window and runs the keepalive timer, at the end of each turn. Any incoming byte
+    /// proves that the client is alive, because a pong may be queued behind a lot of data.
     fn poll<T: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         cx: &mut Context<'_>,
@@ -196,7 +197,8 @@ impl Link {
                 self.window.on_read(state.read - self.heard.0, now, round_trip, window_max);
             }
             (self.heard, self.pinged) = ((state.read, now), None);
-            // An error means that the client has not acknowledged the last change yet.
+            // Announce a changed window. This fails until the client has acknowledged the previous
+            // change, so a later read tries again.
             let window = self.window.bytes();
             if window != self.announced && connection.set_initial_window_size(window).is_ok() {
                 self.announced = window;
@@ -219,7 +221,8 @@ impl Link {
             if now >= due {
                 return Err("the client does not respond to pings".into());
             }
-            // The next ping may be due before this timeout, if the client responds.
+            // Sleep for at most one interval: if the client responds, the next ping may have to be
+            // sent before this ping's timeout.
             self.timer = runtime.sleep((due - now).min(keepalive_interval));
         }
         Ok(())
@@ -265,7 +268,8 @@ impl From<h2::Error> for Abort {
 }
 
 impl Exchange {
-    /// Does what is necessary at each poll, whatever the exchange waits for.
+    /// Feeds the request body, and fails if the claim was shed. Call it on every poll, whatever the
+    /// exchange is waiting for.
     fn attend(&self, cx: &mut Context<'_>) -> Result<(), Abort> {
         if let Some(feeder) = &self.feeder {
             feeder.poll(cx);
@@ -273,6 +277,7 @@ impl Exchange {
         if self.claim.poll_shed(cx).is_ready() { Err(Abort::Shed) } else { Ok(()) }
     }
 
+    /// Awaits the handler and sends its response, unless the request is reset or shed first.
     async fn run<B: Body<Data = Bytes>>(
         self,
         call: impl Future<Output = Result<Response<B>, std::convert::Infallible>>,
@@ -308,7 +313,8 @@ impl Exchange {
         match self.send_body(pin!(body), &mut stream, deadline).await {
             Ok(()) | Err(Abort::Gone) => {}
             Err(Abort::Reset(reason)) => stream.send_reset(reason),
-            // A status would have to wait behind the queued data. Only a reset frees that.
+            // Trailers with a status would wait behind the queued data. Only a reset frees that
+            // data at once.
             Err(Abort::Shed) if !self.is_grpc || self.queued.bytes() > 0 => {
                 stream.send_reset(Reason::INTERNAL_ERROR)
             }
@@ -347,8 +353,8 @@ impl Exchange {
         }
     }
 
-    /// Passes data to the library as far as the client's window allows. So the rest can be dropped
-    /// at any time.
+    /// Sends `data`, but gives h2 only as much as the client's window allows. The rest stays here,
+    /// charged to the request, so that it can be dropped at any time.
     async fn send_data(
         &self,
         stream: &mut SendStream<Piece>,

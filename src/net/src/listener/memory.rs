@@ -2,11 +2,11 @@
 //!
 //! - A connection has a claim for the buffers that it always needs ([`ConnectionMemory::claim`]).
 //! - Each request has a claim, which its handler finds in the extensions.
-//! - A piece of a response is charged to its request until HTTP takes it. If it cannot leave within
-//!   the same turn, it is charged to the connection's [`Backlog`].
+//! - A chunk of a response is charged to its request until the HTTP library takes it. If it cannot
+//!   leave within the same turn, it is charged to the connection's [`Backlog`].
 //!
-//! A request that is shed gets an error. If one of the other two claims is shed, the connection is
-//! closed.
+//! A request that is shed gets an error. If the claim of the connection or of its backlog is shed,
+//! the connection is closed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,8 +22,7 @@ use mainstay_budget::{Charge, Shortage};
 use crate::caller::ConnectionMemory;
 use crate::grpc::no_memory;
 
-/// The memory that HTTP may need for a queued piece in addition to its bytes. It includes the state
-/// of a finished stream.
+/// The HTTP library's overhead per queued response chunk, including the state of a finished stream.
 const PIECE_BYTES: usize = 1 << 10;
 /// The connection's own claim covers this many queued bytes.
 const QUEUED_BYTES_FREE: usize = 8 << 10;
@@ -48,12 +47,14 @@ pub(super) fn overloaded(is_grpc: bool) -> Response<Body> {
     response
 }
 
-/// The number of bytes that HTTP keeps for the pieces of a connection's responses. Clones share it.
+/// Counts the bytes of a connection's responses that are queued in the HTTP library. Clones share
+/// the counter.
 #[derive(Clone, Default)]
 pub(super) struct Queued(Arc<AtomicUsize>);
 
 impl Queued {
-    /// Counts a piece until HTTP drops it. The piece keeps a buffer of `kept` bytes in use.
+    /// Wraps a chunk, so that it is counted until the HTTP library drops it. `kept` is the size of
+    /// the buffer that the chunk keeps alive.
     pub(super) fn piece(&self, bytes: Bytes, kept: usize) -> Piece {
         self.0.fetch_add(kept + PIECE_BYTES, Ordering::Relaxed);
         Piece { bytes, counted: kept + PIECE_BYTES, queued: self.clone() }
@@ -64,7 +65,7 @@ impl Queued {
     }
 }
 
-/// A piece of a response that HTTP has taken.
+/// A response chunk that is queued in the HTTP library.
 pub(super) struct Piece {
     bytes: Bytes,
     counted: usize,

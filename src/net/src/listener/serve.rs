@@ -233,9 +233,9 @@ pub(crate) struct Shared {
     pub(crate) clock: Clock,
     pub(crate) options: Options,
     pub(crate) stats: Arc<Stats>,
-    /// The log lines about clients that are rejected.
+    /// Rate-limits the log lines about rejected clients.
     pub(crate) problems: Arc<LogLimit>,
-    /// The line of the thread's heavy connections.
+    /// The queue in which the thread's CPU-heavy connections wait to run.
     pub(crate) gate: std::sync::Mutex<super::turns::Gate>,
 }
 
@@ -249,14 +249,16 @@ async fn accept<S: Handler>(
     let address = listener.local_addr().to_string();
     let Shared { runtime, options, stats, .. } = &*sites[0].shared;
     let connections = &options.connections;
-    // NB: This is not the limit for rejected clients. Otherwise, they could hide these problems.
+    // NB: Use a rate limiter other than `Shared::problems`, so that a flood of rejected clients
+    // cannot suppress these warnings.
     let problems = LogLimit::new(runtime, WARN_INTERVAL);
     loop {
         let accepted = tokio::select! {
             biased;
             () = reached(&mut phases, Phase::Drain) => {
-                // NB: Before `alive`, because somebody may wait for the end to listen on the same
-                // path. The listener of a path removes its file.
+                // NB: Drop the listener before `alive`. Once `alive` closes, the caller may bind
+                // the same Unix socket path again, and a later drop would remove the new socket
+                // file.
                 drop(listener);
                 return;
             }

@@ -14,15 +14,15 @@ use mainstay_runtime::{Instant, Runtime};
 
 use crate::lock;
 
-/// Past work counts half after this time.
+/// The half-life with which a thread's past work decays.
 const HALF_LIFE: Duration = Duration::from_secs(1);
 
-/// A new connection counts like this much work, because its first requests are not done yet. So
-/// connections that come together go to different threads. The end of the connection takes it back,
-/// because probes would otherwise decide where the lasting connections go.
+/// The work that a new connection is assumed to add, so that connections that arrive together go to
+/// different threads. It is subtracted when the connection closes. Otherwise, short health probes
+/// would decide where long-lived connections go.
 const EXPECTED_WORK: Duration = Duration::from_millis(100);
 
-/// A smaller difference of work does not matter. Then the numbers of connections decide.
+/// Work is compared in steps of this size. Within a step, the thread with fewer connections wins.
 const WORK_STEP: Duration = Duration::from_millis(50);
 
 /// The threads that serve the connections of some listeners.
@@ -34,7 +34,7 @@ pub struct Threads {
 
 #[derive(Debug)]
 struct Loads {
-    /// The time of the last look at the threads.
+    /// When the threads' busy times were last sampled.
     at: Instant,
     threads: Vec<Load>,
 }
@@ -42,22 +42,22 @@ struct Loads {
 /// The work of one thread.
 #[derive(Clone, Debug, Default)]
 struct Load {
-    /// The total work at the last look.
+    /// The thread's total busy time at the last sample.
     total: Duration,
-    /// The recent work.
+    /// The recent busy time, with exponential decay.
     recent: Duration,
     /// The number of open connections.
     connections: usize,
 }
 
 impl Load {
-    /// Adds the work since the last look, `passed` ago. Of a long time, only the average of one
-    /// [`HALF_LIFE`] counts. Otherwise, small differences would add up, and one thread would get
-    /// all of the next connections.
-    fn look(&mut self, total: Duration, passed: Duration) {
+    /// Adds the work since the last sample, which was taken `passed` ago. Work from a longer
+    /// interval is scaled down to one [`HALF_LIFE`]. Otherwise, small differences would add up, and
+    /// one thread would get all of the next connections.
+    fn add_sample(&mut self, total: Duration, passed: Duration) {
         let half_lives = passed.as_secs_f64() / HALF_LIFE.as_secs_f64();
         let new = total.saturating_sub(self.total).div_f64(half_lives.max(1.0));
-        self.recent = faded(self.recent, passed) + new;
+        self.recent = decayed(self.recent, passed) + new;
         self.total = total;
     }
 
@@ -66,9 +66,9 @@ impl Load {
         self.connections += 1;
     }
 
-    /// Removes a connection that was opened `age` before the last look.
+    /// Removes a connection that was opened `age` before the last sample.
     fn close(&mut self, age: Duration) {
-        self.recent = self.recent.saturating_sub(faded(EXPECTED_WORK, age));
+        self.recent = self.recent.saturating_sub(decayed(EXPECTED_WORK, age));
         self.connections -= 1;
     }
 
@@ -77,8 +77,8 @@ impl Load {
     }
 }
 
-/// Returns how much work counts after some time.
-fn faded(work: Duration, passed: Duration) -> Duration {
+/// Returns what remains of `work` after it has decayed for `passed`.
+fn decayed(work: Duration, passed: Duration) -> Duration {
     work.mul_f64(0.5_f64.powf(passed.div_duration_f64(HALF_LIFE)))
 }
 
@@ -87,7 +87,7 @@ impl Threads {
     /// executor.
     ///
     /// # Panics
-    /// If there is none.
+    /// If `runtimes` is empty.
     pub fn new(runtimes: Vec<Runtime>) -> Arc<Self> {
         let now = runtimes.first().expect("a server has a thread").now();
         let threads = vec![Load::default(); runtimes.len()];
@@ -105,7 +105,7 @@ impl Threads {
         let now = self.runtimes[0].now();
         let passed = now - std::mem::replace(&mut loads.at, now);
         for (load, runtime) in loads.threads.iter_mut().zip(&self.runtimes) {
-            load.look(runtime.busy(), passed);
+            load.add_sample(runtime.busy(), passed);
         }
         let numbered = loads.threads.iter_mut().enumerate();
         let (number, load) =
@@ -115,7 +115,8 @@ impl Threads {
     }
 }
 
-/// The place of one connection on a thread.
+/// The assignment of a connection to a thread. Dropping it removes the connection from that
+/// thread's load.
 #[derive(Debug)]
 pub(crate) struct Place {
     threads: Arc<Threads>,
@@ -143,27 +144,27 @@ mod tests {
     #[test]
     fn past_work_counts_less_and_less() {
         let mut load = Load::default();
-        load.look(seconds(0.8), seconds(1.0));
+        load.add_sample(seconds(0.8), seconds(1.0));
         assert_eq!(load.recent, seconds(0.8));
-        load.look(seconds(0.8), seconds(2.0));
+        load.add_sample(seconds(0.8), seconds(2.0));
         assert_eq!(load.recent, seconds(0.2));
-        load.look(seconds(1.0), seconds(1.0));
+        load.add_sample(seconds(1.0), seconds(1.0));
         assert_eq!(load.recent, seconds(0.3));
     }
 
     #[test]
     fn an_hour_of_light_work_counts_less_than_a_new_connection() {
         let mut load = Load::default();
-        load.look(seconds(36.0), seconds(3600.0));
+        load.add_sample(seconds(36.0), seconds(3600.0));
         assert!(load.recent < EXPECTED_WORK, "{load:?}");
     }
 
     #[test]
     fn a_connection_without_work_leaves_nothing_behind() {
         let mut load = Load::default();
-        load.look(seconds(0.4), seconds(1.0));
+        load.add_sample(seconds(0.4), seconds(1.0));
         load.open();
-        load.look(seconds(0.4), seconds(1.0));
+        load.add_sample(seconds(0.4), seconds(1.0));
         load.close(seconds(1.0));
         assert_eq!((load.recent, load.connections), (seconds(0.2), 0));
     }

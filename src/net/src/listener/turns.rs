@@ -22,15 +22,16 @@ use crate::lock;
 /// The reason for closing a connection whose memory others need.
 pub(super) const SHED: &str = "the memory is needed for other clients";
 
-/// A turn that takes this long is long.
+/// A turn of at least this duration counts as long, and costs the connection credit.
 const LONG_TURN: Duration = Duration::from_micros(500);
 /// A turn costs at most this much virtual time. The kernel has probably preempted a longer one.
 const TURN_COST_MAX: Duration = Duration::from_millis(2);
 /// A long turn costs as much credit as this many short ones earn.
 const LONG_TURN_COST: i32 = 4;
-/// A connection is heavy below this credit.
+/// Below this credit, a connection is *heavy* and must wait at the `Gate` before each turn.
 const CREDIT_MIN: i32 = -2 * LONG_TURN_COST;
-/// A client that is usually light may need this much to catch up after a pause of the member.
+/// The most credit that a connection can save up. It lets a normally light client catch up after
+/// the member has paused, without becoming heavy.
 const CREDIT_MAX: i32 = 100 * LONG_TURN_COST;
 
 /// Opens the claim of a request, and adds it and the caller to the extensions.
@@ -55,14 +56,14 @@ pub(super) fn admit(
 
 /// Lets the heavy connections of a thread enter its run queue one at a time.
 ///
-/// A request passes that queue several times. Behind hundreds of connections that each use a whole
-/// turn, it would take seconds. This way, it waits for one of them at each pass. The heavy
-/// connections still get all the time that the others leave.
+/// A request passes through the run queue several times. Behind hundreds of connections that each
+/// use a whole turn, it would take seconds. With the gate, it waits for only one heavy connection
+/// per pass. The heavy connections still get all the time that the others leave.
 ///
 /// They share that time by start-time fair queuing (Goyal, Vin and Cheng, 1996). Short turns are
 /// free. So a connection that was taken for heavy by mistake, because the kernel had preempted it,
 /// goes first until it is light again. A turn costs more if its identity has more connections in
-/// the line, so those buy no time.
+/// the queue, so opening more connections gains no CPU time.
 #[derive(Default)]
 pub(crate) struct Gate {
     /// The connection that may run.
@@ -78,8 +79,8 @@ pub(crate) struct Gate {
 type Ticket = (Duration, u64);
 
 impl Gate {
-    /// Returns a place in the line for a connection whose last turn has ended at the virtual time
-    /// `finish`.
+    /// Queues a connection whose last turn ended at the virtual time `finish`, and returns its
+    /// ticket.
     fn join(&mut self, finish: Duration, waker: &Waker) -> Ticket {
         self.clock.1 += 1;
         let ticket = (finish.max(self.clock.0), self.clock.1);
@@ -88,8 +89,9 @@ impl Gate {
         ticket
     }
 
-    /// Ends a turn or a wait. Each turn advances the clock, or else a stream of new connections
-    /// would keep all others waiting.
+    /// Removes a ticket, whether running or waiting, and admits the next connection. `cost`
+    /// advances the virtual clock, or else a stream of new connections would keep all others
+    /// waiting.
     fn leave(&mut self, ticket: Ticket, cost: Duration) {
         self.clock.0 += cost / u32::try_from(self.waiting.len() + 1).unwrap_or(u32::MAX);
         self.waiting.remove(&ticket);
@@ -122,7 +124,7 @@ struct Weight<'a> {
 }
 
 impl<'a> Weight<'a> {
-    /// A new connection has earned nothing, so its first long turn makes it heavy.
+    /// Starts with so little credit that a long first turn makes the connection heavy.
     fn new(runtime: &'a Runtime, gate: &'a Mutex<Gate>, claim: Claim) -> Self {
         let credit = CREDIT_MIN + LONG_TURN_COST - 1;
         Self { runtime, gate, credit, claim, identity: None, ticket: None, finish: Duration::ZERO }
@@ -154,7 +156,8 @@ impl<'a> Weight<'a> {
         done
     }
 
-    /// Gives the ticket back, if there is one.
+    /// Returns the connection's ticket, if any, and advances its virtual time by `cost` for each
+    /// ticket that its identity has.
     fn leave(&mut self, cost: Duration) {
         let Some(ticket) = self.ticket.take() else { return };
         let mut gate = lock(self.gate);
@@ -197,8 +200,9 @@ pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
                 cork.release();
                 return match ended {
                     Ok(()) => Ok(cork.emptied().await?),
-                    // The last bytes may tell the reason, but a client that does not read must not
-                    // keep the connection.
+                    // Try once to flush, because the last bytes may tell the client why it was
+                    // closed. Do not wait, or a client that does not read would keep the connection
+                    // open.
                     Err(error) => {
                         let _ = poll_fn(|cx| Poll::Ready(cork.end_turn(cx))).await;
                         Err(error)

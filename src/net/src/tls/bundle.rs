@@ -63,15 +63,16 @@ impl Bundle {
         state.roots.clone()
     }
 
-    /// Parses a new content. A start skips a malformed certificate, but here it may be the damaged
-    /// form of a trusted one.
+    /// Parses the file on a reload. Startup skips malformed certificates, but a reload rejects
+    /// them, because they may be damaged copies of CAs that are trusted now.
     fn parse(&self, pem: &[u8]) -> Result<Roots, TlsError> {
         let roots = Roots::new(load::certificates(&self.path, pem)?);
         let unknown_to_webpki = &roots.certificates[roots.anchors.len()..];
         if unknown_to_webpki.iter().any(|der| x509_parser::parse_x509_certificate(der).is_err()) {
             return Err(load::contents(&self.path, "x509: malformed certificate"));
         }
-        // The parser skips a block whose first line is damaged.
+        // The PEM parser silently skips a block with a damaged BEGIN line. Count the END lines to
+        // detect that.
         if String::from_utf8_lossy(pem)
             .lines()
             .filter(|it| it.starts_with("-----END CERTIFICATE-----"))

@@ -1,4 +1,4 @@
-//! Go's rules for certificate chains, as far as webpki does not have them.
+//! The rules for certificate chains that Go has and webpki lacks.
 //!
 //! These are the rules of Go's `Certificate.Verify`. They hold for the root too, although an
 //! operator has chosen it:
@@ -36,14 +36,15 @@ use x509_parser::prelude::FromDer;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
-/// The use of a certificate.
+/// Whether a certificate authenticates a client or a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Usage {
     Client,
     Server,
 }
 
-/// There is no acceptable chain. The caller has a better error to report.
+/// There is no acceptable chain. It carries no details, because the caller reports webpki's error
+/// instead.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NoChain;
 
@@ -142,7 +143,8 @@ struct Search<'a> {
 
 impl Search<'_> {
     /// Tells whether a certificate is a root, or whether a root has signed it directly or
-    /// indirectly. `below` is the number of intermediate certificates below it.
+    /// indirectly. `below` is the number of intermediate certificates from the leaf up to and
+    /// including `child`.
     fn reaches_root(&self, child: &Link<'_>, below: usize) -> bool {
         if self.roots.iter().any(|root| root.der == child.der) {
             return true;
@@ -223,13 +225,13 @@ fn has_known_extensions(certificate: &X509Certificate<'_>) -> bool {
     extensions.all(|extension| !extension.critical || is_known(extension.parsed_extension()))
 }
 
-/// Tells whether a root may sign a certificate that has `below` intermediate certificates below it.
+/// Like `may_sign`, but also accepts an X.509 v1 root, which cannot have CA extensions.
 fn root_may_sign(root: &X509Certificate<'_>, below: usize) -> bool {
     root.version() == X509Version::V1 || may_sign(root, below)
 }
 
-/// Tells whether a certificate may sign another one that has `below` intermediate certificates
-/// below it.
+/// Tells whether `signer` is a CA that may sign certificates, with `below` intermediate
+/// certificates between it and the leaf.
 fn may_sign(signer: &X509Certificate<'_>, below: usize) -> bool {
     let is_ca = match signer.basic_constraints() {
         Ok(Some(constraints)) => {
@@ -248,7 +250,8 @@ fn may_sign(signer: &X509Certificate<'_>, below: usize) -> bool {
     is_ca && usage
 }
 
-/// Tells whether a certificate may be used in this way, or may sign certificates for this use.
+/// Tells whether a certificate's extended key usage permits `usage`. Without that extension, every
+/// usage is permitted.
 fn allows(certificate: &X509Certificate<'_>, usage: Usage) -> bool {
     match certificate.extended_key_usage() {
         Ok(None) => true,

@@ -98,8 +98,8 @@ impl Allowed {
 
     /// Checks the certificates of the other side after the handshake. The leaf is the first one.
     ///
-    /// `verified` tells whether the handshake has checked them. As in etcd, certificates that
-    /// nobody has checked prove no name.
+    /// `verified` tells whether the handshake has checked them. As in etcd, an unverified
+    /// certificate never matches the allowed names.
     pub(super) fn check(
         &self,
         shown: &[CertificateDer<'_>],
@@ -130,10 +130,10 @@ fn covers_host(der: &CertificateDer<'_>, host: &str) -> bool {
 
 /// Rejects a certificate with addresses or names if none of them belongs to the peer's address.
 ///
-/// As in etcd, a name belongs to the address if DNS knows the address by that name, or if the name
-/// has that address. A wildcard matches any name that ends like it, so `*.example.com` also covers
-/// `a.b.example.com`. Both lookups run at the same time. So a DNS server that does not respond to
-/// one of them does not delay a peer that the other one confirms.
+/// As in etcd, a name belongs to the address if a reverse lookup of the address returns the name,
+/// or if the name resolves to the address. A wildcard matches any name with its suffix, so
+/// `*.example.com` also covers `a.b.example.com`. Both lookups run at the same time. So a DNS
+/// server that does not respond to one of them does not delay a peer that the other one confirms.
 pub(super) async fn check_address(
     dns: &dyn Resolver,
     identity: &PeerIdentity,
@@ -170,13 +170,14 @@ pub(super) async fn check_address(
     })
 }
 
-/// Tells whether one of the names has this address. A wildcard has none.
+/// Tells whether any of `names` resolves to `address`. Wildcard names are skipped.
 async fn has_address(dns: &dyn Resolver, names: &[String], address: IpAddr) -> bool {
-    // Slow lookups must not add up, because the handshake has a time limit.
+    // Run the lookups concurrently, so that slow ones do not add up beyond the handshake's time
+    // limit.
     let names = names.iter().filter(|name| !name.starts_with("*."));
     let mut lookups: FuturesUnordered<_> = names.map(|name| dns.resolve(name)).collect();
     while let Some(found) = lookups.next().await {
-        // A name without an address does not match.
+        // Treat a failed lookup as no match.
         let found = found.unwrap_or_default();
         if found.iter().any(|found| found.to_canonical() == address) {
             return true;
@@ -185,8 +186,8 @@ async fn has_address(dns: &dyn Resolver, names: &[String], address: IpAddr) -> b
     false
 }
 
-/// Checks that the address has one of the names. The error contains the reason if the lookup
-/// failed.
+/// Checks that a reverse lookup of `address` returns one of `names`. The error is `Some` if the
+/// lookup itself failed.
 async fn has_name(
     dns: &dyn Resolver,
     names: &[String],
@@ -197,7 +198,7 @@ async fn has_name(
     if names.iter().any(matches) { Ok(()) } else { Err(None) }
 }
 
-/// Tells whether a name of a certificate is, or stands for, a name from DNS.
+/// Tells whether `name` from a certificate, which may be a wildcard, matches the DNS name `found`.
 fn covers(name: &str, found: &str) -> bool {
     let found = found.to_ascii_lowercase();
     match name.to_ascii_lowercase().strip_prefix('*') {

@@ -56,8 +56,8 @@ impl Pair {
             )
         })?;
         let certified = CertifiedKey::new(chain, key);
-        // Only a certain mismatch is an error. rustls cannot parse some old certificates, but they
-        // may match.
+        // Fail only on a definite mismatch. rustls cannot parse some old certificates, although
+        // they may match the key.
         match certified.keys_match() {
             Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
                 Err(contents(cert_file, "tls: private key does not match public key"))
@@ -70,7 +70,7 @@ impl Pair {
 /// The certificates of trusted CAs.
 #[derive(Debug)]
 pub(super) struct Roots {
-    /// In the form that webpki needs. Each one belongs to the certificate with the same index.
+    /// The CAs as webpki's trust anchors. `anchors[i]` belongs to `certificates[i]`.
     pub(super) anchors: Vec<TrustAnchor<'static>>,
     /// The certificates of the file. Those that webpki cannot read are at the end.
     pub(super) certificates: Vec<CertificateDer<'static>>,
@@ -111,6 +111,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read { path: path.into(), error })
 }
 
+/// Builds the error for a file with invalid contents.
 pub(super) fn contents(path: &Path, what: &str) -> TlsError {
     TlsError::Contents { path: PathBuf::from(path), what: what.into() }
 }

@@ -102,14 +102,14 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// Takes them from a runtime.
+    /// Takes the crypto provider and the wall clock from a runtime.
     pub fn of(runtime: &Runtime) -> Self {
         let cryptography = Arc::new(mainstay_runtime::secp521r1::added_to(runtime.cryptography()));
         let runtime = runtime.clone();
         Self { wall: Arc::new(move || runtime.wall()), cryptography, bundles: Arc::default() }
     }
 
-    /// Returns the cryptography, for signatures outside TLS.
+    /// Returns the crypto provider, for signatures outside TLS.
     pub fn cryptography(&self) -> Arc<CryptoProvider> {
         self.cryptography.clone()
     }
@@ -179,7 +179,8 @@ impl ServerTlsOptions {
     }
 }
 
-/// The TLS of a listener. Its files were checked once.
+/// The TLS state of a listener. Its files are validated on creation, and read again at each
+/// handshake.
 pub struct ServerTls {
     options: ServerTlsOptions,
     platform: Platform,
@@ -218,7 +219,7 @@ impl ServerTls {
         Ok(Self { options, platform, provider, bundle, revoked, current: Mutex::new(current) })
     }
 
-    /// Watches for the revocation of the other side of a new connection.
+    /// Watches the CRL for the client certificate of a new connection.
     pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
         revocation::watch(self.revoked.as_ref(), runtime, state.peer_certificates())
     }
@@ -230,8 +231,8 @@ impl ServerTls {
 
     /// Does the handshake.
     ///
-    /// If the handshake fails. The alert was already sent. The error contains the stream if it can
-    /// still be used, so that the caller can close it without losing the alert.
+    /// If the handshake fails, the TLS alert has already been sent. The error contains the stream
+    /// if it can still be used, so that the caller can close it without losing the alert.
     pub(super) async fn accept<S>(
         &self,
         stream: S,
@@ -272,10 +273,12 @@ impl ServerTls {
         Ok(if only_old { configs.silent } else { configs.http2 })
     }
 
+    /// Reads the files again, and rebuilds the cached configurations if anything has changed.
     fn configs(&self) -> Result<ServerConfigs, TlsError> {
         let pair = Pair::read(&self.options.cert_file, &self.options.key_file)?;
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        // Another thread may have found a newer certificate since this one read the files.
+        // If the files differ from the cache, read them again under the lock. Another thread may
+        // have cached a newer certificate since our first read, and we must not revert it.
         let pair = if current.pair == pair {
             pair
         } else {
@@ -295,7 +298,7 @@ impl ServerTls {
     /// Checks revocation, names and address of a client after the handshake. Returns `None` for a
     /// client without a certificate, if none is required.
     ///
-    /// If the peer may not connect. The error has etcd's message.
+    /// Fails with etcd's message if the peer may not connect.
     pub(super) async fn check_peer(
         &self,
         runtime: &Runtime,
@@ -304,8 +307,8 @@ impl ServerTls {
     ) -> io::Result<Option<PeerIdentity>> {
         let shown = connection.peer_certificates().unwrap_or_default();
         let identity = match connection.handshake_kind() {
-            // NB: rustls does not check the certificate of an old session again. It may have
-            // expired.
+            // NB: rustls does not verify the certificate of a resumed session. Do it here, because
+            // the certificate may have expired since.
             Some(HandshakeKind::Resumed) => self.judge(shown)?,
             _ => self.options.allowed.check(shown, true)?,
         };
@@ -382,7 +385,8 @@ pub struct ClientTlsOptions {
     pub protocol: Protocol,
 }
 
-/// The TLS of a client. Its files were checked once.
+/// The TLS state of a client. Its files are validated on creation, and read again at each
+/// handshake.
 #[derive(Debug)]
 pub struct ClientTls {
     options: ClientTlsOptions,
@@ -440,7 +444,7 @@ impl ClientTls {
             rejection(&error)
                 .map_or(error, |text| io::Error::new(io::ErrorKind::PermissionDenied, text))
         })?;
-        // Nothing was sent yet, so a server that is not allowed learns nothing.
+        // Checking after the handshake is safe: no request has been sent to the server yet.
         let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
         self.options.allowed.check(shown, self.bundle.is_some())?;
         if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
@@ -452,7 +456,7 @@ impl ClientTls {
         Ok(stream)
     }
 
-    /// Watches for the revocation of the other side of a new connection.
+    /// Watches the CRL for the server certificate of a new connection.
     pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
         revocation::watch(self.revoked.as_ref(), runtime, state.peer_certificates())
     }
@@ -542,7 +546,7 @@ fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
         .collect()
 }
 
-/// Returns the cryptography with the chosen suites.
+/// Returns a copy of the crypto provider, restricted to the configured TLS 1.2 cipher suites.
 fn provider(all: &CryptoProvider, protocol: &Protocol) -> Result<CryptoProvider, TlsError> {
     let mut provider = all.clone();
     if protocol.cipher_suites.is_empty() {

@@ -21,7 +21,7 @@ use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 use super::{load, rejected};
 
-/// How often an open connection looks at the list, and how old the list may be then.
+/// How often an open connection checks the CRL, and how long one read of the file is cached.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 type Serials = BTreeSet<BigUint>;
@@ -47,7 +47,7 @@ fn serials(chain: &[CertificateDer<'_>]) -> io::Result<Serials> {
     parsed.map(|it| Ok(it?.1.tbs_certificate.serial)).collect()
 }
 
-/// The list as the open connections see it. They share one read of the file for each interval.
+/// A cached CRL. All open connections share one read of the file per interval.
 #[derive(Debug)]
 pub(super) struct RevocationList {
     path: PathBuf,
@@ -68,7 +68,8 @@ impl RevocationList {
     }
 }
 
-/// Completes when the other side of one connection has been revoked. It is `None` without a list.
+/// Completes when the certificate of a connection's remote side is revoked. `None` if there is no
+/// CRL or no certificate.
 pub(crate) type Revocation = Option<BoxFuture<'static, ()>>;
 
 /// Watches the list for the certificates that a handshake has accepted.
@@ -105,7 +106,8 @@ impl<S: Unpin> Revocable<S> {
         &self.stream
     }
 
-    /// Returns the stream for one operation, and wakes the task when the list is due again.
+    /// Returns the stream, or an error if the remote certificate was revoked. Also schedules a
+    /// wakeup for the next CRL check.
     pub(crate) fn checked(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
         self.is_revoked |= self.revocation.take_if(|it| it.poll_unpin(cx).is_ready()).is_some();
         match self.is_revoked {

@@ -1,4 +1,4 @@
-//! When certificates begin and end, for warnings before they expire.
+//! The validity periods of certificates, for warnings before they expire.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{ClientTls, ClientTlsOptions, Pair, Platform, ServerTls, TlsError, load};
 
-/// The earliest warning before the end of a certificate.
+/// Warnings start at most this long before a certificate expires.
 const NOTICE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// The period in which a certificate is valid, as times since the Unix epoch.
@@ -31,13 +31,13 @@ impl Validity {
         Some(Self { not_before, not_after })
     }
 
-    /// A chain ends with the first of its certificates.
+    /// Returns the validity of the certificate in the chain that expires first.
     fn of_chain(chain: &[CertificateDer<'_>]) -> Option<Self> {
         chain.iter().filter_map(Self::of).min_by_key(|validity| validity.not_after)
     }
 
-    /// A set of CAs ends with the last of them, because an old CA often stays in the file after a
-    /// rotation.
+    /// Returns the validity of the CA that expires last, because an old CA often stays in the file
+    /// after a rotation.
     fn of_roots(roots: &[CertificateDer<'_>]) -> Option<Self> {
         roots.iter().filter_map(Self::of).max_by_key(|validity| validity.not_after)
     }
@@ -73,7 +73,7 @@ impl Validity {
     pub async fn of_server(runtime: &Runtime, address: &Address) -> io::Result<Self> {
         let options = ClientTlsOptions { insecure_skip_verify: true, ..Default::default() };
         let mut config = (*ClientTls::load(options, Platform::of(runtime))?.config()?).clone();
-        // The peer ports of etcd have no HTTP/2.
+        // Do not offer `h2` in ALPN, because etcd's peer ports do not support HTTP/2.
         config.alpn_protocols.clear();
         let host = match address {
             Address::Tcp { host, .. } => host.trim_end_matches('.'),

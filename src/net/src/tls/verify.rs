@@ -98,8 +98,8 @@ struct Clients {
 
 impl ClientCertVerifier for Clients {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Send no names of CAs. The list could lack a root that only the second check accepts, and
-        // a client might then not send its certificate.
+        // Send no names of CAs. The list could lack a root that only the fallback `chain::verify`
+        // accepts, and a client might then not send its certificate.
         &[]
     }
 

@@ -56,15 +56,17 @@ impl Node {
         }
     }
 
+    /// Runs the leader's timers. `stalled` is the number of ticks for which this node's disk has
+    /// not completed a pending write.
     fn tick_leader(&mut self, stalled: u32) {
         self.elapsed += 1;
         self.heartbeat_elapsed += 1;
         self.tick_transfer();
-        // NB: This comes before the quorum check, because the quorum check resets `active`, and the
-        // new leader must be an active peer.
+        // NB: Handle a stalled disk before the quorum check. That check resets `active`, and only
+        // an active peer can be chosen as the next leader.
         let timeout = self.config.election_ticks;
-        // Try only in every second election timeout. Proposals are rejected during a transfer, and
-        // perhaps no other node can take over.
+        // While the disk is stalled, try to transfer leadership, but only in every second election
+        // timeout. A transfer blocks proposals, and perhaps no other node can take over.
         if stalled / timeout % 2 == 1 {
             self.hand_leadership_over();
         }
@@ -103,8 +105,8 @@ impl Node {
         self.elapsed = 0;
         self.draw_timeout();
         if !self.campaign_if_able() && self.leader.is_some() {
-            // The node cannot win itself, but it must stop sending requests to a leader that is
-            // gone.
+            // This node cannot campaign. Forget the silent leader anyway, so that no more requests
+            // are forwarded to it.
             self.become_follower(self.term, None);
         }
     }
@@ -117,12 +119,14 @@ impl Node {
         quorum::tally(&self.conf, heard) == Tally::Won
     }
 
+    /// Picks a random election timeout between `election_ticks` and twice that value.
     pub(super) fn draw_timeout(&mut self) {
         let drawn = self.rng.below(u64::from(self.config.election_ticks));
         let drawn = u32::try_from(drawn).expect("a draw below a u32");
         self.timeout = self.config.election_ticks + drawn;
     }
 
+    /// Advances the election timer after a start. See `Config::initial_election_tick_advance`.
     pub(super) fn hasten_first_election(&mut self) {
         if self.conf.voters.iter().eq([&self.config.id]) {
             self.elapsed = self.timeout;
@@ -134,11 +138,12 @@ impl Node {
     /// Tells whether the node has heard its leader recently, so that it refuses to elect another
     /// one.
     fn is_shielding(&self) -> bool {
-        // A leader also rejects, because its quorum check shows that a majority still follows it.
+        // A leader always refuses: it would have stepped down if it had lost its majority.
         self.role == Role::Leader
             || (self.leader.is_some() && self.silent < self.config.election_ticks)
     }
 
+    /// Tells whether `message` is a vote request to ignore because the leader is still alive.
     pub(super) fn is_shielded_from(&self, message: &Message) -> bool {
         matches!(message, Message::Vote { transfer: false, .. }) && self.is_shielding()
     }
@@ -148,12 +153,12 @@ impl Node {
         if !self.conf.is_voter(self.config.id) {
             return false;
         }
-        // The change is committed, so other members may have applied it already. A campaign in the
-        // old configuration could win a majority that has no member in common with a majority of
-        // the new configuration.
+        // Do not campaign while a committed membership change is unapplied. Other members may have
+        // applied it already. A campaign in the old configuration could win a majority that has no
+        // member in common with a majority of the new configuration.
         let unapplied = self.log.first_conf_after(self.applied);
-        let over_a_change = unapplied.is_some_and(|index| index <= self.commit);
-        self.installing.is_none() && !over_a_change && self.role != Role::Leader
+        let change_pending = unapplied.is_some_and(|index| index <= self.commit);
+        self.installing.is_none() && !change_pending && self.role != Role::Leader
     }
 
     fn campaign_if_able(&mut self) -> bool {
@@ -207,7 +212,7 @@ impl Node {
     /// and again.
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         assert!(term >= self.term, "term regression {} → {term}", self.term);
-        let waits_on = self.role == Role::Follower && leader.is_none();
+        let keeps_timer = self.role == Role::Follower && leader.is_none();
         if leader != self.leader || term != self.term {
             self.leave_leader(ReadFailure::LeaderChanged);
         }
@@ -221,7 +226,7 @@ impl Node {
         self.uncommitted_bytes = 0;
         self.votes.clear();
         self.leader = leader;
-        if waits_on {
+        if keeps_timer {
             self.early = None;
         } else {
             self.restart_timer();
@@ -234,6 +239,7 @@ impl Node {
         self.draw_timeout();
     }
 
+    /// Forgets the current leader, and fails the reads that depend on it.
     fn leave_leader(&mut self, reason: ReadFailure) {
         self.leader = None;
         self.abandon_reads(reason);
@@ -253,7 +259,7 @@ impl Node {
         // follow before it is applied.
         self.conf_pending = self.log.last_conf().unwrap_or_default();
         self.uncommitted_bytes = self.log.payload_bytes(self.commit, last);
-        // The first append announces the leader, so it needs no heartbeat.
+        // Replicating this empty entry announces the new leader, so no heartbeat is needed.
         self.append_own(Payload::Empty);
     }
 
@@ -323,6 +329,8 @@ impl Node {
     pub(super) fn on_vote(&mut self, from: NodeId, last: LogPosition) {
         let free = self.vote == Some(from) || (self.vote.is_none() && self.leader.is_none());
         if !free || !self.is_up_to_date(last) {
+            // This node is competing with a candidate whose log is newer. Wait an extra timeout, so
+            // that the other candidate can campaign first in the next term.
             let rivals = self.vote == Some(self.config.id) && self.leader.is_none();
             if rivals && last > self.log.last() {
                 self.elapsed = 0;
@@ -331,9 +339,9 @@ impl Node {
             }
             self.say(from, Message::VoteResponse { granted: false });
             if !self.config.pre_vote {
-                // NB: A rejection must include a committed position, as the response to a pre-vote
-                // does. The candidate may be in an old configuration, because it does not know that
-                // a change is committed. If it needs this vote, it would ask for ever (script
+                // NB: `VoteResponse` has no commit position, so send one in a `PreVoteResponse`.
+                // The candidate may be in an old configuration, because it does not know that a
+                // change is committed. If it needs this vote, it would ask for ever (script
                 // `rejected_vote_tells_commit`).
                 self.respond_to_pre_vote(from, self.term, false);
             }
@@ -378,6 +386,8 @@ impl Node {
         }
     }
 
+    /// Handles a broken connection. If the peer was the leader, the voters campaign early, one
+    /// heartbeat interval apart in the order of their ids.
     pub(super) fn on_connection_lost(&mut self, peer: NodeId) {
         self.on_peer_unreachable(peer);
         if self.leader != Some(peer) {

@@ -22,6 +22,7 @@ use crate::progress::Progress;
 use crate::ready::{Rejection, Role};
 
 impl Node {
+    /// Checks whether this leader may append a membership change now.
     pub(super) fn admit_change(&self, change: &ConfChange) -> Result<(), Rejection> {
         if !self.has_committed_in_term() {
             return Err(Rejection::LeaderNotReady);
@@ -83,6 +84,7 @@ impl Node {
         }
     }
 
+    /// Updates the leader's peers, leadership transfer and quorum after a membership change.
     fn adopt_as_leader(&mut self) {
         let mut members = self.conf.members();
         members.remove(&self.config.id);

@@ -1,5 +1,5 @@
-//! Read rounds, and questions to the leader. `reads.rs` stores them. This file decides when a round
-//! begins and which responses confirm it.
+//! Read rounds, and ReadIndex requests to the leader. `reads.rs` stores them. This file decides
+//! when a round begins and which responses confirm it.
 
 use mainstay_types::{Index, NodeId, Term};
 
@@ -22,7 +22,8 @@ impl Node {
     /// Tells whether a request that `peer` has sent in `term` needs no read round.
     ///
     /// The request shows that the peer was in that term after the read had begun, as the response
-    /// to a heartbeat would. If both nodes are a quorum, no later leader had been elected by then.
+    /// to a heartbeat would. If the peer and this leader form a quorum, no later leader had been
+    /// elected by then.
     pub fn is_confirmed_by(&self, peer: NodeId, term: Term) -> bool {
         let is_one_of_both = |id| Some(id == self.config.id || id == peer);
         self.role == Role::Leader
@@ -33,7 +34,7 @@ impl Node {
     }
 
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, forward: u64) {
-        // Messages of other terms do not come this far.
+        // `on_message` only passes on requests of the current term.
         if self.is_confirmed_by(from, self.term) {
             self.say(from, Message::ReadIndexResponse { forward, index: Some(self.commit) });
         } else if self.role == Role::Leader {
@@ -43,7 +44,8 @@ impl Node {
         }
     }
 
-    /// Begins one round or sends one question for all reads since the driver last asked for work.
+    /// Batches all reads since the last `Ready`: a leader begins one heartbeat round for them, and
+    /// a follower sends one ReadIndex request.
     pub(super) fn batch_reads(&mut self) {
         if self.role == Role::Leader {
             // Before its first commit, a leader does not know which entries its predecessors have
@@ -99,7 +101,7 @@ impl Node {
         self.out.failed_reads.extend(ids.into_iter().map(|id| FailedRead { id, reason }));
     }
 
-    /// Gives up everything that depended on the previous leader.
+    /// Fails all pending reads, local and forwarded, because the leader is gone or has changed.
     pub(super) fn abandon_reads(&mut self, reason: ReadFailure) {
         for asker in self.reads.abandon() {
             match asker {

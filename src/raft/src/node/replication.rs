@@ -31,6 +31,7 @@ impl Node {
         }
     }
 
+    /// Forwards a proposal, in the last queued message if that is a `Propose` to the same leader.
     fn forward_proposal(&mut self, leader: NodeId, proposal: Proposal) {
         if let Some(Envelope { to, term, message: Message::Propose { proposals }, .. }) =
             self.out.messages_now.last_mut()
@@ -62,6 +63,7 @@ impl Node {
         }
     }
 
+    /// Checks whether this leader may append a proposal now.
     fn admit(&self, payload: &Payload) -> Result<(), Rejection> {
         if self.transfer.is_some() {
             return Err(Rejection::TransferInProgress);
@@ -78,6 +80,8 @@ impl Node {
         }
     }
 
+    /// Reports a rejection to the peer that forwarded the proposal, or to the driver if `origin` is
+    /// `None`.
     pub(super) fn reject(&mut self, origin: Option<NodeId>, id: ProposalId, reason: Rejection) {
         match origin {
             Some(peer) => self.say(peer, Message::ProposeRejected { id, reason }),
@@ -123,6 +127,8 @@ impl Node {
         }
     }
 
+    /// Keeps entries that the driver has read from disk as the backlog of a lagging peer. The first
+    /// entry only supplies the `prev` position. Falls back to a snapshot if the read was useless.
     pub(super) fn on_log_read(&mut self, read: LogRead, mut entries: Vec<Entry>) {
         let (is_current, base) = (read.term == self.term, self.log.base().index);
         let Some(peer) = self.peers.get_mut(&read.to).filter(|_| is_current) else { return };
@@ -159,14 +165,15 @@ impl Node {
             last_new = entry.position();
         }
         if prev.index < self.commit && prev.index < self.log.base().index {
-            // The append is older than the log in memory. Everything in it is already committed on
-            // this node.
+            // The append begins before the log in memory, so `prev` cannot be checked. Committed
+            // entries always match the leader's, so acknowledge up to the commit index.
             self.accept(from, self.commit);
             return;
         }
         if !self.log.holds(prev) {
             if prev.index <= self.commit {
-                // After a rejection, the leader would go back until it sends a snapshot.
+                // The leader contradicts a committed entry. Do not send a `Reject`: the leader
+                // would probe backwards, and finally overwrite this state with a snapshot.
                 self.out.violations.push(Violation::TruncatesCommitted { from, index: prev.index });
                 return;
             }
@@ -207,6 +214,7 @@ impl Node {
         true
     }
 
+    /// Acknowledges the entries up to `matched` to the leader, once they are durable.
     pub(super) fn accept(&mut self, to: NodeId, matched: Index) {
         self.accepted = (self.term, matched);
         let message = Message::AppendResponse(AppendResponse::Accept { matched });
@@ -232,8 +240,8 @@ impl Node {
             }
             AppendResponse::Reject { prev, hint } => {
                 let agreeable = self.log.last_agreeable(hint);
-                // If the logs only agree before the base, the peer needs a snapshot. A `next`
-                // before the base requests one.
+                // If the logs diverge before the log in memory, use the peer's hint. A `next` that
+                // low makes `Sender` read from disk or request a snapshot.
                 let agreeable =
                     if agreeable == base { hint.index.min(base.index) } else { agreeable.index };
                 peer.on_reject(prev, agreeable);
@@ -252,8 +260,8 @@ impl Node {
             if id == self.config.id { own.get() } else { matched.get() }
         };
         let agreed = Index(quorum::agreed(&self.conf, held));
-        // An entry of an older term is not committed because a quorum has it. It is committed only
-        // together with a later entry of this term.
+        // A quorum is not enough to commit an entry of an older term. Such an entry is committed
+        // only together with a later entry of this term.
         let countable = self.log.term_at(agreed) == Some(self.term);
         if agreed > self.commit && countable {
             let bytes = self.log.payload_bytes(self.commit, agreed);
@@ -268,8 +276,7 @@ impl Node {
         self.log.term_at(self.commit) == Some(self.term)
     }
 
-    /// Sends heartbeats. The clock sends them to all peers, and a read round sends them to voters
-    /// only.
+    /// Sends heartbeats. Periodic ones go to all peers, and those of a read round only to voters.
     pub(super) fn send_heartbeats(&mut self, voters_only: bool) {
         let round = self.reads.round();
         let commit = self.commit;
@@ -278,7 +285,7 @@ impl Node {
             if voters_only && !conf.is_voter(*to) {
                 continue;
             }
-            // At most the index up to which the peer is known to match. After that, its log may
+            // Limit the commit index to the peer's match index. Beyond that, the peer's log may
             // contain entries of another leader.
             let known = commit.min(peer.matched());
             let message = Message::Heartbeat { commit: known, round };
@@ -290,7 +297,7 @@ impl Node {
         if self.installing.is_none() {
             let last = self.log.last().index;
             // A leader never sends a commit index that is higher than the last index this node has
-            // acknowledged.
+            // acknowledged. So a commit index beyond the log proves that the disk lost entries.
             if commit > last {
                 self.out.violations.push(Violation::LostEntries { acknowledged: commit, last });
             }
@@ -304,11 +311,13 @@ impl Node {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.active = true;
         peer.round = peer.round.max(round);
-        // React only to the clock's heartbeats. Reads can cause thousands of heartbeats per second,
-        // and a reaction to each of them would repeat appends that are merely on their way.
+        // Probe the peer at most once per periodic heartbeat. Reads can cause thousands of
+        // heartbeats per second, and probing after each would repeat appends that are still in
+        // flight.
         if std::mem::take(&mut peer.asked) {
             peer.on_heartbeat();
-            // An append may be lost, so ask whether everything has arrived.
+            // An append may have been lost. Send another one, so that the peer reports its
+            // position.
             peer.needs_append |=
                 peer.matched() < last || matches!(peer.state(), PeerState::Probe { .. });
         }
@@ -339,22 +348,27 @@ enum Sent {
 }
 
 impl Sender<'_> {
+    /// Returns the next append for the peer, or a request for a disk read or a snapshot if the
+    /// entries are not in memory. Returns `None` if nothing can be sent now.
     fn next(&mut self) -> Option<Sent> {
         let next = self.peer.next();
-        let news = next <= self.log.last().index;
+        let has_unsent = next <= self.log.last().index;
         let may_send = self.peer.may_send(self.config.inflight_max, self.config.inflight_bytes_max);
         let before = next.prev().expect("the first index is 1");
-        // A peer cannot use a commit index beyond the entries that it was sent.
-        let idle_news = self.peer.needs_append || self.peer.commit_sent < self.commit.min(before);
-        let carries = news && may_send;
-        let sends_empty = idle_news && self.peer.may_send_empty();
-        if !carries && !sends_empty {
+        // A new commit index is worth an empty append, but only as far as it covers entries that
+        // the peer was sent.
+        let wants_append =
+            self.peer.needs_append || self.peer.commit_sent < self.commit.min(before);
+        let sends_entries = has_unsent && may_send;
+        let sends_empty = wants_append && self.peer.may_send_empty();
+        if !sends_entries && !sends_empty {
             return None;
         }
         let in_memory = before >= self.log.base().index;
         let fits = |page: &mut Log| {
-            page.term_at(before).is_some() && (!carries || before < page.last().index)
+            page.term_at(before).is_some() && (!sends_entries || before < page.last().index)
         };
+        // Drop the entries that were read from disk once they cannot supply this append.
         self.peer.backlog.take_if(|page| in_memory || !fits(page));
         let log = self.peer.backlog.as_ref().unwrap_or(self.log);
         let Some(term) = log.term_at(before) else {
@@ -365,8 +379,11 @@ impl Sender<'_> {
             self.peer.become_snapshot();
             return Some(Sent::SnapshotNeeded);
         };
-        let (entries, bytes) =
-            if carries { log.slice(next, self.config.append_bytes_max) } else { (Vec::new(), 0) };
+        let (entries, bytes) = if sends_entries {
+            log.slice(next, self.config.append_bytes_max)
+        } else {
+            (Vec::new(), 0)
+        };
         let last = entries.last().map_or(before, |entry| entry.index);
         self.peer.on_sent(last, bytes);
         self.peer.needs_append = false;

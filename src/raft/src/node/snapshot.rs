@@ -57,7 +57,7 @@ impl Node {
             self.installing = Some(meta.clone());
             self.out.install = Some(meta);
         } else if self.installing.is_none() {
-            // This log already contains everything in the snapshot, and all of it is committed.
+            // The snapshot is not needed, but it proves that its position is committed.
             if self.log.holds(meta.position) {
                 self.commit_to(meta.position.index);
             }

@@ -13,7 +13,7 @@ use super::Node;
 use crate::message::Message;
 use crate::ready::Role;
 
-/// A hand-over under way.
+/// A leadership transfer in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Transfer {
     pub(super) target: NodeId,

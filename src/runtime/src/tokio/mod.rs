@@ -59,8 +59,8 @@ const WORKERS_WAIT: Duration = Duration::from_secs(10);
 /// The priority of a quiet worker's thread. A higher number means a lower priority.
 const QUIET_NICE: i32 = 10;
 
-/// A serving thread looks for new bytes from clients after this number of tasks. A task can be a
-/// connection with much work, so tokio's default of 61 would be too long.
+/// A serving thread polls for I/O events after this many task polls. One poll of a busy connection
+/// can take long, so tokio's default of 61 is too high.
 const SERVE_POLLS: u32 = 16;
 
 /// The settings of the production runtime.
@@ -151,7 +151,7 @@ impl Tokio {
         Ok(output.expect("the future of `main` has ended"))
     }
 
-    /// NB: It is not generic. Otherwise, the compiler would translate tokio's scheduler again for
+    /// The body of `start`. It is not generic, so that tokio's scheduler is not monomorphized for
     /// each caller.
     fn run<'m>(
         settings: Settings,
@@ -164,7 +164,8 @@ impl Tokio {
         let descriptors_max = Limits::raised().descriptors_left(settings.serving_threads)?;
         let serve = serving()?;
         let (worker_alive, workers_gone) = mpsc::channel();
-        // The driver goes first when another thread wakes it, even during a snapshot's transfer.
+        // Check the global queue before each task, so that the driver runs first when another
+        // thread wakes it, even during a snapshot transfer.
         let engine = Builder::new_current_thread().enable_all().global_queue_interval(1).build()?;
         let engine = ExecutorThread::start("engine", engine)?;
         let others = (1..settings.serving_threads)
@@ -214,8 +215,8 @@ impl Tokio {
 }
 
 /// Returns the number of CPUs that this process may use. It respects the affinity of the process,
-/// the quota of its control group, and its limits on open files and addresses. It first raises the
-/// soft limit on open files.
+/// the quota of its control group, and its limits on open files and address space. It first raises
+/// the soft limit on open files.
 #[must_use]
 pub fn cpus() -> usize {
     let available = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -248,6 +249,7 @@ pub fn stop_signal() -> io::Result<BoxFuture<'static, &'static str>> {
 pub fn hangup_signal() -> io::Result<BoxFuture<'static, ()>> {
     use ::tokio::signal::unix::{SignalKind, signal};
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    // SIGHUP is bit 0 of the mask. If the mask is unavailable, treat the signal as ignored.
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     if ignored
         .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
@@ -267,8 +269,9 @@ fn serving() -> io::Result<::tokio::runtime::Runtime> {
         .enable_all()
         .on_thread_unpark(yielding::woke_up)
         .event_interval(SERVE_POLLS)
-        // Tasks that another thread has woken go first. Otherwise, the driver's responses would
-        // wait for several heavy turns for each new connection before them.
+        // Run tasks that another thread has woken first. Otherwise, tokio polls several busy
+        // connections for each such task, and the driver's responses would be slow to get past
+        // newly accepted connections in that queue.
         .global_queue_interval(1)
         .build()
 }
@@ -443,7 +446,8 @@ impl System for Tokio {
     }
 
     fn anonymous_bytes(&self) -> Option<usize> {
-        // The second and third numbers are the resident pages and those of them that have a file.
+        // Anonymous memory is the second field of `statm` (resident pages) minus the third
+        // (file-backed pages).
         let text = std::fs::read_to_string("/proc/self/statm").ok()?;
         let pages = |at| text.split(' ').nth(at)?.parse::<usize>().ok();
         Some(pages(1)?.saturating_sub(pages(2)?) * rustix::param::page_size())

@@ -23,8 +23,8 @@ use crate::{Address, BoxFuture, Listener, Stream, System};
 /// between two probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// The number of bytes that the kernel accepts for a connection beyond those that it can send now.
-/// By default, it keeps up to four megabytes for each client that does not read.
+/// The most unsent bytes that the kernel buffers per connection (`TCP_NOTSENT_LOWAT`). By default,
+/// it keeps up to four megabytes for each client that does not read.
 #[cfg(target_os = "linux")]
 const TCP_UNSENT_MAX: u32 = 128 << 10;
 
@@ -71,8 +71,8 @@ impl Tokio {
             Address::Tcp { host, port } => {
                 let address = address_to_bind(host, *port).await?;
                 let listener = bind(address, self.shared.settings.reuse_port)?;
-                // The events of the socket must arrive on the thread that will accept connections.
-                // This may be a different thread.
+                // Register the socket with the tokio runtime that will accept its connections,
+                // which may not be the caller's.
                 let _executor = self.serve.enter();
                 Ok(AnyListener::Tcp(TcpListener::from_std(listener.into())?, host.clone()))
             }
@@ -102,8 +102,8 @@ impl Tokio {
 }
 
 /// Connects to the first of several addresses that responds. An address may never respond, for
-/// example if the network drops all packets of IPv6. So the next address gets its turn soon, while
-/// the earlier attempts continue.
+/// example if the network drops all packets of IPv6. So the next address is tried after a short
+/// delay, while the earlier attempts continue.
 ///
 /// With `source`, the connections start from this address. Then only addresses of the same IP
 /// version matter.
@@ -155,7 +155,7 @@ async fn address_to_bind(host: &str, port: u16) -> io::Result<SocketAddr> {
 fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => (ip, address.port()).into(),
-        // The address may have a zone, which the IP address alone does not contain.
+        // Keep the original, because rebuilding it from IP and port would lose the IPv6 zone.
         IpAddr::V6(_) => address,
     }
 }

@@ -34,22 +34,23 @@ fn kind(path: &str) -> RequestKind {
     }
 }
 
-/// Returns the most bytes that one byte of a method's message can need after decoding, including
-/// itself.
+/// Returns the worst-case ratio of a request's memory (encoded plus decoded) to its encoded size.
 fn expansion(path: &str) -> usize {
     match path.split('/').nth(1) {
-        // An empty URL has two bytes and becomes a `String` in a vector that grows by doubling.
+        // An empty peer URL takes two bytes on the wire. It decodes to a `String` in a vector that
+        // may have twice the capacity it needs.
         Some("etcdserverpb.Cluster") => 1 + size_of::<String>(),
-        // The same holds for a filter, which has one byte.
+        // A filter takes one byte on the wire. It decodes to an `i32` in a vector that may have
+        // twice the capacity it needs.
         Some("etcdserverpb.Watch") => 1 + 2 * size_of::<i32>(),
-        // Keys and values share the message, but a write copies them into its command. Transactions
-        // are also charged by their operations (`txn.rs`).
+        // Decoded keys and values point into the message's buffer, but a write copies them into its
+        // command. Transactions are also charged per operation (`txn.rs`).
         _ => 2,
     }
 }
 
 impl Api {
-    /// Returns the choice of accounts for a client port.
+    /// Returns the callback that picks the memory account for each request on a client port.
     pub(crate) fn payers(&self) -> Payers {
         let api = self.clone();
         Arc::new(move |head, connection| {
@@ -59,7 +60,7 @@ impl Api {
         })
     }
 
-    /// Returns the choice of accounts for a metrics port.
+    /// Returns the callback that picks the memory account for each request on a metrics port.
     pub(crate) fn payers_for_metrics() -> Payers {
         Arc::new(|head, ConnectionInfo { memory, .. }| {
             (memory.account(Pool::Unauthenticated), kind(head.uri.path()))
@@ -84,8 +85,8 @@ impl Api {
         }
     }
 
-    /// Lets a user pay for a request that counted as unauthenticated, because this member did not
-    /// know the token yet.
+    /// Moves a request's claim from the unauthenticated pool to its user's account. This is needed
+    /// when the request arrived before this member knew its token.
     pub(super) fn recognise(&self, claim: &Claim, headers: &HeaderMap, extensions: &Extensions) {
         if claim.pool() == Some(Pool::Unauthenticated)
             && let Some(connection) = extensions.get::<Arc<ConnectionInfo>>()
@@ -95,7 +96,8 @@ impl Api {
         }
     }
 
-    /// Returns the rules for the messages of a client's request.
+    /// Tells `net` how to read a request's messages: their size limit, their memory cost, and how
+    /// to authenticate a caller who is not identified yet.
     pub(crate) fn intake(&self, head: &Parts, bytes_max: usize) -> Intake {
         let is_known =
             head.extensions.get::<Claim>().and_then(Claim::pool) != Some(Pool::Unauthenticated);

@@ -44,8 +44,8 @@ impl Api {
     }
 }
 
-/// Methods for changes without a password. Each request becomes one command, and each response
-/// contains only a header.
+/// Implements the `Auth` service. The arguments list the methods that map to one `AuthOp` and
+/// respond with only a header. The other methods delegate to the functions below.
 macro_rules! changes {
     ($($method:ident($request:ident) -> $response:ident, $op:expr;)*) => {
         #[tonic::async_trait]
@@ -68,7 +68,7 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthStatusRequest>,
             ) -> GrpcResult<pb::AuthStatusResponse> {
-                self.tell_status(request).await
+                self.get_status(request).await
             }
 
             async fn user_add(
@@ -89,7 +89,7 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthUserGetRequest>,
             ) -> GrpcResult<pb::AuthUserGetResponse> {
-                self.tell_user(request).await
+                self.get_user(request).await
             }
 
             async fn user_list(
@@ -103,7 +103,7 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthRoleGetRequest>,
             ) -> GrpcResult<pb::AuthRoleGetResponse> {
-                self.tell_role(request).await
+                self.get_role(request).await
             }
 
             async fn role_list(
@@ -149,12 +149,12 @@ impl Api {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
         let token =
             self.handle.authenticate(&caller, name, secret(password)).await.map_err(fail)?;
-        // Tokens are made of ASCII characters.
+        // Tokens are ASCII, so this conversion loses nothing.
         let token = String::from_utf8_lossy(&token.0).into_owned();
         Ok(Response::new(pb::AuthenticateResponse { header: self.header_now(), token }))
     }
 
-    async fn tell_status(
+    async fn get_status(
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> GrpcResult<pb::AuthStatusResponse> {
@@ -210,7 +210,7 @@ impl Api {
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
     }
 
-    async fn tell_user(
+    async fn get_user(
         &self,
         request: Request<pb::AuthUserGetRequest>,
     ) -> GrpcResult<pb::AuthUserGetResponse> {
@@ -234,7 +234,7 @@ impl Api {
         Ok(Response::new(pb::AuthUserListResponse { header: self.header_now(), users }))
     }
 
-    async fn tell_role(
+    async fn get_role(
         &self,
         request: Request<pb::AuthRoleGetRequest>,
     ) -> GrpcResult<pb::AuthRoleGetResponse> {

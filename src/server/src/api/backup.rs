@@ -22,7 +22,7 @@ const MESSAGES_MAX: usize = 4;
 
 type Message = Result<pb::SnapshotResponse, Status>;
 
-/// Sends a backup. It reads at most one piece ahead of the client.
+/// Streams a backup from a new task, which reads the store at most one `Piece` ahead of the client.
 pub(super) fn stream(
     handle: &Handle,
     backup: BackupStream,
@@ -34,7 +34,7 @@ pub(super) fn stream(
     let mut sending = Sending { messages, version, runtime, guard, stall_check, rest, left: None };
     handle.runtime().spawn(Executor::Serve, "backup", async move {
         if let Err(Some(status)) = sending.run(backup).await {
-            // The client may be gone.
+            // A send error only means that the client is gone.
             let _ = sending.messages.send(Err(status)).await;
         }
     });
@@ -57,6 +57,7 @@ struct Sending {
 type Ended = Option<Status>;
 
 impl Sending {
+    /// Sends the file and then its hash. Reading the next `Piece` overlaps with sending the last.
     async fn run(&mut self, mut backup: BackupStream) -> Result<(), Ended> {
         let mut bytes = Bytes::new();
         loop {
@@ -64,7 +65,8 @@ impl Sending {
             let ((), piece) = tokio::try_join!(biased; self.send_blobs(bytes), next)?;
             self.left = self.left.or(backup.file_bytes());
             bytes = match piece {
-                // The client may leave while the store is measured.
+                // Nothing is sent while the file's size is being computed, so check explicitly
+                // whether the client is gone.
                 Piece::Nothing if self.messages.is_closed() => return Err(None),
                 Piece::Nothing => Bytes::new(),
                 Piece::Bytes(bytes) => bytes.into(),
@@ -100,7 +102,8 @@ impl Sending {
         *left = left.saturating_sub(bytes as u64);
         let version = self.version.clone();
         let response = pb::SnapshotResponse { header: None, remaining_bytes: *left, blob, version };
-        // Each message has its own limit, so a backup over a slow link ends only if it stalls.
+        // Start a new timeout for each message, so that a backup over a slow link fails only if it
+        // stalls.
         let mut send_timeout = SendTimeout::new(&self.runtime);
         tokio::select! {
             biased;

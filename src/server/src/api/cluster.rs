@@ -24,8 +24,8 @@ fn convert_all(mut members: Vec<Member>) -> Vec<pb::Member> {
     members.into_iter().map(convert).collect()
 }
 
-/// The most bytes in all peer URLs of a member. Every member keeps them in memory, and compares
-/// each with all others.
+/// The limit on the total length of a member's peer URLs. Every member keeps these URLs in memory
+/// and compares them pairwise.
 const URL_BYTES_MAX: usize = 8 << 10;
 
 /// Checks peer URLs like etcd. There must be at least one, and each must have the form
@@ -86,8 +86,8 @@ impl Cluster for Api {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
-        // NB: etcd writes an unparsable URL to the log here. After that, its members panic at every
-        // start.
+        // NB: Validate the URLs. etcd commits an unparsable URL here, and its members then panic at
+        // every start.
         if !request.peer_urls.is_empty() {
             check_urls(&request.peer_urls)?;
         }

@@ -10,8 +10,8 @@
 //! Invariants:
 //! - A request gets its response only when no earlier key exists and its own key still exists, at
 //!   one revision.
-//! - If the client leaves before it has the response, this member deletes the key. So a task of its
-//!   own waits for the lock. The request's handler ends when the client leaves.
+//! - If the client leaves before it has the response, this member deletes the key. The request's
+//!   handler is dropped when the client leaves, so a separate task waits for the lock.
 //! - Each request writes its key, even if the key exists. This member deletes the key of a client
 //!   that has left only if no later request has written it. Otherwise, a client that repeats a
 //!   request could lose its lock without noticing. In etcd, this can happen.
@@ -19,8 +19,8 @@
 //! Other differences from etcd: a candidate whose key is deleted while it waits gets its error at
 //! once, in an election too. A token that expires during the wait does no harm.
 //!
-//! NB: If the outcome of the first write is unknown, the key may exist after the error. Then its
-//! lease ends it.
+//! NB: If the outcome of the first write is unknown, the key may exist despite the error. It then
+//! stays until its lease ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,14 +41,14 @@ use super::{Api, fail, status};
 use crate::common::{NodeStatus, ServeError};
 use crate::frontend::{Caller, WatchError, WatchStream};
 
-/// The TTL of the lease for a request that names none. The client cannot renew it.
+/// The TTL of the lease that is granted for a request without one. The client cannot renew it.
 const LEASE_SECONDS: i64 = 60;
 
-/// The number of attempts to delete the key of a client that has left. After that, its lease
-/// decides.
+/// The number of attempts to delete the key of a client that has left. If all fail, the key stays
+/// until its lease ends.
 const WITHDRAWALS_MAX: u32 = 10;
 
-/// The number of bytes of events that a wait takes from the hub at a time.
+/// How many bytes of events `Changes::next` takes from the hub at a time.
 const TAKE_BYTES: usize = 64 << 10;
 
 /// Converts an error inside a lock or an election to the error that the client sees. In etcd, these
@@ -60,7 +60,7 @@ pub(super) fn relayed(status: Status) -> Status {
     }
 }
 
-/// The name of a queue.
+/// The queue of one lock or election, identified by its key prefix.
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
     /// The beginning of all keys of the queue.
@@ -86,21 +86,21 @@ impl Queue {
         [&self.prefix, id.as_bytes()].concat().into()
     }
 
-    /// Reads the owner.
+    /// Returns the range request that finds the owner, which is the oldest key.
     pub(super) fn first(&self) -> Range {
         let sort = (SortOrder::Ascend, SortTarget::Create);
         Range { limit: 1, sort, ..Range::newest(self.range()) }
     }
 
-    /// Reads the candidate whose key was created last before `created`.
+    /// Returns the range request that finds the last key created before revision `created`.
     fn last_before(&self, created: Revision) -> Range {
         let sort = (SortOrder::Descend, SortTarget::Create);
         Range { limit: 1, sort, max_create: created.0 - 1, ..Range::newest(self.range()) }
     }
 }
 
-/// Makes a transaction that runs `success` if a key was created at a revision. Revision 0 means
-/// that the key does not exist.
+/// Builds a transaction that runs `success` if the key's create revision is `created`. A `created`
+/// of 0 tests that the key does not exist.
 pub(super) fn if_created_at(key: &Bytes, created: i64, success: Vec<TxnOp>) -> Txn {
     let compare = Compare {
         range: KeyRange::One(key.clone()),
@@ -141,11 +141,11 @@ pub(super) struct Place {
     pub(super) written: Revision,
 }
 
-/// The changes of some ranges, for a wait inside this member.
+/// An internal watch on some key ranges, used to wait for a lock or to observe an election.
 pub(super) struct Changes {
     watchers: WatchStream,
     due: Arc<Notify>,
-    /// The memory of the changes that were returned last.
+    /// Pays for the events that `next` returned last.
     charge: Charge,
     member: latest::Receiver<NodeStatus>,
 }
@@ -198,7 +198,7 @@ impl Changes {
                         changes.extend(events.iter().map(|it| (revision, it.event().clone())));
                     }
                     Delivery::Bulk { revision, part, .. } => {
-                        // Nobody here needs more than the first of many deletes.
+                        // Callers only react to the first delete, so skip the later ones.
                         changes
                             .extend(part.first_and_puts().map(|it| (revision, it.event().clone())));
                     }
@@ -225,8 +225,8 @@ impl Changes {
     }
 }
 
-/// The response to a candidate: its place, and the revision at which it was the owner. The sender
-/// confirms that the client gets the response.
+/// The result of a successful wait: the candidate's place, the revision at which it was seen to be
+/// the owner, and a channel on which the handler confirms that it is responding.
 type Owned = (Place, Revision, oneshot::Sender<()>);
 
 impl Api {
@@ -244,60 +244,64 @@ impl Api {
         value: Option<Bytes>,
         gone: &'static str,
     ) -> Result<(Place, Revision), Status> {
-        let (tell, told) = oneshot::channel();
+        let (reply, replied) = oneshot::channel();
         let api = self.clone();
-        let task = async move { api.stand_in(caller, queue, lease, value, gone, tell).await };
+        let task =
+            async move { api.wait_on_behalf(caller, queue, lease, value, gone, reply).await };
         self.handle.runtime().spawn(Executor::Serve, "concurrency", task);
-        let owned = told.await.unwrap_or_else(|_| Err(fail(ServeError::Stopped)));
+        let owned = replied.await.unwrap_or_else(|_| Err(fail(ServeError::Stopped)));
         let (place, revision, confirm) = owned?;
-        // The task waits for this.
+        // Without this confirmation, the task assumes that the client has left and deletes the key.
         let _ = confirm.send(());
         Ok((place, revision))
     }
 
-    /// Waits in a queue for a client. If the client does not get the lock, deletes its key.
-    async fn stand_in(
+    /// Queues and waits on behalf of a client, and sends the result to `reply`. Deletes the
+    /// client's key if the wait fails or the client leaves.
+    async fn wait_on_behalf(
         &self,
         caller: Caller,
         queue: Queue,
         lease: i64,
         value: Option<Bytes>,
         gone: &str,
-        mut tell: oneshot::Sender<Result<Owned, Status>>,
+        mut reply: oneshot::Sender<Result<Owned, Status>>,
     ) {
         let (place, is_new) = match self.enter(&caller, &queue, lease, value).await {
             Ok(entered) => entered,
-            Err(status) => return drop(tell.send(Err(status))),
+            Err(status) => return drop(reply.send(Err(status))),
         };
-        // The caller's token may expire while it waits.
+        // Pin the user, because the caller's token may expire during the wait.
         let caller = self.handle.pin_user(&caller, &queue.range()).unwrap_or(caller);
         let mut waited = false;
         let owned = tokio::select! {
             biased;
-            () = tell.closed() => None,
+            () = reply.closed() => None,
             owned = self.first_in_queue(&caller, &queue, &place, gone, &mut waited) => Some(owned),
         };
         let (key, written) = (place.key.clone(), place.written);
         let has_response = match owned {
             Some(Ok(revision)) => {
                 let (confirm, confirmed) = oneshot::channel();
-                tell.send(Ok((place, revision, confirm))).is_ok() && confirmed.await.is_ok()
+                reply.send(Ok((place, revision, confirm))).is_ok() && confirmed.await.is_ok()
             }
             Some(Err(status)) => {
-                drop(tell.send(Err(status)));
+                drop(reply.send(Err(status)));
                 false
             }
             None => false,
         };
-        // A client that was the owner before may know it from an earlier request.
+        // If the key was already the owner, an earlier request may have given this client the lock.
+        // Deleting the key would then release the lock without the client's knowledge.
         let is_known = !is_new && !waited;
         if !has_response && !is_known {
             self.withdraw(&caller, &key, written).await;
         }
     }
 
-    /// Waits until a candidate is the owner. Returns the revision at which it was. `gone` is the
-    /// error if its key is deleted before that. Sets `waited` if there was another owner.
+    /// Waits until a candidate is the owner, and returns the revision of the read that showed this.
+    /// Fails with the message `gone` if the candidate's key is deleted first. Sets `waited` if
+    /// another candidate was ahead.
     async fn first_in_queue(
         &self,
         caller: &Caller,
@@ -312,7 +316,7 @@ impl Api {
             let success = vec![TxnOp::Range(own), TxnOp::Range(before)];
             let read = Txn { compares: Vec::new(), success, failure: Vec::new() };
             let (read, _charge) = self.handle.txn(caller, read, true).await.map_err(fail)?;
-            // With many candidates, the last one before this candidate takes long to find.
+            // In a long queue, the store defers the search for the predecessor. Complete it here.
             let read = self.settled(caller, read).await?;
             let own = first_key(&read.responses[0]);
             if own.is_none_or(|own| own.create_revision != place.created) {
@@ -327,7 +331,7 @@ impl Api {
         }
     }
 
-    /// Returns the lease for a request. Renews a lease that the request names, as etcd does.
+    /// Renews the request's lease, as etcd does, or grants a new one if `lease` is 0.
     pub(super) async fn lease_of(&self, caller: &Caller, lease: i64) -> Result<LeaseId, Status> {
         if lease == 0 {
             return Ok(self.grant(caller, 0, LEASE_SECONDS).await?.0);
@@ -373,7 +377,7 @@ impl Api {
         }
     }
 
-    /// Deletes a key that a client has left, unless a later request has written it.
+    /// Deletes the key of a client that has left, unless the key was modified after `written`.
     async fn withdraw(&self, caller: &Caller, key: &Bytes, written: Revision) {
         let mut withdraw = if_created_at(key, 0, vec![TxnOp::DeleteRange(delete(key))]);
         withdraw.compares[0].target = CompareTarget::Mod;

@@ -1,5 +1,5 @@
-//! Checks requests, and converts outcomes into responses. `command` converts the requests that have
-//! passed, because the log has the same messages.
+//! Validates requests, and converts outcomes into responses. The conversion of valid requests is in
+//! the store's `command` module, because log entries use the same protobuf messages.
 //!
 //! This module rejects malformed requests with etcd's codes and in etcd's order. So the other
 //! modules never see a malformed request.
@@ -108,8 +108,8 @@ fn check_txn(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Checked<
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
-    /// The starts and ends of ranges that do not overlap. With a list, each put would be compared
-    /// with each delete.
+    /// The deleted ranges as disjoint intervals, from start to end. This makes checking a put one
+    /// lookup instead of a scan of all deletes.
     deletes: BTreeMap<Bytes, Bytes>,
 }
 
@@ -140,6 +140,7 @@ impl Writes {
         self.deletes.insert(start, end);
     }
 
+    /// Records a put, or rejects it if the branch already puts or deletes the key.
     fn put(&mut self, key: &Bytes) -> Checked<()> {
         mainstay_runtime::work::count(2);
         if self.puts.contains(key) || self.deletes_key(key) {
@@ -200,7 +201,7 @@ pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-/// Returns the header within the response of a transaction.
+/// Returns the header for an operation's response inside a transaction. It has only a revision.
 pub fn inner_header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
 }

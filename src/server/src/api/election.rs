@@ -1,8 +1,7 @@
 //! `v3electionpb.Election`: elections among clients. See [`queue`](super::concurrency).
 //!
-//! The value of the leader's key is the leader's proposal, which it may change. Observers get each
-//! leader and each of its proposals. If a leader resigns soon, an observer may miss it, but it
-//! always gets the last one.
+//! The leader may change the value of its key with `Proclaim`. Observers get each leader and each
+//! of its values. They may miss a leader that resigns quickly, but they always get the latest one.
 //!
 //! If an observer may not read the election, it gets an error. In etcd, its stream ends without
 //! one.
@@ -49,7 +48,8 @@ impl Election for Api {
         let (place, _) = owned.map_err(relayed)?;
         let (rev, lease) = (place.created.0, place.lease.0);
         let leader = pb::LeaderKey { name, key: place.key, rev, lease };
-        // As in etcd, the header is that of the candidate's write, and not that of its election.
+        // As in etcd, the header has the revision at which the candidate wrote its key, not the one
+        // at which it won.
         let header = self.header(place.written);
         Ok(Response::new(pb::CampaignResponse { header, leader: Some(leader) }))
     }
@@ -61,8 +61,8 @@ impl Election for Api {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let pb::ProclaimRequest { leader, value } = request.into_inner();
         let pb::LeaderKey { key, rev, lease, .. } = leader_key(leader)?;
-        // A key that does not exist has the create revision 0. So the comparison would hold, and
-        // the put would make a leader.
+        // Reject revision 0: the comparison below would succeed for a missing key, and the put
+        // would create that key.
         if rev == 0 {
             return Err(Status::unknown(NOT_LEADER));
         }
@@ -148,21 +148,21 @@ impl Api {
         Ok((read.revision, leader.map(|kv| KeyValue { value: charge.attach(kv.value), ..kv })))
     }
 
-    /// Sends each leader and each of its proposals, until there is an error.
+    /// Sends each leader and each value that it proclaims, until an error occurs.
     async fn follow(
         &self,
         caller: &Caller,
         queue: &Queue,
         responses: &Responses,
     ) -> Result<Infallible, Status> {
-        // This member must know the current users before it recognises the caller.
+        // Catch up first, so that `pin_user` checks the caller against the current users.
         self.handle.read_barrier(caller).await.map_err(fail)?;
         let caller = &self.handle.pin_user(caller, &queue.range()).map_err(fail)?;
         loop {
             let (mut revision, mut leader) = self.leader_of(caller, queue).await?;
             if leader.is_none() {
                 let mut changes = Changes::watch(self, caller, &[queue.range()], revision, false)?;
-                // The first key of an empty queue belongs to the leader.
+                // The queue is empty, so the first key that is put belongs to the new leader.
                 while leader.is_none()
                     && let Some(events) = changes.next().await?
                 {
@@ -175,12 +175,12 @@ impl Api {
             }
             let Some(leader) = leader else { continue };
             let key = KeyRange::One(leader.key.clone());
-            self.tell(responses, revision, leader).await;
+            self.send_leader(responses, revision, leader).await;
             self.follow_one(caller, key, revision, responses).await?;
         }
     }
 
-    /// Sends the proposals of one leader after a revision, until its key is deleted.
+    /// Sends each value that one leader proclaims after revision `after`, until its key is deleted.
     async fn follow_one(
         &self,
         caller: &Caller,
@@ -192,7 +192,7 @@ impl Api {
         while let Some(events) = changes.next().await? {
             for (revision, event) in events {
                 match event {
-                    Event::Put { kv, .. } => self.tell(responses, revision, kv).await,
+                    Event::Put { kv, .. } => self.send_leader(responses, revision, kv).await,
                     Event::Delete { .. } => return Ok(()),
                 }
             }
@@ -200,10 +200,12 @@ impl Api {
         Ok(())
     }
 
-    /// Sends a leader. If the client has gone, the task ends anyway.
-    async fn tell(&self, responses: &Responses, revision: Revision, leader: KeyValue) {
+    /// Sends the leader's key to an observer. Send errors are ignored, because the task in
+    /// `observe` ends when the client is gone.
+    async fn send_leader(&self, responses: &Responses, revision: Revision, leader: KeyValue) {
         let _ = responses.send(Ok(self.leader_response(revision, leader))).await;
-        // The caller keeps the charge for the value until the response has left the channel.
+        // Wait until the response has left the channel, so that the caller holds the value's memory
+        // charge until then.
         let _ = responses.reserve().await;
     }
 }

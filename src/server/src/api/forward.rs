@@ -35,6 +35,7 @@ impl Forward {
     }
 }
 
+/// Maps the status of a failed call to the leader to the error for this member's client.
 fn forwarded(status: &Status) -> ServeError {
     match status.code() {
         Code::FailedPrecondition => ServeError::NotLeader,
@@ -66,7 +67,7 @@ async fn renew_leases(
     request: wire::RenewLeasesRequest,
 ) -> Result<BoxStream<'static, Result<wire::RenewedLease, Status>>, Status> {
     match client.renew_leases(request.clone()).await {
-        // A leader of release 0.2.0 needs a call for each lease.
+        // Release 0.2.0 lacks the batch call, so fall back to one call per lease.
         Err(status) if status.code() == Code::Unimplemented => {}
         results => return Ok(results?.into_inner().boxed()),
     }
@@ -136,7 +137,7 @@ impl PeerCalls for Forward {
                 continue;
             };
             let transport = self.transport.clone();
-            // A slice would keep the whole request of the client in memory.
+            // Copy the key, because a shared slice would keep the client's whole request in memory.
             let key = Bytes::copy_from_slice(key);
             let request = wire::PushProgressRequest {
                 cluster_id: transport.cluster_id().0,
@@ -144,7 +145,7 @@ impl PeerCalls for Forward {
                 revision: revision.0,
             };
             drop(runtime.spawn(Executor::Serve, "push progress", async move {
-                // If this fails, the client asks for its report.
+                // Ignore errors: without the push, the client requests a progress report itself.
                 drop((transport.call(client.push_progress(request)).await, permit));
             }));
         }
@@ -195,7 +196,7 @@ impl PeerCalls for Forward {
     ) -> BoxFuture<'static, Result<PeerHash, String>> {
         let transport = self.transport.clone();
         Box::pin(async move {
-            // A member that has just started has no connection yet.
+            // Dial if there is no connection yet, as is the case just after a start.
             let dial = || transport.dial_again(member).ok();
             let client = transport.client(member).or_else(dial).ok_or("there is no connection")?;
             let response = keyspace_hash(client, transport.cluster_id(), of).await;

@@ -26,7 +26,7 @@ use super::send_timeout::SendTimeout;
 use super::{Api, ServedBy, convert, fail};
 use crate::frontend::Caller;
 
-/// The kinds of reads in log lines.
+/// The values of the `prefix` field in the log line for a slow read.
 const READ_ONLY_RANGE: &str = "read-only range ";
 const READ_ONLY_TXN: &str = "read-only txn ";
 
@@ -34,9 +34,9 @@ fn unexpected(outcome: &Outcome) -> Status {
     Status::internal(format!("mainstay: the machine responded with {outcome:?}"))
 }
 
-/// Tells whether the client has asked for a serializable read. Only a range can say so. So the
-/// transaction must have operations, and all of them must be serializable ranges. As in etcd, a
-/// nested transaction is none.
+/// Tells whether a transaction may skip the read barrier. Only ranges have a `serializable` flag,
+/// so there must be at least one operation, and all must be serializable ranges. As in etcd, a
+/// nested transaction never counts as serializable.
 pub(super) fn is_serializable(request: &pb::TxnRequest) -> bool {
     use pb::request_op::Request;
     let mut ops = request.success.iter().chain(&request.failure).peekable();
@@ -46,6 +46,8 @@ pub(super) fn is_serializable(request: &pb::TxnRequest) -> bool {
 
 #[tonic::async_trait]
 impl Kv for Api {
+    /// Serves a read. A short result is returned directly. A long one is read and encoded in chunks
+    /// on a background thread (`large_response.rs`).
     async fn range(
         &self,
         request: Request<pb::RangeRequest>,
@@ -60,13 +62,13 @@ impl Kv for Api {
                 let header = self.header(outcome.revision);
                 let mut response = Response::new(convert::range_response(outcome, header));
                 if charge.bytes() >= LARGE_BYTES {
-                    // That would take too long on this thread.
+                    // Compressing a large response would block the serving thread for too long.
                     response.disable_compression();
                 }
                 Ok(response)
             }
-            // The box keeps the future of the usual, short reads small. It is copied for each
-            // request.
+            // Box this rare path to keep the handler's future small, because that future is copied
+            // for every request.
             Ok((Read::Long(read), charge)) => {
                 Box::pin(self.long_range(&caller, LaterOf::Range, read, Some(charge))).await
             }
@@ -127,6 +129,7 @@ impl Kv for Api {
         )))
     }
 
+    /// Validates a put, proposes it to Raft, and responds once this member has applied it.
     async fn put(
         &self,
         request: Request<pb::PutRequest>,
@@ -138,6 +141,7 @@ impl Kv for Api {
                 header: self.header(revision),
                 prev_kv: prev.map(convert::key_value),
             })),
+            // The put is applied, but reading its `prev_kv` was deferred until now.
             Outcome::Later(later) => {
                 Box::pin(self.long_range(&caller, later.of, later.begin(), None)).await
             }
@@ -155,6 +159,7 @@ impl Kv for Api {
             Outcome::DeleteRange { revision, deleted, prevs } => {
                 self.delete_response(&caller, self.header(revision), deleted, prevs).await
             }
+            // The delete is applied, but reading its `prev_kvs` was deferred until now.
             Outcome::Later(later) => {
                 Box::pin(self.long_range(&caller, later.of, later.begin(), None)).await
             }
@@ -166,7 +171,8 @@ impl Kv for Api {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        // Requests from the network do not come here, see `KvService`.
+        // `KvService` routes network requests directly to `undecoded_txn`. Any other caller takes
+        // the same path by re-encoding its request.
         self.clone().undecoded_txn(request.map(|txn| txn.encode_to_vec().into())).await
     }
 
@@ -218,8 +224,8 @@ impl Api {
         response
     }
 
-    /// Counts a read. Logs it if it took long, with the message and the fields of etcd. Writes are
-    /// logged when they are applied.
+    /// Records a read in the metrics, and logs it in etcd's format if it was slow. `request` and
+    /// `describe` format the request and the response for that log line.
     fn note_read<M>(
         &self,
         began: Instant,
@@ -291,7 +297,7 @@ impl Api {
     /// header, the count and `more`. For a slow client, this member keeps only a few chunks in
     /// memory.
     ///
-    /// NB: etcd sorts each chunk separately. So it loses some keys and repeats others.
+    /// NB: This differs from etcd, which sorts each chunk separately and so loses or repeats keys.
     async fn stream_range(
         &self,
         caller: &Caller,
@@ -332,7 +338,8 @@ impl Api {
     }
 }
 
-/// Sends chunks as soon as the client reads them.
+/// Sends chunks at the client's pace, and checks its permission again before each one. Each chunk
+/// takes its share of `charge` along.
 async fn send_chunks(
     part: Vec<pb::RangeResponse>,
     mut charge: Charge,

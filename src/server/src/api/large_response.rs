@@ -1,10 +1,10 @@
-//! Large responses. Other threads read and encode them, because this would delay all other requests
-//! on the serving thread.
+//! Large responses. Background threads read and encode them, because doing so on the serving thread
+//! would delay all its other requests.
 //!
-//! gRPC sends the length of a message first. So a [`Draft`] measures the message while it is read.
-//! The beginning stays in memory as encoded pieces, as far as the budget has spare memory. The rest
-//! is dropped and read once more when the client reads it. Both passes see the same revision, so
-//! they have the same bytes.
+//! gRPC sends a message's length first, so a response may take two passes. The first builds a
+//! [`Draft`]: it encodes all keys to find the length, and keeps the leading chunks while the budget
+//! has spare memory. The second reads the remaining keys again, at the client's pace. Both passes
+//! see the same revision, so they produce the same bytes.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_budget::Charge;
@@ -29,16 +29,17 @@ use crate::frontend::{CHUNK_BYTES, Caller, Chunked};
 /// Responses with at least this many bytes of keys and values are encoded on another thread.
 pub(super) const LARGE_BYTES: usize = 256 << 10;
 
-/// The number of outcomes that are encoded before other tasks of the thread get their turn.
+/// How many operations of a transaction are encoded before the task yields.
 const OUTCOMES_PER_TURN: usize = 256;
 
-/// The fields of protobuf messages that contain other messages.
+/// The protobuf field numbers of `TxnResponse.responses` and of the variants of `ResponseOp`.
 const RESPONSES: u32 = 3;
 const RESPONSE_RANGE: u32 = 1;
 const RESPONSE_PUT: u32 = 2;
 const RESPONSE_DELETE_RANGE: u32 = 3;
 const RESPONSE_TXN: u32 = 4;
 
+/// Estimates the memory of a transaction's response. A deferred range always counts as large.
 fn txn_weight(outcome: &TxnOutcome) -> usize {
     let of = |op: &OpOutcome| match op {
         OpOutcome::Range(range) => KeyValue::weight(&range.kvs),
@@ -50,14 +51,15 @@ fn txn_weight(outcome: &TxnOutcome) -> usize {
     outcome.responses.iter().map(|op| of(op) + KeyValue::OVERHEAD_BYTES).sum()
 }
 
+/// Wraps an already encoded message in a response. `net` sends those bytes in place of the empty
+/// `M`.
 fn encoded_response<M: Default>(encoded: Encoded) -> Response<M> {
     let mut response = Response::new(M::default());
     response.extensions_mut().insert(encoded);
     response
 }
 
-/// Encodes keys as the field that has them in this kind of response: `kvs`, `prev_kv` or
-/// `prev_kvs`.
+/// Encodes key-value pairs as the field `kvs`, `prev_kv` or `prev_kvs`, depending on `of`.
 fn keys(of: LaterOf, kvs: Vec<KeyValue>) -> Bytes {
     let tag = if matches!(of, LaterOf::DeleteRange(_)) { 3 } else { 2 };
     let kvs: Vec<_> = kvs.into_iter().map(convert::key_value).collect();
@@ -82,12 +84,12 @@ fn head(of: LaterOf, header: Option<pb::ResponseHeader>) -> Bytes {
 /// A part of a message.
 enum Part {
     Bytes(Bytes),
-    /// The keys of a range that are not in memory.
-    /// The charge is for the state of a sorted read.
+    /// The rest of a range, to be read again while sending. The charge pays for the state that a
+    /// sorted read keeps until then.
     Keys(LaterOf, Box<dyn LongRange>, Charge),
 }
 
-/// A message whose length is known.
+/// A response whose encoded length is known, although some of its keys may not be in memory.
 #[derive(Default)]
 struct Draft {
     bytes: usize,
@@ -123,8 +125,8 @@ pub(super) struct ChunkedRange {
 }
 
 impl ChunkedRange {
-    /// Reads the next chunk with `read`, which may also encode it. The charge is enough for any
-    /// chunk in both forms.
+    /// Runs `read` on a background thread to get the next chunk. `read` may also encode the chunk:
+    /// the returned charge covers both the keys and their encoding.
     pub(super) async fn next<T: Send + 'static>(
         &mut self,
         read: impl FnOnce(&mut dyn LongRange) -> Result<T, Rejection> + Send + 'static,
@@ -152,14 +154,16 @@ impl Api {
         first: Option<Charge>,
     ) -> Result<ChunkedRange, Status> {
         let working_bytes = range.working_bytes();
-        // With two reservations, requests could block each other.
+        // Reserve the working memory and the first chunk together. Otherwise, requests that each
+        // hold the one could deadlock waiting for the other.
         let mut next = first.unwrap_or_else(|| caller.claim.charge(0));
         next.cover(working_bytes + CHUNK_BYTES).await.map_err(no_memory)?;
         let working = next.split(working_bytes);
         Ok(ChunkedRange { range: self.handle.chunked(caller, range), working, next: Some(next) })
     }
 
-    /// Reads the keys of a response in chunks. Other long reads get their turn between two chunks.
+    /// Builds the response for a long range, or for the previous values of a write. The keys are
+    /// read in chunks, interleaved with other long reads. See `chunked` for `first`.
     pub(super) async fn long_range<M: Default>(
         &self,
         caller: &Caller,
@@ -172,6 +176,9 @@ impl Api {
         Ok(self.send(caller, draft))
     }
 
+    /// The first pass: encodes the whole range to find its length. Chunks stay in the draft while
+    /// there is spare memory. After that, the draft gets a fork of the read, from which `stream`
+    /// reads the remaining keys again.
     async fn draft_range(
         &self,
         caller: &Caller,
@@ -183,8 +190,8 @@ impl Api {
         let mut draft = Draft::default();
         draft.push(head(of, header));
         let has_spare = || !buggify!("responses_do_not_fit") && caller.claim.has_spare(CHUNK_BYTES);
-        // A transaction may have thousands of ranges, so even the first chunk stays only if it has
-        // been read, or there is memory.
+        // Keep the first chunk only if it is already paid for or there is spare memory, because a
+        // transaction may have thousands of ranges.
         let (mut fits, mut has_rest) = (first.is_some() || has_spare(), false);
         let (mut range, mut has_begun) = (self.chunked(caller, range, first).await?, false);
         loop {
@@ -211,7 +218,7 @@ impl Api {
                 return Ok(draft);
             }
             if has_rest {
-                // It is fetched again when the client is ready for it.
+                // Only count this chunk's length. `stream` reads it again when sending.
                 draft.bytes += bytes.len();
             } else if !bytes.is_empty() {
                 draft.push(charged(bytes, charge));
@@ -220,7 +227,7 @@ impl Api {
         }
     }
 
-    /// Makes a response from a draft.
+    /// Turns a draft into a response. If some keys must be read again, a new task streams the body.
     fn send<M: Default>(&self, caller: &Caller, draft: Draft) -> Response<M> {
         let Draft { bytes, parts } = draft;
         if parts.iter().all(|part| matches!(part, Part::Bytes(_))) {
@@ -239,7 +246,7 @@ impl Api {
                 sent = api.stream(&caller, parts, &pieces) => sent,
             };
             if let Err(Some(status)) = sent {
-                // The client may be gone.
+                // A send error only means that the client is gone.
                 let _ = pieces.send(Err(status)).await;
             }
         });
@@ -265,7 +272,7 @@ impl Api {
             };
             let read_chunk = move |range: &mut dyn LongRange| match range.next_chunk()? {
                 RangeChunk::Keys(kvs) => Ok(Some(keys(of, kvs))),
-                // The last part of the range is already encoded.
+                // The trailing fields (`count` and `more`) are already in the draft.
                 RangeChunk::End { .. } => Ok(None),
             };
             while let (Some(bytes), charge) = range.next(read_chunk).await? {
@@ -294,6 +301,8 @@ impl Api {
         Ok(self.send(caller, draft))
     }
 
+    /// Like `draft_range`, for a transaction with deferred ranges. The future is boxed because
+    /// nested transactions recurse.
     fn draft_txn<'a>(
         &'a self,
         caller: &'a Caller,
@@ -327,7 +336,8 @@ impl Api {
                         let inner = self.draft_txn(caller, inner, header).await?;
                         op.field(RESPONSE_TXN, inner);
                     }
-                    // The store limits what a transaction reads at once.
+                    // Encode the other outcomes on this thread. Their size is bounded, because the
+                    // store defers large reads.
                     response => {
                         let bytes = Bytes::from(convert::op_response(response).encode_to_vec());
                         op.push(caller.claim.charge(bytes.len()).attach(bytes));
@@ -369,7 +379,8 @@ impl Api {
         self.build_offloaded(caller, weight, make).await
     }
 
-    /// Makes a response. If it is large, another thread makes and encodes it.
+    /// Builds a response with `make`. If `weight`, its estimated size in bytes, is large, a
+    /// background thread builds and encodes it.
     pub(super) async fn build_offloaded<M: Message + Default + 'static>(
         &self,
         caller: &Caller,
@@ -388,7 +399,7 @@ impl Api {
         weight: usize,
         make: impl FnOnce() -> M + Send + 'static,
     ) -> Result<Response<M>, Status> {
-        // The content exists already, so it cannot wait.
+        // The data is already in memory, so charge for it at once instead of waiting for room.
         let charge = caller.claim.charge(2 * weight);
         let encode = move || charged(make().encode_to_vec().into(), charge);
         let encoded = self.handle.job(caller, encode).await.map_err(fail)?;

@@ -17,7 +17,7 @@ use super::{Api, ServedBy, fail};
 use crate::common::{NodeStatus, ServeError};
 use crate::frontend::Caller;
 
-/// The cost of encoding the id of a lease, expressed in bytes.
+/// How many bytes one lease id adds to the estimated size of a `LeaseLeases` response.
 const LEASE_BYTES: usize = 16;
 
 #[tonic::async_trait]
@@ -66,8 +66,9 @@ impl Lease for Api {
             let shared = shared.clone();
             async move { shared.0.renew(&shared.1, request).await }
         };
-        // Overlapping renewals share their read rounds. One at a time, each would take a round trip
-        // between the members, and a client could keep only some thousand leases alive.
+        // Run renewals concurrently, so that they share the rounds that confirm the leader. In
+        // sequence, each would cost a round trip between members, which would limit a client to a
+        // few thousand leases.
         let mut renewals = pipeline.run(requests.map(renew));
         let mut has_ended = false;
         let mut responses = stream::poll_fn(move |cx| {
@@ -81,7 +82,8 @@ impl Lease for Api {
             Poll::Ready(next)
         })
         .boxed();
-        // Many streams have only one renewal, whose response can share a packet with the headers.
+        // Many streams carry only one renewal. If it has already arrived, wait for its response, so
+        // that the response can share a packet with the headers.
         let first = if has_request { responses.next().await } else { None };
         Ok(Response::new(stream::iter(first).chain(responses).boxed()))
     }
@@ -107,7 +109,8 @@ impl Lease for Api {
             } else {
                 Some(Default::default())
             };
-            // The response gets a charge of its own before the next wait.
+            // The charge can be dropped here, because `build_offloaded` charges for a large
+            // response before it awaits anything.
             if let Some((keys, _charge)) = keys {
                 response.ttl = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
                 (response.granted_ttl, response.keys) = (lease.granted_seconds, keys);
@@ -152,7 +155,7 @@ impl Api {
     }
 
     /// Grants a lease and returns its id, its TTL and the store's revision. If `id` is 0, this
-    /// member draws an id.
+    /// member picks a random id.
     pub(super) async fn grant(
         &self,
         caller: &Caller,
@@ -169,14 +172,14 @@ impl Api {
             match self.handle.propose(caller, Op::LeaseGrant { id: drawn, ttl }).await {
                 Ok(Outcome::LeaseGrant { id, ttl, revision }) => return Ok((id, ttl, revision)),
                 Ok(other) => return Err(Status::internal(format!("mainstay: {other:?}"))),
-                // Another lease already has the id that this member drew, so draw another one.
+                // The random id is already in use, so retry with another.
                 Err(ServeError::Rejected(Rejection::LeaseExists, _)) if id == 0 => {}
                 Err(error) => return Err(fail(error)),
             }
         }
     }
 
-    /// Draws a positive id of 63 bits.
+    /// Returns a random positive lease id.
     fn random_lease_id(&self) -> LeaseId {
         loop {
             let id = i64::try_from(self.handle.runtime().random_u64() >> 1).expect("63 bits fit");

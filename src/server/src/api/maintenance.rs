@@ -37,7 +37,7 @@ impl Maintenance for Api {
             0 => AlarmAction::Get,
             1 => AlarmAction::Activate,
             2 => AlarmAction::Deactivate,
-            // NB: In etcd, such a request crashes the member.
+            // NB: Reject an unknown action. In etcd, it crashes the member.
             other => {
                 return Err(Status::invalid_argument(format!(
                     "etcdserver: unknown alarm action {other}"
@@ -163,7 +163,7 @@ impl Maintenance for Api {
         let request = request.into_inner();
         let version = match DowngradeAction::try_from(request.action) {
             Ok(DowngradeAction::Cancel) => match self.admin(&caller)?.cancel_downgrade().await {
-                // As in etcd, only the log shows that there was nothing to cancel.
+                // As in etcd, having nothing to cancel is logged but is no error for the client.
                 Err(error @ ServeError::DowngradeError(_)) => {
                     let error = fail(error);
                     tracing::warn!(error = error.message(), "failed to cancel downgrade");

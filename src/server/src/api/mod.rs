@@ -108,7 +108,7 @@ pub(crate) const METHODS: &[(&str, &str, Streams)] = &[
     ("grpc.health.v1.Health", "Watch", Streams::Server),
 ];
 
-/// The part that all services share.
+/// The implementation of all gRPC services for clients.
 #[derive(Clone)]
 pub(crate) struct Api {
     handle: Handle,
@@ -126,8 +126,8 @@ enum ServedBy {
 }
 
 impl Api {
-    /// Makes the part that all services share. If `certificates_authenticate` is true, the common
-    /// name in a client's certificate is the name of its user.
+    /// Creates the services. If `certificates_authenticate` is true, the common name in a client's
+    /// certificate is its user name.
     pub(crate) fn new(handle: Handle, certificates_authenticate: bool) -> Self {
         Self { handle, certificates_authenticate }
     }
@@ -141,12 +141,13 @@ impl Api {
         })
     }
 
+    /// Returns a response header with the store's current revision.
     fn header_now(&self) -> Option<ResponseHeader> {
         self.header(self.handle.revision())
     }
 
-    /// Checks a request before everything else. All data methods of the handle require the
-    /// [`Caller`] that this function returns.
+    /// Runs the checks that precede every request, such as whether a learner may serve it. Returns
+    /// the [`Caller`] that all data methods of the handle require.
     fn admit<'a, T>(
         &'a self,
         request: &Request<T>,
@@ -165,7 +166,9 @@ impl Api {
             claim: request.extensions().get::<Claim>().cloned().unwrap_or_default(),
             origin: net::origin(request.extensions()),
         };
-        // The token may be newer than this member's table, until the admission has waited for it.
+        // A request with a token that this member has not applied yet is charged as
+        // unauthenticated. `Handle::admit` waits for the token, so keep the headers in order to
+        // move the claim to the user's account afterwards.
         let unknown = (admission.claim.pool() == Some(Pool::Unauthenticated))
             .then(|| Box::new((request.metadata().clone(), request.extensions().clone())));
         self.finish_admission(admission, unknown)
@@ -205,8 +208,8 @@ fn credentials(
         let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
         return Credentials::Token(Secret(Bytes::copy_from_slice(token)));
     }
-    // A gateway sends its own certificate for all its clients, so the certificate does not identify
-    // the caller.
+    // Ignore the certificate on calls from a JSON gateway. Such a proxy presents its own
+    // certificate for all its clients, so the certificate does not identify the caller.
     let certificate = certificate
         .filter(|_| certificates_authenticate && !headers.contains_key("grpcgateway-accept"));
     certificate

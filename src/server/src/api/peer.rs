@@ -37,7 +37,7 @@ use crate::transport::{
 /// The most renewals of one call that are in progress at a time.
 const RENEWALS_MAX: usize = 1024;
 
-/// The service.
+/// The gRPC service on the peer ports.
 pub(crate) struct PeerApi {
     local: LocalMember,
     transport: Transport,
@@ -58,6 +58,7 @@ impl PeerApi {
         Self { local, transport, arrivals, copies: state_copy::Copies::default() }
     }
 
+    /// Rejects a request that is meant for another cluster. An id of 0 matches any cluster.
     fn same_cluster(&self, cluster_id: u64) -> Result<(), Status> {
         if cluster_id != 0 && cluster_id != self.local.cluster_id().0 {
             return Err(Status::failed_precondition("etcdserver: cluster ID mismatch"));
@@ -89,8 +90,8 @@ impl Peer for PeerApi {
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<Self::TransferSnapshotStream>, Status> {
         let number = |name| number_in(request.metadata(), name);
-        // NB: A leader keeps sending to the address of a member whose directory an operator has
-        // restored.
+        // NB: Check the store id. After an operator has restored this data directory, the old
+        // cluster's leader still sends snapshots to this address.
         let own = self.transport.store_of(self.local.id());
         if number(STORE_HEADER).is_some_and(|expected| Some(expected) != own) {
             return Err(Status::failed_precondition("the snapshot is for another data directory"));
@@ -183,6 +184,8 @@ impl Peer for PeerApi {
 
     type CopyStateStream = Pin<Box<dyn Stream<Item = Result<wire::SnapshotChunk, Status>> + Send>>;
 
+    /// Streams this member's state to a peer. Resumes an interrupted transfer if the request's
+    /// headers identify one that still exists.
     async fn copy_state(
         &self,
         request: Request<wire::CopyStateRequest>,
@@ -204,8 +207,8 @@ impl Peer for PeerApi {
             return Err(fail(&ServeError::NotLeader));
         }
         if self.local.status().leader.is_some() {
-            // The caller has given its store up, so writes may resume. After an error, the caller
-            // clears the alarm when it has the copy.
+            // The peer has abandoned its store, so clear its CORRUPT alarm to let writes resume. If
+            // this fails, the peer clears the alarm itself once it has the copy.
             let _ = clear_alarm(&self.local, to).await;
         }
         if let Some(at @ (id, _)) = interrupted.filter(|_| !self.local.is_damaged())
@@ -236,7 +239,8 @@ impl Peer for PeerApi {
                 ttl.map(|ttl| wire::RenewedLease { position, ttl }).map_err(|error| fail(&error))
             }
         });
-        // The headers wait for the first result, so that usually one packet carries everything.
+        // Wait for the first result before sending the headers, so that one packet usually carries
+        // the whole response.
         let (first, rest) = renewals.buffer_unordered(RENEWALS_MAX).into_future().await;
         Ok(Response::new(Box::pin(stream::iter(first).chain(rest))))
     }
@@ -278,12 +282,13 @@ impl Peer for PeerApi {
         let wire::PushProgressRequest { cluster_id, key, revision } = request.into_inner();
         self.same_cluster(cluster_id)?;
         let (local, (done, pushed)) = (self.local.clone(), oneshot::channel::<()>());
-        // This thread handles heartbeats, so it must not wait for the hub's lock.
+        // Lock the hub on a serving thread. This thread handles heartbeats and must not block.
         drop(self.local.runtime().spawn(Executor::Serve, "push progress", async move {
             local.resources().hub().push_progress(&key, Revision(revision));
             drop(done);
         }));
-        // The sender limits its open calls, and so these tasks.
+        // Respond only when the task is done, so that the sender's limit on open calls also bounds
+        // the number of these tasks.
         drop(pushed.await);
         Ok(Response::new(wire::PushProgressResponse {}))
     }

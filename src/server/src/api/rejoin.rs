@@ -1,7 +1,7 @@
 //! The leader's side of a rejoin: it replaces a member that has lost its WAL with a learner.
 //!
-//! The entry needs a quorum without the member that asks. So the cluster has every committed entry,
-//! and for Raft, the old member has merely stopped for ever.
+//! The replacement must be committed by a quorum that excludes the rejoining member. So no
+//! committed entry is lost, and to Raft, the old member has merely stopped for ever.
 
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_store::cluster::{Change, Member, level};
@@ -35,6 +35,7 @@ pub(super) async fn replace(
         return never("the cluster has no member with this name and these peer URLs");
     };
     let bound = membership.store_of(old.id);
+    // An earlier attempt of this request has already replaced the member.
     if bound == Some(request.store_id) {
         return Ok(old.id);
     }
@@ -45,7 +46,8 @@ pub(super) async fn replace(
         return never("the cluster does not know this data directory, so it may be the only copy");
     }
     check_address(local, old, request.store_id).await?;
-    // A new cluster may have lost the member before it could raise its level.
+    // A rejoin needs the level `SELF_HEALING`. A new cluster may have lost this member before
+    // raising its format level, so try to raise the level without the member.
     first_level::attempt(local, Some(old.id)).await.map_err(later)?;
     if local.reader().members().level() < level::SELF_HEALING {
         return never("the format level of the cluster is too low");

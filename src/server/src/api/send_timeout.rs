@@ -1,7 +1,7 @@
 //! How long a member waits for a client that reads a large response slowly.
 //!
-//! While a response is unfinished, the store keeps rows that a compaction would delete. So there
-//! must be an end. A limit for each message would not be enough: a client could take one message in
+//! While a response is unfinished, the store keeps rows that a compaction would delete, so the wait
+//! must be bounded. A timeout per message would not be enough: a client could read one message
 //! every few minutes, and block the deletion for days.
 //!
 //! A client may pause for [`PAUSE_MAX`] in total. Each byte that it reads gives it more time, so no
@@ -40,8 +40,8 @@ impl SendTimeout {
         (PAUSE_MAX + earned).saturating_sub(self.waited)
     }
 
-    /// Sends a message of this size as soon as the client reads it. The error is `None` if the
-    /// client has gone. Otherwise, the client was too slow and should get the error.
+    /// Queues a message of `bytes` bytes, waiting for room in the channel. Fails with `None` if the
+    /// client is gone, or with the status to send if the client was too slow.
     pub(super) async fn send<T>(
         &mut self,
         to: &mpsc::Sender<T>,

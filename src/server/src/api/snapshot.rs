@@ -6,7 +6,7 @@
 //! its connection is broken.
 //!
 //! Invariants:
-//! - The first report of an attempt has exactly the number of parts that were taken before it.
+//! - The first progress report of an attempt gives the exact number of chunks received so far.
 //! - Only the latest transfer can be continued, and only for [`RESUME_WITHIN`]. So at most one
 //!   unfinished store waits for a sender. During a repair, that store stays on disk afterwards, and
 //!   also across a restart ([`Label`]).
@@ -39,11 +39,11 @@ type Report = Result<wire::SnapshotProgress, Status>;
 /// The snapshots that arrive at a member.
 pub(super) struct Arrivals {
     target: Target,
-    /// The id of the latest transfer, and the way to its task.
+    /// The id of the latest transfer, and the channel that passes new attempts to its task.
     latest: Mutex<Option<(u64, mpsc::Sender<Attempt>)>>,
 }
 
-/// Where snapshots go.
+/// The parts of this member that receiving a snapshot needs.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) local: LocalMember,
@@ -65,7 +65,7 @@ impl Target {
     }
 }
 
-/// One call of the sender.
+/// One `TransferSnapshot` call. The sender makes another after a broken connection.
 struct Attempt {
     chunks: Streaming<wire::SnapshotChunk>,
     reports: mpsc::Sender<Report>,
@@ -107,7 +107,8 @@ impl Arrivals {
     }
 }
 
-/// One snapshot that arrives. Dropping it deletes what has arrived, and counts the failure.
+/// An incoming snapshot. Dropping it before it is staged counts as a failed transfer, and deletes
+/// the received data unless a repair keeps it for resuming.
 struct Arrival {
     target: Target,
     began: Instant,
@@ -143,7 +144,7 @@ impl Arrival {
         }
     }
 
-    /// Opens what an earlier task or process has left of a transfer. Returns its number of parts.
+    /// Reopens the partial store of an interrupted transfer, and returns how many chunks it has.
     async fn resume(&mut self) -> Option<u64> {
         let (id, to) = (self.id?, self.target.destination());
         let (dir, label) =
@@ -160,6 +161,8 @@ impl Arrival {
         self.message = Some(message);
     }
 
+    /// Receives the snapshot and reports progress to the sender. If the connection breaks, waits
+    /// for the next attempt on `later`.
     async fn run(mut self, id: u64, mut attempt: Attempt, mut later: mpsc::Receiver<Attempt>) {
         self.id = self.target.local.repairs().progress().map(|_| id);
         let taken = AtomicU64::new(self.resume().await.unwrap_or(0));
@@ -170,7 +173,7 @@ impl Arrival {
             let Attempt { chunks, reports } = attempt;
             let report = async {
                 loop {
-                    // If the stream is full, a later report has the news.
+                    // Skip this report if the channel is full. The next one supersedes it.
                     let _ = reports.try_send(progress(false));
                     runtime.sleep(SIGN_OF_LIFE_INTERVAL).await;
                 }
@@ -199,7 +202,8 @@ impl Arrival {
         }
     }
 
-    /// Takes the parts of one attempt, and counts them in `taken`.
+    /// Receives the chunks of one attempt and counts them in `taken`. Stages the snapshot after the
+    /// last one.
     async fn pull(
         &mut self,
         mut chunks: Streaming<wire::SnapshotChunk>,
@@ -219,6 +223,7 @@ impl Arrival {
         self.finish().await.map(|()| End::Staged)
     }
 
+    /// Decodes one chunk and passes it to the new store, which the first chunk creates.
     async fn take(&mut self, chunk: wire::SnapshotChunk) -> Result<(), Status> {
         let (chunk, envelope) = decode_chunk(chunk).map_err(|error| {
             self.unreadable(&error);
@@ -255,8 +260,8 @@ impl Arrival {
         Err(self.reject(error).await)
     }
 
-    /// Reacts to an error, and returns the response. Parts are queued, so any later step can return
-    /// the error of a part.
+    /// Handles a receive error and returns the status for the sender. Chunks are written
+    /// asynchronously, so the error may belong to an earlier chunk.
     async fn reject(&mut self, error: IncomingError) -> Status {
         match error {
             IncomingError::Receive(ReceiveError::Format(_) | ReceiveError::Table(_)) => {
@@ -269,7 +274,7 @@ impl Arrival {
                     let obstacle = "the disk has no space for a second store";
                     repairs.show_obstacle(progress.repair, obstacle, &error.to_string());
                 }
-                // The leader tries again as soon as it has the response.
+                // Delay the response, because the leader retries as soon as it gets it.
                 self.target.local.runtime().sleep(NO_SPACE_PAUSE).await;
             }
             _ => {}
@@ -289,8 +294,8 @@ impl Arrival {
         Ok(())
     }
 
-    /// Stops this member if it does not understand the snapshot of a known peer. It could never
-    /// catch up.
+    /// Stops this member because it cannot decode a snapshot and so could never catch up. Does
+    /// nothing unless the sender is a known peer.
     fn unreadable(&self, error: &dyn std::error::Error) {
         if self.transfer.is_some() {
             self.target

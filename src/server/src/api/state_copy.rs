@@ -30,7 +30,8 @@ const POLL: Duration = Duration::from_millis(200);
 
 type Part = Result<wire::SnapshotChunk, Status>;
 
-/// The number of parts that the receiver has, and the way to give it the others.
+/// A request to resume: the number of parts that the receiver has, and a reply channel for the
+/// stream of the remaining parts.
 type Attempt = (u64, oneshot::Sender<mpsc::Receiver<Part>>);
 
 /// The latest copy for each peer.
@@ -70,7 +71,8 @@ impl Copies {
         (id, stream)
     }
 
-    /// Continues a copy after its first `chunks` parts, if it still exists and reaches `least`.
+    /// Resumes a copy after its first `chunks` parts. Returns `None` if the copy has ended or its
+    /// log index is below `least`.
     pub(super) async fn resume(
         &self,
         to: NodeId,
@@ -85,8 +87,8 @@ impl Copies {
     }
 }
 
-/// Serves the attempts of one copy. It reads a part only when the receiver has taken an earlier
-/// one.
+/// Sends one copy at the receiver's pace. When a request to resume arrives on `later`, rewinds to
+/// the receiver's position. Always returns `None`; the `Option` only allows `?`.
 async fn send(
     local: LocalMember,
     transport: Transport,

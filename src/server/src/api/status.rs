@@ -52,8 +52,8 @@ pub(crate) fn status(error: &ServeError) -> Status {
         ServeError::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
         ServeError::TooLarge => (Code::InvalidArgument, "etcdserver: request is too large"),
         ServeError::Stopped => (Code::Unavailable, "etcdserver: server stopped"),
-        // NB: Clients of etcd use another member after this code. They do not after `DataLoss`,
-        // which etcd sends for writes.
+        // NB: Use `Unavailable`, which makes etcd's clients try another member. `DataLoss`, which
+        // etcd sends for writes, does not.
         ServeError::CorruptMember => (
             Code::Unavailable,
             "mainstay: the data of this member is corrupt, so another member has to respond",
@@ -228,14 +228,14 @@ pub(crate) fn bad_member_urls() -> Status {
     Status::invalid_argument("etcdserver: given member URLs are invalid")
 }
 
-/// Makes the status of a new user or role whose name no backup could hold.
+/// Returns the error for a user or role name that is too long to be stored in a backup.
 pub(crate) fn name_too_long() -> Status {
     Status::invalid_argument(format!(
         "mainstay: the name of a user or role must not exceed {NAME_BYTES_MAX} bytes"
     ))
 }
 
-/// Makes the status of a new password for a user who was added without one.
+/// Returns the error for setting the password of a user who was added with `--no-password`.
 pub(crate) fn user_has_no_password() -> Status {
     Status::failed_precondition(
         "mainstay: this user was added with --no-password and cannot have a password; delete the \

@@ -21,7 +21,8 @@ use tower_service::Service;
 
 use super::{Api, ServedBy, fail};
 
-/// The memory for an operation or a comparison: decoded, converted, checked, and with its outcome.
+/// The memory charged per operation or comparison. It covers the decoded and converted forms, the
+/// validation and the outcome.
 const OPERATION_BYTES: usize = 1 << 10;
 /// The serving thread decodes a transaction with at most this many operations and comparisons.
 const INLINE_OPERATIONS_MAX: usize = 512;
@@ -36,22 +37,23 @@ const REQUEST_TXN: u32 = 4;
 /// Counts the operations and comparisons of a transaction at all levels.
 /// Returns `None` if there are more than `fields_max` fields.
 fn count_operations(txn: &[u8], mut fields_max: usize) -> Option<usize> {
-    // The rest of each open message. Transactions and operations alternate.
+    // `open` is a stack with the unread bytes of each nested message. Its levels alternate between
+    // `TxnRequest` and `RequestOp`.
     let (mut open, mut count) = (vec![txn], 0);
     while let (depth, Some(rest)) = (open.len(), open.last_mut()) {
         if rest.is_empty() {
             open.pop();
             continue;
         }
-        // Decoding may go far before it notices a wrong length. So assume the most operations that
-        // would fit.
+        // The decoder may allocate a lot before it notices a malformed field. So assume the worst
+        // case of one operation per two bytes.
         let Some((number, content)) = next_field(rest) else { return Some(txn.len() / 2) };
         fields_max = fields_max.checked_sub(1)?;
         let is_txn = depth % 2 == 1;
         count += usize::from(is_txn);
         let leads_on =
             if is_txn { number == SUCCESS || number == FAILURE } else { number == REQUEST_TXN };
-        // Decoding stops at its own limit, which is lower.
+        // Bound the stack. Deeper levels need no count, because the decoder's depth limit is lower.
         if leads_on && depth < 64 * TXN_DEPTH_MAX {
             open.push(content);
         }
@@ -75,7 +77,7 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
 /// their handler runs.
 #[derive(Clone)]
 pub(crate) struct KvService {
-    /// The generated service.
+    /// The generated service, which handles all methods except `Txn`.
     pub others: KvServer<Api>,
     /// The handler of transactions.
     pub api: Api,
@@ -119,7 +121,8 @@ impl tonic::server::UnaryService<Bytes> for TxnMethod {
 }
 
 impl Api {
-    /// Serves a transaction.
+    /// Serves a transaction that is still encoded: counts its operations, reserves memory for them,
+    /// and only then decodes, validates and runs it.
     pub(super) async fn undecoded_txn(
         self,
         request: Request<Bytes>,
@@ -150,7 +153,8 @@ impl Api {
         } else {
             handle.job(&caller, convert).await.map_err(fail)??
         };
-        // The response may keep a part of it until the client has read everything.
+        // Keep the memory charged until the request ends, because the response may hold some of it
+        // until the client has read everything.
         charge.keep();
         self.checked_txn(&caller, txn, is_linearizable).await
     }

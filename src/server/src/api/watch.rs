@@ -4,9 +4,12 @@
 //! have the order in which the task made its decisions. A watcher's `created` response comes before
 //! its events, and nothing follows its `canceled` response.
 //!
-//! The task takes events from the [`Hub`](mainstay_store::watch::Hub) in portions, and takes the
-//! next one when the client has read the last. It serves the client's requests between two
-//! portions, so they never wait behind a backlog. Each response carries the charge for its memory.
+//! The task takes events from the [`Hub`](mainstay_store::watch::Hub) in batches, and takes the
+//! next batch once the connection has consumed the last. It serves the client's requests between
+//! batches, so they never wait behind a backlog. Each response carries the charge for its memory.
+//!
+//! The path of an event: the hub notifies `Session::due`, `deliver` takes a batch, `deliver_one`
+//! queues a response, and `write_in_parts` hands its bytes to the connection.
 //!
 //! NB: When the client closes its side of the stream, the server continues to send events. curl and
 //! the JSON gateway rely on this. A stream ends in these cases:
@@ -50,19 +53,17 @@ const RESPONSES_MAX: usize = 16;
 /// The number of bytes that the task takes from the hub at a time.
 const TAKE_BYTES: usize = 256 << 10;
 
-/// The number of requests after which events get their turn, and then the other tasks of the
-/// thread.
+/// After this many requests, the session delivers pending events and yields to other tasks.
 const REQUESTS_PER_TURN: usize = 128;
 
-/// A response refers to at most this many events. It has a copy of any further ones, so that the
-/// connection writes it quickly.
+/// A response shares at most this many event buffers with the hub. Further events are copied into
+/// one buffer, which the connection writes faster than many small ones.
 const SHARED_EVENTS_MAX: usize = 2048;
 
-/// The memory of an event in a response, without its bytes.
+/// The memory overhead of an event in a response, in addition to its encoded bytes.
 const EVENT_BYTES: usize = 2 * size_of::<Bytes>();
 
-/// The number of events that the task encodes before other tasks of its thread get their turn. One
-/// revision may have many.
+/// How many events the session encodes before it yields. A single revision may have far more.
 const EVENTS_PER_TURN: usize = 256;
 
 /// A stream that requires a leader ends after this number of election timeouts without a leader.
@@ -120,8 +121,9 @@ fn write_in_parts(mut response: EncodedWatchResponse, parts: &mut Parts) {
 }
 
 impl Api {
-    /// Starts the session of a stream in the task of its connection, if that can run one. With a
-    /// task of its own, each message would wait behind all other connections twice more.
+    /// Runs a session inside its connection's task if the connection supports that, and spawns it
+    /// otherwise. In a separate task, each message would pass through the thread's run queue two
+    /// more times.
     fn start_session(
         &self,
         connection: Option<Arc<net::ConnectionInfo>>,
@@ -133,8 +135,8 @@ impl Api {
         }
     }
 
-    /// Tells whether a stream of requests ended with an invalid message, and counts it then.
-    /// Otherwise, the client has gone. An error of the connection has no code of its own.
+    /// Tells whether a request stream failed because of an invalid message, and if so, counts that
+    /// in the metrics. Connection errors have the code `Unknown`, and mean that the client is gone.
     pub(super) fn is_invalid(&self, status: &Status, api: &'static str) -> bool {
         let is_invalid = status.code() != tonic::Code::Unknown;
         if is_invalid {
@@ -143,8 +145,7 @@ impl Api {
         is_invalid
     }
 
-    /// Waits until this member has had no leader for so long that a stream that requires a leader
-    /// ends.
+    /// Completes once this member has had no leader for `LEADERLESS_TIMEOUTS` election timeouts.
     pub(super) async fn leaderless(&self) {
         let leaderless_max = self.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
         let clock = self.handle.runtime();
@@ -163,36 +164,38 @@ impl Api {
     }
 }
 
-/// One stream. When it ends, its watchers end, too.
+/// The server's side of one watch stream. Dropping it cancels the stream's watchers.
 struct Session {
     api: Api,
     watchers: WatchStream,
     responses: Responses,
+    /// Notified when the hub has something to deliver to this stream.
     due: Arc<Notify>,
 }
 
-/// The client is gone.
+/// The session must end: the client is gone, or has been sent a final error.
 struct Gone;
 
 /// The work of a session that is not done yet.
 #[derive(Default)]
 struct Backlog {
-    /// The messages that were taken from the hub.
+    /// The deliveries that were taken from the hub and are not sent yet.
     deliveries: VecDeque<Delivery>,
-    /// The memory of their events.
+    /// Pays for the events in `deliveries`.
     charge: Charge,
-    /// Whether there is something to send or to take.
+    /// Whether `deliver` has work to do, either in `deliveries` or in the hub.
     is_due: bool,
-    /// Whether the hub has more.
+    /// Whether the hub had more deliveries than fitted into the last batch.
     more: bool,
-    /// The bytes of events that were encoded in this turn.
+    /// The bytes of events with `prev_kv` that the current call of `deliver` has encoded.
     encoded: usize,
-    /// The number of requests since the last turn for events.
+    /// Counts requests up to `REQUESTS_PER_TURN`.
     requests: usize,
 }
 
 impl Backlog {
-    /// Drops the messages for a watcher, or those for the whole stream. Returns their number.
+    /// Drops the deliveries for one watcher, or with `None`, the stream-wide progress reports.
+    /// Returns how many were dropped.
     fn forget(&mut self, watch_id: Option<i64>) -> usize {
         let before = self.deliveries.len();
         self.deliveries.retain(|delivery| delivery.watch_id() != watch_id);
@@ -204,6 +207,7 @@ impl Backlog {
 struct Draft {
     head: WatchHead,
     events: Vec<Bytes>,
+    /// The events beyond `SHARED_EVENTS_MAX`, copied and encoded as protobuf fields.
     fields: BytesMut,
     count: usize,
     /// About the length of the encoded response.
@@ -230,11 +234,13 @@ impl Draft {
 }
 
 impl Session {
+    /// Serves the stream until it ends. In order of priority, it handles the client's requests,
+    /// changes of the member's status, the progress timer, and events.
     async fn run(self, mut requests: Streaming<pb::WatchRequest>, wants_leader: bool) {
         let clock = self.api.handle.runtime().clone();
         let interval = self.api.handle.limits().watch_progress_interval;
-        // Add up to a tenth at random. Otherwise, streams that were opened together would send
-        // their progress reports together.
+        // Add up to 10% of jitter, so that streams opened together do not all report progress at
+        // once.
         let spread = clock.random_u64() % 1000;
         let interval = interval + interval.mul_f64(spread_fraction(spread));
         let mut next_progress = clock.now() + interval;
@@ -247,8 +253,8 @@ impl Session {
             let now = clock.now();
             let mut wake = next_progress;
             if wants_leader {
-                // NB: This must not mark the status as seen, because the branch below has to learn
-                // of every change.
+                // NB: Do not use `borrow_and_update`. The `member.changed()` branch below must see
+                // every change.
                 let leaderless = member.borrow().leader.is_none();
                 leaderless_since = leaderless.then(|| leaderless_since.unwrap_or(now));
                 if let Some(since) = leaderless_since {
@@ -265,6 +271,7 @@ impl Session {
                 () = self.responses.closed() => Err(Gone),
                 request = requests.message(), if reading => match request {
                     Ok(Some(request)) => self.on_request(request, &mut backlog).await,
+                    // The client has closed its sending side, but still receives events.
                     Ok(None) => {
                         reading = false;
                         Ok(())
@@ -311,7 +318,8 @@ impl Session {
         self.responses.send(Ok((Box::new(response), charge))).await.map_err(|_| Gone)
     }
 
-    /// Waits until something is due, and the client has read the last portion.
+    /// Waits until there is something to deliver and the connection has consumed all earlier
+    /// responses. `is_due` remembers the notification if `select!` cancels this future.
     async fn ready(&self, is_due: &mut bool) {
         if !*is_due {
             self.due.notified().await;
@@ -323,12 +331,14 @@ impl Session {
     /// Waits until the connection has taken all responses.
     async fn drained(&self) {
         if self.responses.capacity() < RESPONSES_MAX {
-            // An error means that the client is gone, which the session notices anyway.
+            // Reserving every slot succeeds only when the channel is empty. An error means that the
+            // client is gone, which `run` notices anyway.
             drop(self.responses.reserve_many(RESPONSES_MAX).await);
         }
     }
 
-    /// Returns an error if the client has to continue at another member.
+    /// Fails if the stream must end: the member is stopping or may not serve keys, or the user's
+    /// password has changed.
     fn may_continue(&self) -> Result<(), ServeError> {
         if self.api.handle.is_ending() {
             Err(ServeError::Stopped)
@@ -338,7 +348,7 @@ impl Session {
         }
     }
 
-    /// Ends the stream if there is an error.
+    /// If `result` is an error, sends it to the client and ends the session.
     async fn end_on(&self, result: Result<(), ServeError>) -> Result<(), Gone> {
         let Err(error) = result else { return Ok(()) };
         let _ = self.responses.send(Err(fail(error))).await;
@@ -358,12 +368,12 @@ impl Session {
         &self.api.handle.metrics().watch_responses
     }
 
-    /// Returns the beginning of a response to a watcher, or to the whole stream if the id is -1.
+    /// Returns a response without events for one watcher, or for the whole stream if the id is -1.
     fn head(&self, watch_id: i64, revision: Revision) -> WatchHead {
         WatchHead { header: self.api.header(revision), watch_id, ..WatchHead::default() }
     }
 
-    /// Waits for something, but not longer than the client.
+    /// Awaits `wait`, but gives up if the client disconnects first.
     async fn unless_gone<T>(&self, wait: impl Future<Output = T>) -> Result<T, Gone> {
         tokio::select! {
             biased;
@@ -395,8 +405,8 @@ impl Session {
         backlog.requests += 1;
         if backlog.requests >= REQUESTS_PER_TURN {
             backlog.requests = 0;
-            // This waits for the client, so that a flood of requests cannot keep the events from
-            // it.
+            // Requests have priority in `run`, so a flood of them could starve the events. Wait
+            // until the client has read its responses, and deliver one batch.
             self.drained().await;
             self.deliver(backlog).await?;
             yield_now().await;
@@ -404,6 +414,8 @@ impl Session {
         Ok(())
     }
 
+    /// Registers a watcher and sends its `created` response. A failure is reported as a response
+    /// that is both `created` and `canceled`, and the stream stays open.
     async fn create(
         &self,
         create: pb::WatchCreateRequest,
@@ -424,7 +436,8 @@ impl Session {
             fragment: create.fragment,
         };
         let (registered, revision) = self.watchers.register(spec);
-        // NB: Clients would apply an earlier progress report to the new watcher too.
+        // NB: The client would apply a pending stream-wide progress report to the new watcher too,
+        // which may not have caught up. So drop those reports and request them again.
         (0..backlog.forget(None)).for_each(|_| self.watchers.request_progress());
         let response = match registered {
             Ok(registered) => {
@@ -452,6 +465,7 @@ impl Session {
         self.send_control(response).await
     }
 
+    /// Cancels a watcher, drops its unsent events and tells the client. An unknown id is ignored.
     async fn cancel(
         &self,
         watch_id: i64,
@@ -468,14 +482,16 @@ impl Session {
         .await
     }
 
-    /// Sends one portion of what is due. It never waits while the hub is locked.
+    /// Sends one batch of events and progress reports. If the backlog is empty, refills it from the
+    /// hub first. The hub's lock is never held across an await.
     async fn deliver(&self, backlog: &mut Backlog) -> Result<(), Gone> {
         if backlog.deliveries.is_empty() {
             let most = mainstay_runtime::buggify!("watch_takes_little", 1, TAKE_BYTES);
             let (taken, ended) = self.watchers.take(most).await;
             (backlog.deliveries, backlog.charge) = (taken.deliveries.into(), taken.charge);
             backlog.more = taken.more;
-            // The member's status may have changed since the session has looked at it.
+            // Check again before sending events: the member's status may have changed since `run`
+            // last saw it.
             self.end_on(self.may_continue()).await?;
             for (watch_id, error) in ended {
                 self.send(WatchHead {
@@ -486,7 +502,8 @@ impl Session {
                 .await?;
             }
         }
-        // Previous values can make a portion much larger than it was in the hub.
+        // Limit the encoded bytes too, because previous values can make a batch much larger than it
+        // was in the hub.
         backlog.encoded = 0;
         while backlog.encoded < TAKE_BYTES
             && let Some(delivery) = backlog.deliveries.pop_front()
@@ -503,9 +520,12 @@ impl Session {
         Ok(())
     }
 
+    /// Sends one delivery. Events that exceed the batch's size limit go back to the front of the
+    /// backlog.
     async fn deliver_one(&self, delivery: Delivery, backlog: &mut Backlog) -> Result<(), Gone> {
         match delivery {
-            // The usual case needs no further memory, and no pause.
+            // Fast path: send the events as the hub encoded them. They are already paid for, and
+            // few enough to send without yielding.
             Delivery::Events { watch_id, revision, events, prev_kv: false, fragment: false }
                 if events.len() <= EVENTS_PER_TURN =>
             {
@@ -570,9 +590,11 @@ impl Session {
         }
     }
 
-    /// Sends events in one response, or in several fragments if the client permits that and there
-    /// are many. With previous values, it stops between two revisions when the turn is over.
-    /// `are_charged` tells whether the backlog pays for the events.
+    /// Sends events in one response, or in fragments if they are large and `fragment` is set.
+    ///
+    /// With `prev_kv`, stops at a revision boundary once the batch has reached `TAKE_BYTES`, and
+    /// leaves the rest in `events`. `are_charged` tells whether `backlog.charge` pays for each
+    /// event.
     async fn send_events(
         &self,
         head: WatchHead,
@@ -593,7 +615,8 @@ impl Session {
             let bytes = match self.encode(&event, prev_kv, &mut charge).await? {
                 Ok(bytes) => bytes,
                 Err(error) => {
-                    // The rest must not be sent later.
+                    // The watcher is being cancelled, so drain its events or `deliver_one` would
+                    // requeue them. Bulk events (`!are_charged`) are never requeued.
                     while events.next().is_some() && are_charged {}
                     let reason = status::as_message(&fail(error));
                     return self.cancel(draft.head.watch_id, reason, backlog).await;
@@ -623,8 +646,10 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the bytes of an event for a response, and lets `charge` cover them. It keeps no
-    /// previous value while it waits.
+    /// Returns an encoded event, with its previous value if `prev_kv` is set, and grows `charge` to
+    /// cover it. If memory is short, drops the previous value, waits, and reads it again.
+    ///
+    /// The inner error cancels the watcher, and the outer one ends the session.
     async fn encode(
         &self,
         event: &Encoded,
@@ -662,7 +687,7 @@ impl Session {
         self.send_charged(EncodedWatchResponse { head, events, fields }, charge).await
     }
 
-    /// Counts events that were sent, and the time since the beginning of their response.
+    /// Records in the metrics how many events were sent, and how long that took.
     fn sent_events(&self, count: usize, began: Instant) {
         self.api.handle.metrics().events.add_len(count);
         let took = self.api.handle.runtime().now() - began;

@@ -39,12 +39,13 @@ impl Ops {
                 ops.add_later(later);
                 ops
             }
-            // etcd looks up its stored position in this case.
+            // etcd's metrics count one range for a compaction, because it looks up stored metadata.
             Outcome::Compact { .. } => Self { ranges: 1, ..Self::default() },
             _ => Self::default(),
         }
     }
 
+    /// Counts an operation whose response is read after the entry is applied.
     fn add_later(&mut self, later: &Later) {
         match later.of {
             LaterOf::Range => self.ranges += 1,
@@ -142,8 +143,8 @@ pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
     metrics.leases_expired.add_len(expired.sum());
 }
 
-/// Adds the duration of a page of applied commands. Reading the clock for each command would cost
-/// more than most commands do, so they share the time equally.
+/// Records the duration of a batch of applied commands. Reading the clock for each command would
+/// cost more than most commands do, so they share the time equally.
 pub(crate) fn time(metrics: &Metrics, applied: &Applied, took: Duration) {
     let count: u64 = applied.counts.iter().map(|some| some.count).sum();
     let each = took / u32::try_from(count.max(1)).unwrap_or(u32::MAX);

@@ -6,8 +6,8 @@
 //!   wait for it, and connections are served round-robin. The workers have the normal priority,
 //!   because clients wait for them. There are only a few, so they leave CPU time to the other
 //!   threads.
-//! - If an entry makes a token invalid, this module rejects the token with every table of users
-//!   that has the entry.
+//! - Once an entry has invalidated a token, the token is rejected by every version of the user
+//!   table that includes that entry.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -70,7 +70,7 @@ pub(crate) struct Authentication {
 
 impl std::fmt::Debug for Authentication {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Authentication") // Keys and tokens are in it.
+        f.write_str("Authentication") // The fields hold secret keys and tokens.
     }
 }
 
@@ -83,8 +83,7 @@ impl Authentication {
         Self { tokens, bcrypt_cost, workers: WorkerPool::new(workers) }
     }
 
-    /// Returns the memory of the simple tokens. With a time, it first deletes those that have
-    /// expired by then.
+    /// Returns the memory used by simple tokens. If `now` is given, first deletes the expired ones.
     pub(crate) fn token_bytes(&self, now: Option<Instant>) -> usize {
         let TokenKind::Simple(tokens) = &self.tokens else { return 0 };
         let mut tokens = lock(tokens);
@@ -92,7 +91,7 @@ impl Authentication {
         tokens.bytes()
     }
 
-    /// Adds the tokens that entries have made.
+    /// Updates the simple tokens with the auth changes of applied entries.
     pub(crate) fn on(&self, changes: &[Change], now: Instant) {
         if let TokenKind::Simple(tokens) = &self.tokens
             && !changes.is_empty()
@@ -102,7 +101,8 @@ impl Authentication {
         }
     }
 
-    /// Returns the index that this member must have applied before it can know a token.
+    /// Returns the log index that created a simple token. This member cannot verify the token until
+    /// it has applied that index.
     pub(crate) fn made_at(&self, credentials: &Credentials) -> Option<Index> {
         match (&self.tokens, credentials) {
             (TokenKind::Simple(_), Credentials::Token(token)) => token_index(&token.0),
@@ -145,8 +145,8 @@ impl Authentication {
             (Credentials::Token(_), TokenKind::Disabled) => None,
         };
         let (who, credential) = known.ok_or(ServeError::InvalidToken)?;
-        // A restore lowers the auth revision, so the revision alone does not show that the password
-        // has changed.
+        // Also compare the credential that a signed token is bound to. A restore lowers the auth
+        // revision, so the revision alone cannot reveal a password change.
         let has_changed = credential.is_some_and(|bound| bound != auth.credential(&who.user));
         if has_changed || auth.has_revoked(&who) {
             return Err(ServeError::Rejected(Rejection::AuthOldRevision, Revision(0)));

@@ -77,12 +77,13 @@ pub(crate) struct Shares {
     /// If less than this is free, the disk is short. It is enough for one segment, and for the
     /// pages that a few batches of the store take before they free others.
     pub(crate) reserve_bytes: u64,
-    /// If at least this much is free again, the disk is not short any more.
+    /// A short disk has recovered once this much is free. It exceeds the reserve, to avoid
+    /// flapping.
     again_bytes: u64,
 }
 
 impl Shares {
-    /// Divides the smaller one of the disks that contain the log and the store.
+    /// Computes the limits for the smaller of the disks that hold the log and the store.
     pub(crate) fn of(disk: &dyn Disk, paths: &DataDirPaths) -> Self {
         let size = |dir| disk.size_bytes(dir).unwrap_or(u64::MAX);
         Self::by_size(size(&paths.log).min(size(&paths.stores)))
@@ -91,17 +92,18 @@ impl Shares {
     fn by_size(size: u64) -> Self {
         const MIB: u64 = 1 << 20;
         let segment_bytes = (size / 16 / MIB * MIB).clamp(4 * MIB, 64 * MIB);
-        // A batch of the store has up to 8 MiB. Index pages and pages that are not yet freed take
-        // as much again.
+        // Reserve one segment, plus at least 20 MiB for the store: a batch has up to 8 MiB, and
+        // index pages and pages that are not yet freed take as much again.
         let reserve_bytes = (segment_bytes + (segment_bytes / 2).max(20 * MIB)).min(size / 2);
         let again_bytes = reserve_bytes + reserve_bytes / 3;
         Self { segment_bytes, reserve_bytes, again_bytes }
     }
 
-    /// Returns the limits for a store whose file has this many bytes in free pages.
+    /// Lowers the limits for a store that can reuse `bytes` of free pages instead of growing.
     fn with_reusable(self, bytes: u64) -> Self {
         let for_store = self.reserve_bytes.saturating_sub(self.segment_bytes);
-        // NB: A busy store always has free pages from its last batches. They do not count.
+        // NB: A busy store always has free pages from its last batches, so count only those beyond
+        // the store's part of the reserve.
         let covered = bytes.saturating_sub(for_store);
         let less = |limit: u64, floor: u64| limit.saturating_sub(covered).max(floor.min(limit));
         Self {
@@ -132,7 +134,7 @@ pub struct DiskSpace {
     short: AtomicBool,
     /// This member rejects writes, because the disk is short and the cluster needs this member.
     rejects: AtomicBool,
-    look: Notify,
+    wake: Notify,
 }
 
 impl DiskSpace {
@@ -148,7 +150,7 @@ impl DiskSpace {
             // again.
             short: AtomicBool::new(alarm_is_on),
             rejects: AtomicBool::new(false),
-            look: Notify::new(),
+            wake: Notify::new(),
         }
     }
 
@@ -163,7 +165,7 @@ impl DiskSpace {
         self.rejects() && self.free.load(Ordering::Relaxed) < OUT_BYTES
     }
 
-    /// Tells whether the disk is short.
+    /// Tells whether the free space has fallen below the reserve and not recovered yet.
     pub fn is_short(&self) -> bool {
         self.short.load(Ordering::Relaxed)
     }
@@ -179,7 +181,7 @@ impl DiskSpace {
         let cost = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_mul(COST_FACTOR);
         let before = self.left.fetch_sub(cost, Ordering::Relaxed);
         if (before > 0 && before <= cost) || mainstay_runtime::buggify!("room_looks_early") {
-            self.look.notify_one();
+            self.wake.notify_one();
         }
     }
 
@@ -199,11 +201,11 @@ impl DiskSpace {
 
     /// Completes when so much was written that the next check must come early.
     pub(crate) async fn check_due(&self) {
-        self.look.notified().await;
+        self.wake.notified().await;
     }
 
-    /// Notes the bytes in the free pages of the store's file. They are only asked for if the disk
-    /// is tight.
+    /// Records the size of the free pages in the store's file. Calls `reusable` only if the free
+    /// disk space is near or below the reserve.
     pub(crate) fn observe_reusable(&self, free: u64, reusable: impl FnOnce() -> u64) {
         let is_tight = free < self.shares.again_bytes;
         self.reusable.store(if is_tight { reusable() } else { 0 }, Ordering::Relaxed);
@@ -332,9 +334,9 @@ mod tests {
         let disk_space = new_disk_space(false);
         disk_space.observe(RESERVE_BYTES + 4000);
         let looked = |disk_space: &DiskSpace| {
-            let mut look = Box::pin(disk_space.look.notified());
+            let mut wake = Box::pin(disk_space.wake.notified());
             let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
-            std::future::Future::poll(look.as_mut(), &mut cx).is_ready()
+            std::future::Future::poll(wake.as_mut(), &mut cx).is_ready()
         };
         disk_space.spend(999);
         assert!(!looked(&disk_space));

@@ -3,11 +3,12 @@
 //! With a plain queue, a client that sends a thousand requests at once makes everybody else wait
 //! for all of them. Here, each connection has a queue of its own, and the next item always comes
 //! from the next connection. So a client with one request waits for at most one item of each other
-//! connection. More connections give an identity no more turns.
+//! connection. Opening more connections does not increase an identity's share.
 //!
 //! Invariants:
 //! - The items of one connection stay in their order.
-//! - An identity and a connection each have one place exactly while they have items.
+//! - An identity or a connection is in the round-robin order exactly once if it has items, and not
+//!   at all otherwise.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,7 +19,7 @@ pub(crate) struct FairQueue<T> {
     queues: BTreeMap<Origin, VecDeque<T>>,
     /// The identities with items. The first one is next. `None` is the member itself.
     order: VecDeque<Option<IdentityId>>,
-    /// The same for the connections of each identity.
+    /// For each identity, its connections with items. The first one is next.
     connections: BTreeMap<Option<IdentityId>, VecDeque<Origin>>,
     len: usize,
 }
@@ -99,7 +100,7 @@ impl<T> FairQueue<T> {
         self.len == 0
     }
 
-    /// Asserts that each connection with items gets its turn.
+    /// Asserts that each connection with items is in the round-robin order exactly once.
     pub(crate) fn check(&self) {
         let items: usize = self.queues.values().map(VecDeque::len).sum();
         assert_eq!(items, self.len, "the number of items is wrong");

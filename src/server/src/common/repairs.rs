@@ -16,10 +16,11 @@ use tracing::{error, info};
 /// How often the log repeats the progress of a repair, or why it waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The most URLs that are remembered of callers. Anybody on the peer port can name further ones.
+/// The maximum number of URLs that `note_caller` keeps. Anybody who can reach the peer port can
+/// supply URLs, so the set must be bounded.
 const CALLERS_MAX: usize = 32;
 
-/// See the module docs.
+/// The repair record of the data directory, and the progress of the current repair or import.
 pub(crate) struct Repairs {
     runtime: Runtime,
     pub(crate) paths: DataDirPaths,
@@ -27,7 +28,8 @@ pub(crate) struct Repairs {
     pub(crate) is_automatic: bool,
     /// The settings with which a repair dials its peers.
     pub(crate) tls: Option<Arc<ClientTls>>,
-    /// Set while this member decides whether to stop for its rebuild, and when it has decided to.
+    /// Set while this member checks whether it may stop for a rebuild, and stays set if it does
+    /// stop.
     pub(crate) is_leaving: AtomicBool,
     /// Held while the record is written.
     writing: tokio::sync::Mutex<()>,
@@ -43,7 +45,7 @@ struct State {
     import: Option<ImportStage>,
 }
 
-/// How far a member has come that replaces etcd and does not serve yet.
+/// The progress of a member that is taking over etcd's data directory and does not serve yet.
 #[derive(Clone, Debug)]
 pub(crate) enum ImportStage {
     /// It converts etcd's data.
@@ -114,11 +116,12 @@ impl Repairs {
             .inspect_err(|error| error!(%error, "the file member/repair cannot be written"))
     }
 
-    /// Drops the finding of a crash or of damage, because the store has proved to be sound.
+    /// Clears a recorded finding up to `Damaged`, because the store has proved to be intact. More
+    /// severe findings stay.
     pub(crate) async fn clear_store_finding(&self) {
         let is_remaining = |finding: &Finding| *finding > Finding::Damaged;
         if self.finding().is_some() {
-            // After an error, the next start verifies the store again.
+            // Ignore a write error: the next start then just verifies the store again.
             let _ = self.update(|it| it.finding = it.finding.filter(is_remaining)).await;
         }
     }
@@ -144,14 +147,14 @@ impl Repairs {
         self.state().import = Some(stage);
     }
 
-    /// Shows that a repair runs, or with `None`, that none does.
+    /// Publishes which repair is running, if any, and resets its progress.
     pub(crate) fn show(&self, repair: Option<Repair>) {
         let new =
             |repair| Progress { repair, obstacle: None, received_bytes: 0, expected_bytes: 0 };
         self.state().progress = repair.map(new);
     }
 
-    /// Shows and logs why a repair waits. `error` says what is wrong with this member.
+    /// Publishes and logs why a repair waits. `error` says what is wrong with this member.
     pub(crate) fn show_obstacle(&self, repair: Repair, obstacle: &str, error: &str) {
         self.log.log("obstacle", obstacle, |since, left_out| {
             let repair = repair.name();
@@ -178,7 +181,7 @@ impl Repairs {
             Some(Progress { repair, obstacle, received_bytes: 0, expected_bytes: 0 });
     }
 
-    /// Counts a part of another member's state, if it arrives for a repair.
+    /// Adds a received snapshot chunk to the progress of the current repair, if there is one.
     pub(crate) fn show_received(&self, chunk: &Chunk) {
         let mut state = self.state();
         let Some(progress) = &mut state.progress else { return };
@@ -199,15 +202,15 @@ impl Repairs {
         });
     }
 
-    /// Remembers the URLs of a peer that expects a member here which this process is not, or not
-    /// yet.
+    /// Remembers the URLs of a peer that expects a different member or data directory at this
+    /// address, so that the peer can be queried later.
     pub(crate) fn note_caller(&self, urls: impl IntoIterator<Item = String>) {
         let callers = &mut self.state().callers;
         let room = CALLERS_MAX - callers.len();
         callers.extend(urls.into_iter().take(room));
     }
 
-    /// Returns the URLs of those peers, and forgets them.
+    /// Takes the URLs that `note_caller` has collected.
     pub(crate) fn take_callers(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.state().callers)
     }

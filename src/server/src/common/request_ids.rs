@@ -39,8 +39,8 @@ impl RequestIds {
         (boot == self.boot).then_some(RequestId { member: self.member, boot, sequence })
     }
 
-    /// Tells whether this start of this member created the id. Only then can a caller wait for it
-    /// here.
+    /// Tells whether this member created the id since its last start. Only then can a local caller
+    /// be waiting for it.
     pub(crate) fn made(&self, id: RequestId) -> bool {
         (id.member, id.boot) == (self.member, self.boot)
     }

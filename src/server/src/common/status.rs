@@ -32,9 +32,9 @@ pub struct NodeStatus {
     /// Whether entries wait for a quorum or for this member's WAL, and none has become durable for
     /// as long as a request may wait. Reads still work then, because heartbeats need no disk.
     pub(crate) is_stalled: bool,
-    /// Whether a read barrier would open at once. This member is the only one, and it has applied
-    /// all committed entries, with one of its own term (Ongaro 2014, §6.4). The driver clears this
-    /// before anybody can learn of another commit.
+    /// Whether linearizable reads can skip the read barrier. That holds if this is the only member
+    /// and it has applied all committed entries, including one of its own term (Ongaro 2014, §6.4).
+    /// The driver clears this before anybody can learn of another commit.
     pub(crate) barrier_is_open: bool,
     /// Whether the member is about to stop. It still finishes requests, but it ends the streams and
     /// waits that have no end.

@@ -4,9 +4,9 @@
 //! sync of the log waits for that. With a store of 1 GB, writes paused for 0.1 s. So the files
 //! first become shorter, step by step, with a pause after each step.
 //!
-//! Invariant: The directory is not in force any more when its removal begins, and its last reader
-//! is done. A reader that still had the file mapped would end the process. After a crash, the next
-//! start deletes what is left.
+//! Invariant: The directory is no longer the current store when its removal begins, and its last
+//! reader is done. A reader that still had the file mapped would end the process. After a crash,
+//! the next start deletes what is left.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ pub(crate) fn remove_when_closed(
             let (disk, dir, began) = (disk.clone(), dir.clone(), clock.now());
             match worker.ask(move || remove_a_part(&*disk, &dir)).await {
                 Some(Ok(true)) => clock.sleep(clock.now() - began).await,
-                // The next start of this member deletes the directory.
+                // Give up. The next start of this member deletes the directory.
                 Some(Err(error)) => {
                     return warn!(%error, "a store that is not in force was not removed");
                 }

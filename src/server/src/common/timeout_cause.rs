@@ -11,7 +11,7 @@ use mainstay_types::NodeId;
 
 use super::error::ServeError;
 
-/// The state of this member when writes are late.
+/// What this member knows about its leader and connections when a write times out.
 #[derive(Debug)]
 pub(crate) struct TimeoutCause {
     pub(crate) own: NodeId,
@@ -25,7 +25,7 @@ pub(crate) struct TimeoutCause {
 }
 
 impl TimeoutCause {
-    /// Returns the error for a write that came in at `since` and was taken by Raft.
+    /// Returns the timeout error for a write that arrived at `since` and was accepted by Raft.
     pub(crate) fn reason(&self, since: Instant) -> ServeError {
         let lost_leader = self.leader_since.is_some_and(|elected| {
             // The former leader may have failed up to two election timeouts before the next one was

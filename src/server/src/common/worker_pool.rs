@@ -23,25 +23,25 @@ pub(crate) struct WorkerPool {
 /// A worker that takes jobs from the queue.
 struct PoolWorker {
     worker: Worker,
-    /// How often the worker was told to take a job, and has not done so yet.
-    told: AtomicUsize,
+    /// The number of `schedule` calls that the worker has not finished yet.
+    pending: AtomicUsize,
 }
 
 impl PoolWorker {
-    /// Tells the worker to take the job of the connection whose turn it is.
-    fn tell(self: &Arc<Self>, waiting: Arc<Mutex<FairQueue<Job>>>) {
-        self.told.fetch_add(1, Ordering::Relaxed);
+    /// Makes the worker run the next job of the fair queue.
+    fn schedule(self: &Arc<Self>, waiting: Arc<Mutex<FairQueue<Job>>>) {
+        self.pending.fetch_add(1, Ordering::Relaxed);
         let member = self.clone();
         self.worker.run(move || {
             let next = lock(&waiting).pop();
             if let Some((_, job)) = next {
                 job();
             }
-            // The job lasted some time. So another worker, which is still busy, may have been told
-            // about a job that waits.
-            let left = member.told.fetch_sub(1, Ordering::Relaxed) - 1;
+            // A waiting job may have been scheduled on another worker that is still busy. Take that
+            // job instead of going idle.
+            let left = member.pending.fetch_sub(1, Ordering::Relaxed) - 1;
             if left == 0 && !lock(&waiting).is_empty() {
-                member.tell(waiting);
+                member.schedule(waiting);
             }
         });
     }
@@ -53,7 +53,7 @@ fn lock(waiting: &Mutex<FairQueue<Job>>) -> MutexGuard<'_, FairQueue<Job>> {
 
 impl WorkerPool {
     pub(crate) fn new(workers: Vec<Worker>) -> Self {
-        let member = |worker| Arc::new(PoolWorker { worker, told: AtomicUsize::new(0) });
+        let member = |worker| Arc::new(PoolWorker { worker, pending: AtomicUsize::new(0) });
         Self { members: workers.into_iter().map(member).collect(), waiting: Arc::default() }
     }
 
@@ -82,8 +82,8 @@ impl WorkerPool {
             }
         };
         lock(&self.waiting).push(of, Box::new(job));
-        let free = self.members.iter().min_by_key(|member| member.told.load(Ordering::Relaxed));
-        free.expect("a pool has a worker").tell(self.waiting.clone());
+        let free = self.members.iter().min_by_key(|member| member.pending.load(Ordering::Relaxed));
+        free.expect("a pool has a worker").schedule(self.waiting.clone());
         result.await.map_err(|_| ServeError::Stopped)
     }
 }

@@ -3,11 +3,11 @@
 //!
 //! Most entries take microseconds, and the driver's thread applies them itself. An entry that may
 //! take long (see [`Machine::apply_inline`]) goes to the `apply` worker, together with the machine.
-//! On a machine with many CPUs, so do pages of [`PAGE_ENTRIES_MIN`] entries, because writes would
-//! otherwise use one CPU only. Meanwhile, the driver still handles proposals, heartbeats, appends,
-//! elections and deadlines. Everything else that needs the machine waits in a queue until the
-//! worker returns it. The worker also takes over if the events of some entries have more watchers
-//! than fit into a slice of work.
+//! On a host with many CPUs, so do *pages* (batches) of [`PAGE_ENTRIES_MIN`] entries, because
+//! writes would otherwise use one CPU only. Meanwhile, the driver still handles proposals,
+//! heartbeats, appends, elections and deadlines. Everything else that needs the machine waits in a
+//! queue until the worker returns it. The worker also takes over if the events of some entries have
+//! more watchers than fit into a slice of work.
 //!
 //! ```text
 //!   committed ─┐                    few short entries: applied here
@@ -71,15 +71,15 @@ pub(crate) struct ApplyFinished {
     took: Duration,
 }
 
-/// The worker gets a page with at least this many entries, if it has a CPU for itself. With fewer
-/// entries, it would take longer to wake the worker than to apply them.
+/// Batches of at least this many entries are applied on the worker, if there are enough CPUs. With
+/// fewer entries, waking the worker would take longer than applying them.
 const PAGE_ENTRIES_MIN: usize = 32;
 
-/// The least number of serving threads with which the worker gets pages of short entries.
+/// With fewer serving threads than this, batches of short entries are never offloaded.
 const SHARING_THREADS_MIN: usize = 4;
 
-/// The machine, the tasks that wait for it, and those who follow it: the watch hub and the store's
-/// file.
+/// The state machine, its queued tasks, and the consumers of its changes: the watch hub and the
+/// store writer.
 pub(super) struct Applier {
     runtime: Runtime,
     /// `None` while the worker has the machine.
@@ -87,7 +87,7 @@ pub(super) struct Applier {
     reader: Reader,
     applied: LogPosition,
     worker: Worker,
-    /// The worker gets pages with at least this many entries.
+    /// The worker gets batches with at least this many entries.
     page_entries_min: usize,
     tasks: VecDeque<Task>,
     hub: Arc<Mutex<Hub>>,
@@ -97,8 +97,8 @@ pub(super) struct Applier {
     budget: Budget,
 }
 
-/// Publishes the events of applied entries to the watchers, for one slice of work. The others stay
-/// in `applied`.
+/// Publishes the events of applied entries to the watchers, up to the hub's limit of steps per
+/// call. Unpublished events stay in `applied`.
 fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
     if applied.events.is_empty() {
         return;
@@ -108,6 +108,7 @@ fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
     while steps < hub.steps_max()
         && let Some((revision, changes)) = applied.events.get(done)
     {
+        // Finish the hub's work for earlier revisions before publishing the next one.
         if !hub.is_settled() {
             steps += hub.settle();
             continue;
@@ -155,7 +156,7 @@ impl Applier {
         }
     }
 
-    /// Returns the access to the machine's newest state.
+    /// Returns a reader of the machine's newest state.
     pub(super) fn reader(&self) -> &Reader {
         &self.reader
     }
@@ -190,7 +191,7 @@ impl Applier {
         self.machine.is_none()
     }
 
-    /// Returns the machine for a task. Tasks run only while the machine is here.
+    /// Returns the machine. Panics while it is lent to the worker.
     pub(super) fn machine(&mut self) -> &mut Machine {
         self.machine.as_mut().expect("tasks run while the machine is here")
     }
@@ -207,7 +208,7 @@ impl Applier {
         }
     }
 
-    /// Tells whether the machine is here, and no task waits for it.
+    /// Tells whether the worker is idle and no task is queued.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_lent() && self.tasks.is_empty()
     }
@@ -242,8 +243,8 @@ impl Applier {
         (done, applied, took)
     }
 
-    /// Lends the machine to the worker for the first of these entries, which may take long, or for
-    /// the short ones at their beginning. The others wait until the machine is back.
+    /// Lends the machine to the worker, which applies either the leading short entries or one long
+    /// entry. The remaining entries wait until the machine is back.
     pub(super) fn offload(&mut self, mut entries: VecDeque<Entry>) {
         if entries.is_empty() {
             return;
@@ -251,13 +252,14 @@ impl Applier {
         let mut machine = self.machine.take().expect("tasks run while the machine is here");
         let (hub, metrics) = (Arc::clone(&self.hub), self.metrics.clone());
         let (clock, events) = (self.runtime.clone(), self.events.clone());
-        // A simulated job is one step. With a second one, clients see the store while it is ahead
-        // of the hub, as with real threads.
+        // The simulator runs each job atomically. Publishing in a second job lets clients see the
+        // store ahead of the watch hub, as they can with real threads.
         let later = buggify!("events_are_published_late").then(|| self.worker.clone());
         let (budget, worker, runtime) = (self.budget.clone(), self.worker.clone(), clock.clone());
         self.worker.run(move || {
             let began = clock.now();
             let (mut applied, mut done) = machine.apply_inline(entries.make_contiguous());
+            // A long entry may have to wait until the budget has reclaimed memory from clients.
             let waits = done == 0 && budget.make_room(|| machine.memory_bytes(&entries[0].payload));
             let apply = move || {
                 if done == 0 {
@@ -311,8 +313,8 @@ impl Applier {
         self.publish_slice(ApplyFinished { machine, done: entries.into(), left, applied, took });
     }
 
-    /// Lets the worker publish one slice. It reports to the driver after each, so that the streams
-    /// get the hub's lock in between.
+    /// Publishes a bounded part of the events on the worker. The worker then reports to the driver,
+    /// so that watch streams can take the hub's lock between two parts.
     fn publish_slice(&self, mut back: ApplyFinished) {
         let (hub, events) = (Arc::clone(&self.hub), self.events.clone());
         self.worker.run(move || {
@@ -357,7 +359,7 @@ impl Applier {
         self.store_writer.flushed(&self.reader);
     }
 
-    /// Lets the store's file follow the applied entries.
+    /// Reports applied entries to the store writer, which schedules their flush.
     pub(super) fn note_changes(&mut self, entries: &[Entry], now: Instant) {
         self.store_writer.applied(&self.reader, entries.iter().map(Entry::bytes).sum(), now);
     }
@@ -379,7 +381,8 @@ impl Applier {
         Ok(old)
     }
 
-    /// Lets all watchers read on from the store, because a snapshot has replaced the events.
+    /// Makes all watchers catch up from the store, because an installed snapshot produces no
+    /// events.
     pub(super) fn restore_watchers(&self) {
         let revision = self.reader.revision();
         let mut hub = lock(&self.hub);
@@ -393,17 +396,17 @@ impl Applier {
         self.machine.as_ref().and_then(|_| self.store_writer.wake_at(logged))
     }
 
-    /// Starts what is due on the store's worker. Returns the index up to which the log may delete
-    /// its entries, if it has changed.
+    /// Starts a flush or a compaction step if one is due. The WAL is durable up to `logged`.
+    /// Returns the index up to which the log may delete its entries, if it has changed.
     ///
-    /// No batch is closed while the worker applies entries, because it would have to wait for their
-    /// reads. So call this also before the worker gets the machine again.
+    /// No flush begins while the `apply` worker has the machine, because it would have to wait for
+    /// that worker's reads. So also call this before lending the machine again.
     pub(super) fn write_store(&mut self, now: Instant, logged: Index) -> Option<Index> {
         self.store_writer.start_due_work(now, self.machine.as_ref()?, logged)
     }
 
-    /// Writes everything that is applied to the store's file. It must be durable in the log. The
-    /// receiver learns when this is done.
+    /// Flushes all applied entries to the store's file. They must already be durable in the WAL.
+    /// The returned channel fires when the flush has ended.
     pub(super) fn store_everything(&mut self) -> oneshot::Receiver<()> {
         let storage = self.reader.store().storage().clone();
         let mut kept = self.store_writer.take_kept();
@@ -420,7 +423,7 @@ impl Applier {
         stored
     }
 
-    /// Logs a warning if a page of entries took long to apply. The message is etcd's.
+    /// Logs a warning if a batch of entries took long to apply. The message is etcd's.
     ///
     /// NB: Never log the entries themselves, because they contain values.
     pub(super) fn warn_if_slow(

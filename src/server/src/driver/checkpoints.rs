@@ -1,9 +1,9 @@
-//! Lets the transfer of a repair continue after a restart of the receiver. A supervisor may kill a
-//! member sooner than a large store arrives, again and again.
+//! Makes the snapshot transfer of a repair resumable after a restart of the receiver. Otherwise, a
+//! supervisor could keep killing the member before a large store has arrived.
 //!
-//! The unfinished store contains its own checkpoint ([`Receiver::checkpoint`]). Its generation has
-//! a [`Label`] that names the transfer, so a start does not delete it. Only the same transfer of
-//! the same sender continues the store, so its rows never come from two states.
+//! The unfinished store contains its own checkpoint ([`Receiver::checkpoint`]). Its directory has a
+//! [`Label`] that names the transfer, so a start does not delete it. Only the same transfer of the
+//! same sender continues the store, so its rows never come from two states.
 //!
 //! Invariants:
 //! - The label is written after the first checkpoint, and all later commits are synced. So a power
@@ -27,7 +27,8 @@ use super::snapshots::IncomingError;
 /// The time from the end of one checkpoint to the next. A shorter transfer has none.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The id and the first part of a transfer.
+/// The id and the header of a snapshot transfer. It is saved beside the partly received store, so
+/// that the transfer can resume after a restart.
 #[derive(Clone)]
 pub(crate) struct Label {
     pub(crate) id: u64,
@@ -36,7 +37,7 @@ pub(crate) struct Label {
 }
 
 impl Label {
-    /// Returns the label of a transfer, if this part is its first one.
+    /// Builds the label from a transfer's header chunk. Returns `None` for other chunks.
     pub(crate) fn new(id: u64, chunk: &Chunk, envelope: Option<Envelope>) -> Option<Self> {
         let Chunk::Header(header) = chunk else { return None };
         Some(Self { id, header: header.clone(), envelope: envelope? })
@@ -62,7 +63,7 @@ pub(super) struct Checkpoints {
     runtime: Runtime,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// The label, until the store has it.
+    /// The label that still has to be written, after the first checkpoint.
     unwritten: Option<Label>,
     due: Instant,
 }
@@ -84,7 +85,7 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Makes sure that nobody continues the store.
+    /// Removes the label, so that no later transfer resumes into this store.
     pub(super) fn end(self) -> std::io::Result<()> {
         generations::remove_label(&*self.disk, &self.dir)
     }

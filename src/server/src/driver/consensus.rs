@@ -1,5 +1,5 @@
-//! The member's part in the consensus: the Raft node, the queue in front of the log, and the way to
-//! the other members.
+//! The member's part in the consensus: the Raft node, the queue in front of the log, and the
+//! transport to the other members.
 //!
 //! Only this part steps the node, so the node needs no lock. Others may read the node's state
 //! ([`Consensus::node`]).
@@ -35,7 +35,7 @@ use super::wal_writer::{HandOver, WalWriter};
 use crate::common::error::ServeError;
 use crate::transport::Transport;
 
-/// The node and everything that its promises depend on. See the module docs.
+/// The Raft node with its WAL writer and transport. See the module docs.
 pub(super) struct Consensus {
     node: Node,
     wal: WalWriter,
@@ -45,10 +45,10 @@ pub(super) struct Consensus {
     submitted: u64,
     /// The number of the last ticket that is durable.
     durable: u64,
-    /// Promises that are sent once their ticket is durable, by the ticket's number.
+    /// Votes and acknowledgements that wait for their WAL write, by ticket number.
     held: BTreeMap<u64, Vec<Envelope>>,
     retention: Retention,
-    /// The snapshot that is in use already, while the log still has to start again after it.
+    /// The snapshot that the machine already uses, until the WAL is durably reset to its position.
     installing: Option<SnapshotMeta>,
     /// The applied index at the time when the log in memory was last trimmed.
     trimmed_at: Index,
@@ -83,7 +83,7 @@ impl Consensus {
         &self.node
     }
 
-    /// Returns the decisions about the memory of the log.
+    /// Returns the memory limiter of the in-memory log.
     pub(super) fn memory(&self) -> &LogMemory {
         &self.memory
     }
@@ -152,14 +152,14 @@ impl Consensus {
         self.node.step(Input::PeerConnectionLost(peer));
     }
 
-    /// Takes the node's next requests. Pass them to [`Consensus::send_and_write`] before the fields
-    /// after the promises are handled.
+    /// Takes the node's next requests. Pass them to [`Consensus::send_and_write`] before handling
+    /// any field after `messages_after_persist`.
     pub(super) fn take_ready(&mut self) -> Option<Ready> {
         self.node.take_ready()
     }
 
-    /// Sends the messages of a [`Ready`], queues its writes, and keeps its promises until the
-    /// writes are durable.
+    /// Sends the messages of a [`Ready`], queues its writes, and holds back
+    /// `messages_after_persist` until the writes are durable.
     pub(super) fn send_and_write(&mut self, ready: &mut Ready) {
         self.transport.watermarks().raise(self.node.commit().min(self.node.persisted()));
         if !ready.messages_now.is_empty() {
@@ -184,8 +184,8 @@ impl Consensus {
         });
     }
 
-    /// Handles the WAL writer's report of durable tickets, and sends the promises that waited for
-    /// them. `marked` tells whether the log has started again after a snapshot.
+    /// Handles the WAL writer's report of durable tickets, and sends the messages that waited for
+    /// them. `marked` tells whether the WAL was reset after a snapshot.
     pub(super) fn written(&mut self, tickets: Vec<Ticket>, marked: bool) {
         if marked && let Some(meta) = self.installing.take() {
             info!(index = meta.position.index.0, "installed a snapshot");
@@ -242,8 +242,9 @@ impl Consensus {
         self.retention.snapshot_begun(peer, at);
     }
 
-    /// The same for a peer that rebuilds its store. Otherwise, a busy leader would send it twice.
-    /// The effect wears off, so call this regularly during the copy.
+    /// Keeps the entries after `at` for a peer that rebuilds its store from a copy. Otherwise, a
+    /// busy leader would trim them and have to send a snapshot as well. The retention expires, so
+    /// call this regularly during the copy.
     pub(super) fn keep_entries_for_copy(&mut self, peer: NodeId, at: Index, now: Instant) {
         self.retention.snapshot_begun(peer, at);
         self.retention.snapshot_ended(peer, true, now);
@@ -269,8 +270,8 @@ impl Consensus {
         self.node.step(Input::SnapshotSent { to, ok, at });
     }
 
-    /// Lets the log start again after a snapshot that has replaced this member's state. The node
-    /// learns of it once that is durable.
+    /// Resets the WAL to the position of an installed snapshot. The node gets `SnapshotInstalled`
+    /// once the reset is durable.
     pub(super) fn restart_wal(&mut self, meta: SnapshotMeta) {
         let mark = Mark { position: meta.position, conf: Bytes::new(), installed: true };
         let before = self.installing.replace(meta);
@@ -284,8 +285,8 @@ impl Consensus {
         self.node.step(Input::StateReplaced(meta));
     }
 
-    /// Deletes the log's entries up to `below`, which are in the store's file. If it is time, it
-    /// trims the log in memory too, and returns true.
+    /// Trims the WAL up to `below`, which the store's file covers. After every `trim_every` applied
+    /// entries, also trims the log in memory and returns true.
     pub(super) fn trim(&mut self, below: Index, applied: Index, settings: &Settings) -> bool {
         if buggify!("driver_trims_later") {
             return false;
@@ -304,8 +305,8 @@ impl Consensus {
         true
     }
 
-    /// Trims the log in memory as far as its pool demands, of which `other_bytes` are in other use.
-    /// Returns whether it did.
+    /// Trims the log in memory until it fits its memory pool, of which `other_bytes` are used
+    /// elsewhere. Returns whether it trimmed anything.
     pub(super) fn trim_excess(&mut self, other_bytes: usize) -> bool {
         let excess = self.memory.excess(&self.node, other_bytes);
         excess.map(|upto| self.node.step(Input::Trim(upto))).is_some()
@@ -321,8 +322,7 @@ impl Consensus {
         Ok((status.peers.get(&of).map(|peer| peer.matched), status.commit))
     }
 
-    /// Reports heartbeats that this leader sends later than one interval after their time. The
-    /// message is etcd's.
+    /// Warns if this leader's heartbeats are more than one interval late. The message is etcd's.
     pub(super) fn note_late_heartbeats(&self, late: Duration, interval: Duration) {
         if late <= interval || self.node.role() != Role::Leader {
             return;

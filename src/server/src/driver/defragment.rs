@@ -40,21 +40,21 @@ use crate::common::disk_space::DiskSpace;
 use crate::common::error::ServeError;
 use crate::common::store_cleanup::remove_when_closed;
 
-/// The size of a piece. Writing and syncing it takes some ten milliseconds. With smaller pieces,
-/// the copy takes longer and disturbs the log more often.
+/// The bytes that one step copies. Writing and syncing them takes tens of milliseconds. With
+/// smaller steps, the copy takes longer and delays WAL syncs more often.
 const PIECE_BYTES: usize = 4 << 20;
 
-/// The longest pause between two pieces. The copy keeps the changes of a pause in memory, and they
-/// make the next piece longer.
+/// The longest pause between two copy steps. Writes during a pause are buffered in memory, and make
+/// the next step longer.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// The pause before the next attempt to begin while a snapshot is being installed.
 const INSTALL_PAUSE: Duration = Duration::from_millis(50);
 
-/// The channel to a caller that waits for the end of a run.
+/// The channel to a caller that waits for the end of a defragmentation.
 pub(crate) type Reply = oneshot::Sender<Result<(), ServeError>>;
 
-/// The callers, and what each run uses.
+/// Runs one defragmentation at a time, and tracks the callers that wait for one.
 pub(super) struct Defragmentation {
     parts: Parts,
     metrics: Arc<Metrics>,
@@ -81,14 +81,14 @@ impl Defragmentation {
         }
     }
 
-    /// Begins a run, or lets the caller wait for the next one.
+    /// Begins a defragmentation, or lets the caller wait for the next one.
     pub(super) fn request(&mut self, reply: Reply, reader: &Reader) {
         self.waiting.push(reply);
         self.begin(reader);
     }
 
-    /// Responds to the callers, and begins the next run if somebody waits for it. Returns an error
-    /// if the run has left the store in an unknown state.
+    /// Responds to the callers, and begins the next defragmentation if somebody waits for it.
+    /// Returns an error if the run has left the store in an unknown state.
     pub(super) fn ended(
         &mut self,
         result: &Result<(), ServeError>,
@@ -133,14 +133,14 @@ impl Defragmentation {
         }));
     }
 
-    /// Asserts that nobody waits for a run that nobody begins.
+    /// Asserts that callers are queued only while a defragmentation is running.
     pub(super) fn check(&self) {
         let waits = self.waiting.len();
         assert!(self.current.is_some() || waits == 0, "{waits} callers wait for no run");
     }
 }
 
-/// The parts of the member that each run needs.
+/// The parts of the member that a defragmentation needs.
 #[derive(Clone)]
 struct Parts {
     runtime: Runtime,
@@ -153,7 +153,7 @@ struct Parts {
     events: mpsc::UnboundedSender<Event>,
 }
 
-/// One run.
+/// A single defragmentation.
 struct Run {
     parts: Parts,
     storage: Storage,
@@ -171,12 +171,12 @@ impl Run {
         let new = self.begin().await?;
         let old = self.storage.dir();
         let copied = self.copy().await;
-        // The directory that is not needed any more.
+        // Delete the old directory after a switch, and the abandoned copy otherwise.
         let useless = match copied {
             Ok(true) => old,
             Ok(false) | Err(_) => new,
         };
-        // After a stop or a failed switch, the next start deletes it.
+        // After a stop or a failed switch, leave the deletion to the next start.
         if self.storage.poisoned().is_none() && copied != Err(ServeError::Stopped) {
             remove_when_closed(
                 &self.parts.runtime,

@@ -113,12 +113,14 @@ impl Driver {
     /// entries.
     pub(super) fn receive(&mut self, messages: Vec<Envelope>) {
         for Envelope { from, to, term, message } in messages {
-            // An imported member may need further entries before it can apply any.
+            // Never limit a member that was imported from etcd: it may need further entries before
+            // it can apply any.
             let is_full = || {
                 self.imported.is_none() && self.consensus.memory().is_full(self.consensus.node())
             };
             match message {
-                // The leader takes it for a lost message, and tries again after its next heartbeat.
+                // Drop the append. The leader treats it as lost, and retries after its next
+                // heartbeat.
                 Message::Append { entries, .. } if !entries.is_empty() && is_full() => {}
                 Message::Propose { proposals } => {
                     for proposal in proposals {
@@ -148,7 +150,8 @@ impl Driver {
         }
     }
 
-    /// Notes that messages to a peer may be lost.
+    /// Handles lost messages to a peer. If it is the leader, forwarded proposals may never
+    /// complete, so they stop counting against the limit on proposals in flight.
     fn messages_lost(&mut self, peer: NodeId) {
         if self.consensus.node().leader() == Some(peer) {
             self.pending_requests.proposals().open_window();

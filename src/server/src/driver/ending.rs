@@ -28,11 +28,13 @@ impl Driver {
         }
     }
 
+    /// Schedules this member's stop if it was removed from the cluster.
     pub(super) fn end_if_removed(&mut self) {
         let members = self.member.members();
         if members.is_removed(self.settings.id) {
-            // After a crash of both, the last voter may have forgotten that the removal is
-            // committed. Without a leader, it learns that only from its next campaign.
+            // If this member and the last voter both crashed, that voter may have forgotten that
+            // the removal is committed. It learns that only from this member's response to its next
+            // campaign, so stay up for two more election timeouts.
             let is_needed =
                 members.voters().count() == 1 && self.consensus.node().leader().is_none();
             let ticks = if is_needed { 2 * self.settings.election_ticks } else { 0 };
@@ -40,15 +42,18 @@ impl Driver {
         }
     }
 
-    /// Records what the end of this member says about its data. Returns the reason to publish.
+    /// Records a finding for the next start if this member stops because of a fault in its data.
+    /// Returns the stop reason to publish.
     pub(super) async fn record_finding(&mut self, reason: StopReason) -> StopReason {
         let (reader, repairs) = (self.applier.reader().clone(), self.settings.repairs.clone());
         let storage = reader.store().storage().clone();
         let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
         let finding = match (&reason, self.member.finding()) {
-            // Only now is it certain that no client gets another write acknowledged.
+            // Check for writes only now that the loop has ended, so that no more can be
+            // acknowledged.
             (_, Some(Finding::Superseded)) if self.has_writes() => Finding::Disowned,
-            // A sole voter commits without the members that it has forgotten.
+            // A rolled-back member that believes it is the only voter commits alone, so it may have
+            // writes that its cluster lacks.
             (_, Some(Finding::LostPromises))
                 if self.has_writes() && reader.members().voters().eq([self.settings.id]) =>
             {
@@ -62,7 +67,7 @@ impl Driver {
                 self.member.close_barrier();
                 let now = self.runtime.wall().as_secs();
                 let recording = repairs.update(|record| record.note_failed_write(text, now));
-                // The log reports an error, and the member stops in any case.
+                // Ignore the result: `update` logs errors, and the member stops in any case.
                 let _ = timeout(&self.runtime, STORE_TIMEOUT, recording).await;
                 return reason;
             }
@@ -111,7 +116,7 @@ impl Driver {
                         | Event::Wal(WalReport::Failed(_)),
                     )
                     | None => return,
-                    // Everybody who waits for a response already has one.
+                    // Other events can be dropped, because `end` has responded to all callers.
                     Some(_) => {}
                 }
             }
@@ -123,6 +128,7 @@ impl Driver {
         }
     }
 
+    /// Returns the reason for leaving the main loop, if it is time to leave.
     pub(super) fn finished(&self) -> Option<StopReason> {
         if let Some(failure) = self.member.failure() {
             return Some(failure.clone());
@@ -135,6 +141,7 @@ impl Driver {
         may_stop.then_some(StopReason::Stopped)
     }
 
+    /// Fails all pending requests, and publishes that the member has stopped.
     pub(super) fn end(&mut self, reason: &StopReason) {
         // The callers learn from their closed channels that the member has stopped.
         self.requests.close();

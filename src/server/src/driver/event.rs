@@ -21,7 +21,7 @@ use crate::common::error::ServeError;
 /// log.
 pub(crate) type MembersResult = Result<Option<Vec<Member>>, ServeError>;
 
-/// The channel to the caller that waits for them.
+/// The channel to the caller of a membership change.
 pub(crate) type MembersReply = oneshot::Sender<MembersResult>;
 
 /// A copy of the state for another member.
@@ -31,7 +31,7 @@ pub(crate) struct StateCopy {
     pub(crate) cancelled: oneshot::Receiver<()>,
 }
 
-/// The channel to the caller that waits for it.
+/// The channel to the caller that has asked for a `StateCopy`.
 pub(crate) type CopyReply = oneshot::Sender<Result<StateCopy, ServeError>>;
 
 /// One event.
@@ -63,14 +63,14 @@ pub(crate) enum Event {
     Member { change: Change, by: Option<Principal>, reply: MembersReply },
     /// An operator wants the store to be defragmented.
     Defragment { reply: super::defragment::Reply },
-    /// A run of the defragmentation has ended.
+    /// A defragmentation has ended.
     Defragmented { result: Result<(), ServeError>, took: Duration },
     /// A caller asks for the index up to which a member's log matches the leader's log, and for the
     /// commit index. Only the leader knows them.
     Progress { of: NodeId, reply: oneshot::Sender<Result<(Option<Index>, Index), ServeError>> },
     /// An operator transfers leadership.
     Transfer { to: NodeId, reply: oneshot::Sender<Result<(), ServeError>> },
-    /// This voter has applied the entries after `stalled_at`, for which this leader waits.
+    /// This leader is stuck at the applied index `stalled_at`, and the voter `to` can take over.
     Successor { to: NodeId, stalled_at: Index },
     /// Another member replaces its state with a copy of this member's state.
     CopyState { to: NodeId, reply: CopyReply },
@@ -88,7 +88,7 @@ pub(crate) enum Event {
     Unreadable(String),
     /// This member must not go on with its data, for this reason.
     Found(Finding, String),
-    /// An entry needs damaged data. The worker does not return the machine.
+    /// Applying an entry hit damaged data. The worker does not return the machine.
     ApplyFailed(String),
     /// The WAL writer reports what is durable, or an error.
     Wal(WalReport),

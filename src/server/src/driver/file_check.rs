@@ -1,5 +1,5 @@
-//! Checks once a second that the member's files are still in their places, so that an idle member
-//! notices a loss too.
+//! Checks once a second that the member's files are still in place, so that even an idle member
+//! notices if they are deleted or moved.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -43,7 +43,7 @@ use tracing::info;
 use super::ENTRIES_PER_PAGE_MAX;
 use super::snapshots::Staged;
 
-/// The pause between two attempts to get on.
+/// The pause between two attempts to offer or obtain the cluster's state.
 const RETRY: Duration = Duration::from_secs(2);
 
 /// The state of an imported member that is not a normal member yet.
@@ -56,11 +56,13 @@ pub(super) struct Imported {
     parked: VecDeque<Entry>,
     /// The member whose state the cluster uses, once the log names it.
     chosen: Option<NodeId>,
-    /// The state of that member, until the log has reached its position.
+    /// The snapshot of the chosen state. It waits here until the log is committed up to its
+    /// position.
     arrived: Option<Staged>,
-    /// Whether that state is being put in place of this member's own.
+    /// Whether that snapshot is being installed.
     is_switching: bool,
-    /// Whether the machine has the right state, so that only the parked entries are missing.
+    /// Whether the machine has the cluster's chosen state, and only has to apply the parked
+    /// entries.
     is_settled: bool,
     next_try: Option<Instant>,
 }
@@ -73,7 +75,7 @@ pub(super) enum Step {
     TransferTo(NodeId),
 }
 
-/// Returns the member that an entry names as the one with the state.
+/// Returns the member that offers its state, if the entry is a `StateOffer`.
 fn offer(entry: &Entry) -> Option<NodeId> {
     let Payload::Command(bytes) = &entry.payload else { return None };
     match Command::decode(bytes).ok()?.op {
@@ -107,7 +109,8 @@ impl Imported {
         }
     }
 
-    /// Tells whether the machine has the right state, so that it may apply the parked entries.
+    /// Tells whether the machine has the cluster's chosen state, so that it may apply the parked
+    /// entries.
     pub(super) fn is_settled(&self) -> bool {
         self.is_settled
     }
@@ -147,7 +150,8 @@ impl Imported {
         self.chosen.is_some() && !self.is_settled && !self.is_switching
     }
 
-    /// Keeps an arrived state beside the log. Returns the one that it replaces.
+    /// Keeps a received snapshot until the log reaches its position. Returns the previous one, if
+    /// any.
     pub(super) fn keep_state(&mut self, state: Staged) -> Option<Staged> {
         assert!(self.needs_state(), "a state arrived that is not needed");
         self.arrived.replace(state)
@@ -162,8 +166,8 @@ impl Imported {
         Some(state)
     }
 
-    /// Handles a snapshot that has replaced the log too. Returns a state that is not needed any
-    /// more.
+    /// Returns the snapshot that is still waiting, so that the caller can delete it after
+    /// installing another one.
     pub(super) fn into_arrived(self) -> Option<Staged> {
         self.arrived
     }

@@ -12,7 +12,7 @@ use super::imported::{Imported, Step};
 use super::snapshots::Staged;
 
 impl Driver {
-    /// Tells whether there are parked entries that can be applied now.
+    /// Tells whether the entries that were held back during an import can be applied now.
     pub(super) fn has_parked_work(&self) -> bool {
         self.applier.is_idle() && self.imported.as_ref().is_some_and(Imported::is_settled)
     }
@@ -57,7 +57,8 @@ impl Driver {
         }
     }
 
-    /// Keeps an arrived state if this member needs it beside its log. Returns it otherwise.
+    /// Keeps a received snapshot if this imported member needs it to replace only its state, and
+    /// not its log. Otherwise, gives it back to the caller.
     ///
     /// If the log lacks the position of the state, the core replaces the log too, as for every
     /// member that is far behind.
@@ -65,7 +66,8 @@ impl Driver {
         let node = self.consensus.node();
         let replaces_log =
             node.wants_snapshot(state.meta.position) || node.status().installing.is_some();
-        // A leader may send its placeholder twice.
+        // Do not keep a state that is no newer than this member's. A leader may send the same
+        // placeholder (a snapshot without keys) twice.
         let is_newer = state.meta.position.index > self.applier.applied().index;
         match &mut self.imported {
             Some(imported) if imported.needs_state() && is_newer && !replaces_log => {

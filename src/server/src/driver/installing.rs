@@ -43,8 +43,8 @@ impl Driver {
         self.snapshots.discard_staged();
     }
 
-    /// Continues after the switch to another member's state on disk: replaces the machine's store,
-    /// and then lets the log start again.
+    /// Finishes installing a snapshot whose directory is now the current one: replaces the
+    /// machine's store, and resets the WAL unless `keeps_log` is set.
     pub(super) fn install(&mut self, opened: Opened) {
         let Opened { state: Staged { meta, storage }, keeps_log, switched } = opened;
         if let Err(error) = switched {
@@ -75,8 +75,8 @@ impl Driver {
             self.alarms_changed();
             return;
         }
-        // The parked entries are part of the snapshot. If its state is imported, the log after it
-        // contains the offer.
+        // Restart the import tracking, because the snapshot covers all parked entries. If the
+        // snapshot is itself an imported state, the `StateOffer` follows in the log.
         let before = std::mem::replace(&mut self.imported, Imported::of(self.applier.machine()));
         if let Some(useless) = before.and_then(Imported::into_arrived) {
             self.snapshots.remove(useless.storage);

@@ -42,8 +42,8 @@ use crate::common::error::ServeError;
 /// The minimum time between two polls of the clock. It lets many leases share one turn.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The time between two polls while more leases are due than one poll may propose. In between,
-/// other writes have their turn.
+/// The time between two polls while more leases need an entry than one poll may propose. The pause
+/// lets other writes through.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of leases in one response to a request for all of them.
@@ -55,7 +55,7 @@ pub(crate) type RenewReply = Reply<i64>;
 /// The entries that are committed and not applied, as far as they concern leases.
 #[derive(Default)]
 struct Ahead {
-    /// The last entry that was looked at.
+    /// The last entry that `look_ahead` has scanned.
     seen: Index,
     /// The last entry that may create or end each lease, and whether the lease is certainly gone
     /// after it.
@@ -91,9 +91,9 @@ pub(crate) struct LeaderLeases {
     ahead: Ahead,
     /// The renewals that wait for an entry.
     waiting: BTreeMap<LeaseId, Vec<RenewReply>>,
-    /// The responses for which no quorum was asked yet.
+    /// The renewal responses, with their TTLs, whose ReadIndex round has not begun yet.
     decided: Vec<(RenewReply, i64)>,
-    /// The responses that wait for a quorum.
+    /// The renewal responses that wait for a ReadIndex round to confirm this leader.
     unconfirmed: BTreeMap<ReadId, Vec<(RenewReply, i64)>>,
 }
 
@@ -119,7 +119,8 @@ impl LeaderLeases {
         self.reject_all(&ServeError::NotPrimaryLessor);
     }
 
-    /// Starts the clock once an entry of the leader's own term is applied. A fence stops it.
+    /// Starts the clock once an entry of the leader's own term is applied. Stops it if the cluster
+    /// is fenced for its return to etcd.
     pub(crate) fn lead_if_first(
         &mut self,
         reader: &Reader,
@@ -139,8 +140,8 @@ impl LeaderLeases {
         }
     }
 
-    /// Looks at the entries that were committed since the last call. Those up to `applied` are
-    /// applied.
+    /// Scans the newly committed entries for their effects on leases, so that renewals need not
+    /// wait until they are applied. `applied` is the machine's applied index.
     pub(crate) fn look_ahead(
         &mut self,
         reader: &Reader,
@@ -161,6 +162,7 @@ impl LeaderLeases {
         }
     }
 
+    /// Records how a committed but unapplied command will affect leases.
     fn committed(
         &mut self,
         entry: &Entry,
@@ -169,6 +171,8 @@ impl LeaderLeases {
         applied: Index,
         now: Instant,
     ) {
+        // A revocation or expiry is only sure to succeed if no alarm, fence or pending change of
+        // permissions can make the machine reject it.
         let may_end = self.ahead.rules <= applied
             && self.ahead.fence.is_none()
             && !reader.has_alarm(alarms::CORRUPT);
@@ -181,7 +185,8 @@ impl LeaderLeases {
                 self.ahead.add(entry.index, id, false);
             }
             Op::LeaseRevoke { id } => {
-                // The permissions of other users depend on the keys that the lease will have.
+                // Only an admin's revocation is sure to succeed. For other users, that depends on
+                // the keys that are attached to the lease when the entry is applied.
                 let auth = reader.auth();
                 let is_admin = matches!(command.sender, Sender::Client { credential }
                     if auth.verify(&Principal { user: command.user, credential })
@@ -247,7 +252,8 @@ impl LeaderLeases {
         reply: RenewReply,
     ) {
         let renewal = match self.ahead.leases.get(&id) {
-            // Another member may already be sending the final backup. The caller asks again.
+            // A fence may be committed, so another member may already be sending the final backup.
+            // Reject the renewal, and let the caller retry.
             _ if self.ahead.fence.is_some() => Renewal::NotLeader,
             None => self.clock.renew(id, arrived.0, now.0),
             Some((_, true)) => Renewal::Gone,
@@ -265,13 +271,13 @@ impl LeaderLeases {
         if is_confirmed { reply.send(Ok(ttl)) } else { self.decided.push((reply, ttl)) }
     }
 
-    /// Tells whether responses need a request for a read index.
+    /// Tells whether renewal responses are waiting for a ReadIndex round to begin.
     pub(crate) fn needs_quorum(&self) -> bool {
         !self.decided.is_empty()
     }
 
-    /// Lets the responses so far wait for a request for a read index. The node must get the request
-    /// afterwards.
+    /// Attaches the decided renewals to the ReadIndex request `id`. Call this before passing the
+    /// request to the node.
     pub(crate) fn quorum_asked(&mut self, id: ReadId) {
         if self.needs_quorum() {
             self.unconfirmed.insert(id, std::mem::take(&mut self.decided));
@@ -308,8 +314,8 @@ impl LeaderLeases {
         let _ = reply.send(result);
     }
 
-    /// Returns the end of up to [`LEASES_PER_PAGE`] leases whose ids are greater than `after`. The
-    /// result is empty if this member does not lead.
+    /// Returns the deadlines of up to [`LEASES_PER_PAGE`] leases whose ids are greater than
+    /// `after`. The result is empty if this member does not lead.
     pub(crate) fn deadlines(&self, after: Option<LeaseId>) -> Vec<(Duration, LeaseId)> {
         self.clock.deadlines(after).take(LEASES_PER_PAGE).collect()
     }

@@ -1,8 +1,8 @@
 //! Keeps the Raft log in memory within [`Pool::Log`](mainstay_budget::Pool::Log).
 //!
-//! The node may drop applied entries at any time, so they only get the memory that the others
-//! leave. The others are limited by backpressure. A leader lets proposals wait, and a follower
-//! refuses appends.
+//! The node may drop applied entries at any time, so they only get the memory that unapplied
+//! entries leave. Unapplied entries are limited by backpressure: a leader makes proposals wait, and
+//! a follower drops appends.
 //!
 //! ```text
 //!   base ………………………… slowest follower …………… applied …………… last
@@ -28,10 +28,10 @@ const APPLIED_BYTES_MAX: usize = 64 << 20;
 /// allocator's rounding.
 const ENTRY_BYTES: u64 = 96;
 
-/// See the module docs.
+/// A follower that lags by more than this many election timeouts no longer slows the leader down.
 const LAG_ELECTIONS: usize = 2;
 
-/// The decisions about the log's memory. See the module docs.
+/// Decides when to trim the in-memory log and when to apply backpressure. See the module docs.
 pub(super) struct LogMemory {
     limit: usize,
     /// The last index at each of the latest ticks, the oldest first.
@@ -71,12 +71,13 @@ impl LogMemory {
         self.absent.insert(peer);
     }
 
-    /// Tells for each lane whether the log has room for another proposal. A quarter is left for
-    /// small ones, and another one for those of the member itself.
+    /// Tells whether the log has room for another small or large proposal. Large ones may fill half
+    /// of the limit, and small ones three quarters. The rest is for the member's own proposals.
     pub(super) fn room(&self, node: &Node) -> Lanes<bool> {
         if node.role() != Role::Leader {
             return Lanes { small: true, large: true };
         }
+        // Only connected followers that have reached this index count towards the backlog.
         let oldest = self.ends.front().copied().unwrap_or_default().max(node.base().index);
         let counts =
             |(peer, matched): &(NodeId, Index)| *matched >= oldest && !self.absent.contains(peer);
@@ -88,8 +89,8 @@ impl LogMemory {
 
     /// Tells whether a follower has to refuse further entries.
     ///
-    /// NB: It refuses only while it can shrink its backlog alone. Uncommitted entries may need a
-    /// further entry to be committed.
+    /// NB: A follower refuses entries only while it can shrink its backlog by applying or syncing.
+    /// Otherwise, it could deadlock, because committing the backlog may take one more entry.
     pub(super) fn is_full(&self, node: &Node) -> bool {
         let is_working = node.applied() < node.commit() || node.persisted() < node.last().index;
         is_working && bytes_after(node, done(node)) >= self.limit / 8 * 7
@@ -104,6 +105,7 @@ impl LogMemory {
         if low >= high || bytes_after(node, low) <= most {
             return None;
         }
+        // Binary search for the lowest index after which the log fits.
         while low.next() < high {
             let middle = Index(low.0.midpoint(high.0));
             if bytes_after(node, middle) <= most {
@@ -116,7 +118,7 @@ impl LogMemory {
     }
 }
 
-/// Returns the last entry that neither the machine nor the disk of this member still needs.
+/// Returns the last index that is both applied and durable, so that it may be trimmed.
 fn done(node: &Node) -> Index {
     node.applied().min(node.persisted())
 }

@@ -31,7 +31,7 @@ use crate::common::status::NodeStatus;
 /// value is etcd's.
 const REMOVED_LINGER: Duration = Duration::from_secs(1);
 
-/// See the module docs.
+/// This member's view of its cluster, and its reason to stop, if any.
 pub(super) struct MemberState {
     own: NodeId,
     status: latest::Sender<NodeStatus>,
@@ -41,7 +41,7 @@ pub(super) struct MemberState {
     is_corrupt: bool,
     /// When this member last learned of a new leader.
     leader_since: Option<Instant>,
-    /// When the time begins for which a removed member keeps running.
+    /// If this member was removed, the start of its `REMOVED_LINGER` period.
     removed: Option<Instant>,
     failed: Option<StopReason>,
     /// What the failure says about this member's data.
@@ -49,7 +49,7 @@ pub(super) struct MemberState {
     /// The term whose leader contradicts this member's committed entries, and since when.
     contradicted: Option<(Term, Instant)>,
     log_stall: Stall,
-    /// Whether that stall was longer than a request may wait, at the last tick.
+    /// Whether `log_stall` had lasted longer than the request timeout at the last tick.
     is_stall_long: bool,
 }
 
@@ -96,7 +96,7 @@ impl MemberState {
             }
             None if was.is_some() => {
                 info!(term = soft.term.0, "lost leader");
-                // The next publication removes the leader, and wakes those who wait.
+                // Do not wake subscribers yet. The next `publish` clears the leader and wakes them.
                 self.status.send_if_modified(|status| {
                     status.leader_lost = Some(now);
                     false
@@ -113,7 +113,8 @@ impl MemberState {
         if self.members.fence() != members.fence() {
             warn!(fence = ?members.fence(), "the fence for the return to etcd has changed");
         }
-        // Applied entries alone wake nobody, and a task waits for the format level.
+        // Wake subscribers if the format level has changed. A task waits for that, and `publish`
+        // wakes nobody for applied entries.
         self.status.send_if_modified(|_| self.members.level() != members.level());
         self.members = members.clone();
     }
@@ -212,7 +213,7 @@ impl MemberState {
         self.status.borrow().barrier_is_open
     }
 
-    /// Makes reads ask the driver.
+    /// Ends the fast path of a sole member, so that linearizable reads go through the driver again.
     pub(super) fn close_barrier(&self) {
         if self.barrier_is_open() {
             self.status.send_if_modified(|status| {

@@ -70,7 +70,8 @@ impl MembershipChanges {
         Proposal { id: RequestIds::proposal(id), payload }
     }
 
-    /// Handles a rejected proposal. Returns whether it was a membership change from here.
+    /// Handles a rejected proposal. Returns whether it was a membership change requested at this
+    /// member.
     pub(crate) fn rejected(&mut self, id: RequestId, reason: RaftRejection) -> bool {
         let Some(at) = self.waiting.iter().position(|waiter| waiter.id == id) else {
             return false;
@@ -119,8 +120,8 @@ impl MembershipChanges {
         }
     }
 
-    /// Responds to those who wanted this member removed, because a peer has applied that. This
-    /// member may never learn that the entry is committed.
+    /// Reports success to the callers that asked for this member's removal, after a peer has
+    /// confirmed it. This member may never learn that the entry is committed.
     pub(crate) fn told_removed(&mut self, reader: &Reader) {
         for waiter in self.waiting.extract_if(.., |waiter| waiter.is_leaving) {
             let members = reader.members();

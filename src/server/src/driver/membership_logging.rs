@@ -82,7 +82,7 @@ fn hex(id: u64) -> String {
     format!("{id:x}")
 }
 
-/// Returns a version without its last number, which a cluster version does not have.
+/// Formats a cluster version as `major.minor`.
 fn short(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }

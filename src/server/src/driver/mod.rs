@@ -250,7 +250,7 @@ impl Driver {
         self.alarms_changed();
         self.end_if_removed();
         let mut is_done = self.turn();
-        // Each new timer may cost a system call, so this one stays until its time changes.
+        // Creating a timer may cost a system call, so reuse this one until the deadline changes.
         let mut timer = (Instant::default(), self.runtime.sleep(Duration::ZERO));
         let reason = loop {
             if let Some(reason) = self.finished() {
@@ -276,7 +276,8 @@ impl Driver {
                 self.runtime.yield_to_io().await;
             }
             self.sends_first = false;
-            // The clock must see all renewals that have arrived before it ends leases.
+            // If leases may expire in this turn, drain the whole inbox first, so that the lease
+            // clock sees every renewal that has arrived.
             let leases_due = self.pending_requests.leases().wake_at().is_some_and(|at| at <= now);
             let queued = if leases_due { self.inbox.len() } else { 0 };
             for _ in 0..buggify!("driver_one_event_a_turn", 1, EVENTS_PER_TURN_MAX).max(queued) {
@@ -295,6 +296,7 @@ impl Driver {
         reason
     }
 
+    /// Returns the earliest time at which the driver has work without a new event.
     fn wake_at(&self) -> Instant {
         let (store, pending_requests) = (
             self.applier.wake_at(self.consensus.node().persisted()),
@@ -310,8 +312,8 @@ impl Driver {
         self.member.release_at().filter(|_| self.pending_requests.holds_responses())
     }
 
-    /// Does everything that is due by time, and carries out the node's requests. Returns whether
-    /// all of them were carried out.
+    /// Runs the expired timers, and carries out the node's requests. Returns whether all of them
+    /// were carried out.
     fn turn(&mut self) -> bool {
         let now = self.runtime.now();
         if now >= self.next_tick {
@@ -323,13 +325,14 @@ impl Driver {
             self.consensus.ask_for_read(id);
         }
         self.pump();
-        // Stepping down is not enough, because the candidate may still need this member's vote.
+        // A leader that removed itself holds its response back until another member leads. Stepping
+        // down is not enough, because the candidate may still need this member's vote.
         let follows =
             self.consensus.node().leader().is_some_and(|leader| leader != self.settings.id);
         // A successor may lead before it knows that the removal is committed. If it is the last
         // voter, it then needs this member's acknowledgement too.
-        let is_needless = || follows && self.consensus.node().conf_state().voters.len() > 1;
-        if self.release_at().is_some_and(|at| now >= at || is_needless()) {
+        let may_release = || follows && self.consensus.node().conf_state().voters.len() > 1;
+        if self.release_at().is_some_and(|at| now >= at || may_release()) {
             self.pending_requests.release_responses();
         }
         if !buggify!("driver_polls_leases_later") {
@@ -350,8 +353,8 @@ impl Driver {
         is_done
     }
 
-    /// Lets the store's file follow. Returns whether the log was trimmed, so that the node may have
-    /// new requests.
+    /// Starts a flush or a compaction step if one is due, and trims the log. Returns whether the
+    /// log was trimmed, so that the node may have new requests.
     fn write_store(&mut self, now: Instant) -> bool {
         let below = self.applier.write_store(now, self.consensus.node().persisted());
         let trimmed = below.is_some_and(|below| {
@@ -364,7 +367,7 @@ impl Driver {
         trimmed
     }
 
-    /// Does what is due at each heartbeat interval.
+    /// Runs the periodic work of all parts, once per heartbeat interval.
     fn tick(&mut self, now: Instant) {
         let interval = self.settings.heartbeat_interval;
         self.consensus.note_late_heartbeats(now - self.next_tick, interval);
@@ -458,11 +461,13 @@ impl Driver {
         self.pending_requests.requests().end_turn();
     }
 
+    /// Returns the inputs for admitting proposals: the room in the log, and the bytes in flight.
     fn load(&mut self) -> Load {
         let room = self.consensus.memory().room(self.consensus.node());
         Load { room, proposed: self.pending_requests.proposals().proposed() }
     }
 
+    /// Passes a caller's proposal to the node, or rejects it if the member is stopping.
     fn propose_for(&mut self, proposed: Proposed, now: Instant) {
         if self.transfers.is_stopping() {
             proposed.reply.send(Err(ServeError::Stopped));
@@ -487,8 +492,8 @@ impl Driver {
         self.member.fail(reason, &self.settings.disk_space);
     }
 
-    /// Carries out the node's requests. If there are many, the driver handles events and ticks
-    /// before the rest. Returns whether all of them were carried out.
+    /// Runs the machine's tasks and the node's requests for about `PUMP_TIME` at most, so that
+    /// events and ticks are not starved. Returns whether all of the work is done.
     fn pump(&mut self) -> bool {
         let clock = self.runtime.clone();
         let until = clock.now() + PUMP_TIME;
@@ -499,7 +504,8 @@ impl Driver {
     }
 
     /// Carries out the node's requests until `enough` returns true. The argument of `enough` tells
-    /// whether the last page of entries was full. Returns whether all requests were carried out.
+    /// whether the last batch of committed entries was full. Returns whether all requests were
+    /// carried out.
     fn pump_until(&mut self, enough: impl Fn(bool) -> bool) -> bool {
         let mut done = false;
         while self.member.failure().is_none() {
@@ -530,6 +536,7 @@ impl Driver {
         self.member.publish(self.consensus.node(), self.applier.applied());
     }
 
+    /// Handles the fields of one `Ready`, in the order that Raft requires.
     fn carry_out(&mut self, mut ready: raft::Ready) {
         let now = self.runtime.now();
         let delivers = !ready.committed.is_empty();
@@ -570,6 +577,8 @@ impl Driver {
         }
     }
 
+    /// Stops this member if a violation shows that its log is lost or forked. Logs other
+    /// violations.
     fn on_violation(&mut self, violation: raft::Violation, now: Instant) {
         match violation {
             raft::Violation::LostEntries { .. } => {
@@ -577,7 +586,7 @@ impl Driver {
             }
             raft::Violation::TruncatesCommitted { from, index } => {
                 // A deposed leader may lack a later commit, but it steps down within two election
-                // timeouts.
+                // timeouts. So report a fork only if the contradiction lasts longer.
                 let limit = self.settings.heartbeat_interval * self.settings.election_ticks * 3;
                 if self.member.contradicted(self.consensus.node().term(), now) > limit {
                     let text = format!("leader {:x} lacks the committed entry {}", from.0, index.0);
@@ -606,7 +615,7 @@ impl Driver {
         self.work();
     }
 
-    /// Runs the tasks that can run now. If there are many, the rest waits for the next call.
+    /// Runs the machine's queued tasks for up to `PUMP_TIME`. The rest waits for the next call.
     fn work(&mut self) {
         let mut until = None;
         while self.member.failure().is_none() && self.applier.has_work() && !self.sends_first {
@@ -637,6 +646,8 @@ impl Driver {
         }
     }
 
+    /// Applies the leading short entries on this thread. Long entries, large batches and leftover
+    /// watch events go to the worker.
     fn apply(&mut self, mut entries: VecDeque<Entry>) {
         debug_assert!(!self.member.barrier_is_open(), "reads do not wait for committed entries");
         let (done, applied, took) = self.applier.apply_inline(entries.make_contiguous());
@@ -692,7 +703,7 @@ impl Driver {
         self.member.alarms_changed(self.applier.reader(), &self.settings.metrics);
     }
 
-    /// Applies committed entries, or parks them if this member is imported.
+    /// Applies committed entries, or holds them back until an import from etcd is complete.
     fn committed(&mut self, entries: Vec<Entry>) {
         match &mut self.imported {
             None => self.with_machine(Task::Apply(entries.into())),

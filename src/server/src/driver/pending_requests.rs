@@ -81,12 +81,12 @@ impl PendingRequests {
         self.ids.clone()
     }
 
-    /// Returns the proposals that the node has not got yet.
+    /// Returns the queued proposals, which have not been passed to the node yet.
     pub(super) fn requests(&mut self) -> &mut Requests {
         &mut self.requests
     }
 
-    /// Returns the proposals that the node has got.
+    /// Returns the proposals that were passed to the node and await their outcome.
     pub(super) fn proposals(&mut self) -> &mut Proposals {
         &mut self.proposals
     }
@@ -101,8 +101,8 @@ impl PendingRequests {
         &mut self.leases
     }
 
-    /// Returns a client's proposal for the node, which must get it in `term`. Returns `None` if the
-    /// caller has given up.
+    /// Registers a client's proposal and returns it. Pass it to the node while the term is still
+    /// `term`. Returns `None` if the caller has given up.
     pub(super) fn propose(
         &mut self,
         proposed: Proposed,
@@ -146,7 +146,7 @@ impl PendingRequests {
         Some(self.membership_changes.add(id, change, by, reply, deadline, term))
     }
 
-    /// Returns the proposals that were lost, which the node must get again in `term`.
+    /// Returns the proposals that were lost. Pass them to the node again while the term is `term`.
     pub(super) fn propose_again(&mut self, term: Term) -> Vec<Proposal> {
         self.proposals.retry(term)
     }
@@ -230,7 +230,7 @@ impl PendingRequests {
         self.membership_changes.term_began(term);
     }
 
-    /// Handles an installed snapshot. It may contain what still waits.
+    /// Handles an installed snapshot, which may already include the effects of pending proposals.
     pub(super) fn snapshot_installed(&mut self) {
         self.proposals.snapshot_installed();
         self.membership_changes.snapshot_installed();
@@ -262,8 +262,8 @@ impl PendingRequests {
         self.reads.wake_at().into_iter().chain(self.leases.wake_at()).min()
     }
 
-    /// Responds to the callers whose time is over. `seen` returns what this member knows about the
-    /// probable reason.
+    /// Fails the requests whose deadline has passed. `seen` returns what this member knows about
+    /// the probable cause.
     pub(super) fn expire(&mut self, now: Instant, seen: impl Fn() -> TimeoutCause) {
         let mut timeout_cause = None;
         let late = self.proposals.expire(now, |deadline| {

@@ -47,7 +47,7 @@ struct Waiter {
     fate: Fate,
     _charge: Charge,
     weight: usize,
-    /// The number of the window in which it counts.
+    /// The value of `Proposals::window` when it was added. Its weight counts only while they match.
     window: u64,
 }
 
@@ -69,8 +69,10 @@ pub(crate) struct Proposals {
     /// The waiters by the sequence number of their request id. The rest of the id is the same for
     /// all.
     waiting: BTreeMap<u64, Waiter>,
-    /// The bytes of the waiters that count in the current window, and its number.
+    /// The bytes in flight: the weights of the waiters that were added since the last
+    /// `open_window`.
     proposed: Lanes<usize>,
+    /// The number of calls of `open_window`.
     window: u64,
     deadlines: VecDeque<(Instant, u64)>,
     /// The proposals to repeat. They are certainly in no log.
@@ -88,8 +90,8 @@ impl Proposals {
         self.proposed
     }
 
-    /// Stops counting the current waiters in the window. They may never get an outcome, and must
-    /// not block others until their deadline.
+    /// Resets the bytes in flight to zero. The current waiters may never get an outcome, and must
+    /// not block new proposals until their deadline.
     pub(crate) fn open_window(&mut self) {
         self.proposed = Lanes::default();
         self.window += 1;

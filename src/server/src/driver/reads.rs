@@ -42,12 +42,13 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    /// Sets a barrier.
+    /// Registers a linearizable read.
     pub(crate) fn add(&mut self, reply: Reply, deadline: Instant) {
         self.new.push(Waiter { reply, deadline });
     }
 
-    /// Returns the request that all new barriers share, if there are any.
+    /// Groups the new reads and the due retries into one ReadIndex request, and returns its id.
+    /// Returns `None` if there are no such reads.
     pub(crate) fn ask(&mut self, now: Instant) -> Option<ReadId> {
         if !self.again.is_empty() {
             let (due, later) =
@@ -116,8 +117,7 @@ impl Reads {
             let late = waiters.extract_if(.., |waiter| waiter.deadline <= now);
             timed_out += usize::from(reject(late, &ServeError::Timeout));
         }
-        // Raft has responded to these, but this member has not applied the entries before the
-        // response.
+        // These reads have their read index, but this member has not applied up to it yet.
         for waiters in self.confirmed.values_mut() {
             let late = waiters.extract_if(.., |waiter| waiter.deadline <= now);
             reject(late, &ServeError::TimeoutNotApplied);
@@ -152,7 +152,6 @@ impl Reads {
 /// Responds to waiters with an error. Returns whether there were any.
 fn reject(waiters: impl Iterator<Item = Waiter>, error: &ServeError) -> bool {
     waiters.fold(false, |_, waiter| {
-        // An error means that the caller has given up.
         waiter.reply.send(Err(error.clone()));
         true
     })

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{proposals, reads};
 use crate::common::error::ServeError;
 
-/// The channel to a caller whose response is frequent.
+/// The channel to the caller of a proposal, read or renewal. `Replies` can batch its response.
 pub(crate) struct Reply<T> {
     /// The number of the thread on which the caller waits, see [`Runtime::for_clients`].
     thread: usize,

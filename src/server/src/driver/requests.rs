@@ -37,16 +37,17 @@ use crate::common::fair_queue::FairQueue;
 /// milliseconds.
 const PROPOSALS_PER_TURN: usize = 512;
 
-/// A heavier proposal belongs to the large lane.
+/// Proposals that weigh more than this are queued as large ones.
 const SMALL_BYTES: usize = 16 << 10;
 
-/// The bytes that a proposal counts in addition to its command.
+/// The overhead that is counted for each proposal in addition to its command.
 pub(super) const PROPOSAL_BYTES: usize = 256;
 
-/// The largest window, even if the pool is larger. A leader has no more in flight to a peer.
+/// The upper limit for proposed but unapplied bytes, however large the pool is. A leader never has
+/// more than this in flight to a peer.
 const WINDOW_BYTES_MAX: usize = 16 << 20;
 
-/// One value for each lane.
+/// One value for small proposals, and one for large proposals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lanes<T> {
     pub(super) small: T,
@@ -65,34 +66,34 @@ impl<T> Lanes<T> {
 pub(super) struct Load {
     /// Whether the log has room.
     pub(super) room: Lanes<bool>,
-    /// The bytes in the windows.
+    /// The bytes that this member has proposed and not applied yet.
     pub(super) proposed: Lanes<usize>,
 }
 
-/// A proposal of this member that the node has not got yet.
+/// A proposal of this member that has not been passed to the node yet.
 pub(crate) struct Proposed {
     pub(crate) id: RequestId,
     /// The encoded command.
     pub(crate) data: Bytes,
-    /// The cost of applying it. This keeps the caller's claim open until the command is applied or
-    /// dropped, even if it gives up earlier.
+    /// The memory that is reserved for applying the command. It keeps the caller's claim open until
+    /// the command is applied or dropped, even if the caller gives up earlier.
     pub(crate) charge: Charge,
-    /// Whether the proposal helps against overload.
+    /// Whether the proposal may overtake others. Lease revocations may, because they can free much.
     pub(crate) urgent: bool,
-    /// The time at which it stops waiting for its turn.
+    /// The time at which the proposal fails if it is still queued.
     pub(crate) deadline: Instant,
     pub(crate) reply: Reply,
 }
 
 impl Proposed {
-    /// Returns the bytes that decide its lane and count in the window. A small command that changes
-    /// much weighs much.
+    /// Returns the size of the command plus the memory for applying it. This weight selects the
+    /// small or large lane, and counts against the lane's limit on bytes in flight.
     pub(super) fn weight(&self) -> usize {
         self.data.len() + self.charge.bytes()
     }
 }
 
-/// A proposal whose turn has come.
+/// A proposal that leaves the queue for the node.
 pub(super) enum Admitted {
     Own(Proposed),
     Forwarded(Envelope),
@@ -112,6 +113,8 @@ impl Lane {
         !self.forwarded.is_empty() || (!self.own.is_empty() && proposed < self.window)
     }
 
+    /// Takes the next proposal, alternating between local and forwarded ones. Local ones wait while
+    /// the `proposed` bytes fill the window.
     fn next(&mut self, proposed: usize) -> Option<Admitted> {
         let may_own = !self.own.is_empty() && proposed < self.window;
         if may_own && (self.own_is_next || self.forwarded.is_empty()) {
@@ -123,7 +126,7 @@ impl Lane {
     }
 }
 
-/// The proposals that the node has not got yet.
+/// The queues of proposals that have not been passed to the node yet.
 pub(super) struct Requests {
     lanes: Lanes<Lane>,
     forwarded_bytes: usize,
@@ -152,8 +155,7 @@ impl Requests {
         self.forwarded_bytes
     }
 
-    /// Returns a proposal that the node gets at once. Otherwise, the proposal waits in the queue of
-    /// its connection.
+    /// Queues a proposal under its connection, or returns it if it may go to the node at once.
     ///
     /// With the feature gate `PriorityRequest`, an urgent proposal overtakes the others, up to
     /// twice the window.
@@ -182,8 +184,8 @@ impl Requests {
         None
     }
 
-    /// Tells whether no further forwarded proposal may wait. The windows of the followers usually
-    /// prevent that.
+    /// Tells whether the queue of forwarded proposals is full. That is rare, because each follower
+    /// limits its own bytes in flight.
     pub(super) fn is_crowded(&self) -> bool {
         self.forwarded_bytes >= self.log_bytes / 2
     }
@@ -215,7 +217,8 @@ impl Requests {
         if self.passed >= buggify!("driver_one_proposal_a_turn", 1, PROPOSALS_PER_TURN) {
             return None;
         }
-        // Few large proposals fill their window, so they cannot take the turn from the small ones.
+        // Try the large lane first. A few large proposals fill its window, so they cannot starve
+        // the small ones.
         let large = room.large.then(|| self.lanes.large.next(proposed.large)).flatten();
         let next =
             large.or_else(|| room.small.then(|| self.lanes.small.next(proposed.small))?)?;
@@ -226,7 +229,7 @@ impl Requests {
         Some(next)
     }
 
-    /// Notes that another turn of the driver begins.
+    /// Resets the limit on proposals for the driver's next turn.
     pub(super) fn end_turn(&mut self) {
         self.passed = 0;
     }

@@ -23,18 +23,20 @@ pub(super) struct Retention(BTreeMap<NodeId, Kept>);
 struct Kept {
     /// The last entry that the peer has, or that its snapshot has.
     at: Index,
-    /// When the peer last made progress, or needed none.
+    /// When the peer last made progress, or was last within the log in memory.
     moved: Instant,
     phase: Phase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// It has not used the disk yet. If it loses messages now, it may be gone for long.
+    /// The peer has not needed entries from disk yet. It is given up as soon as replication breaks,
+    /// because it may be gone for long.
     Following,
-    /// A snapshot is on its way, and that transfer notices a stall itself.
+    /// The peer is receiving a snapshot. The transfer has its own timeout.
     Snapshot,
-    /// It gets entries from the disk. An interruption must not waste its progress.
+    /// The peer gets entries from disk. They are kept across interruptions, to preserve its
+    /// progress.
     CatchingUp,
 }
 

@@ -62,7 +62,7 @@ pub(crate) struct Arrived {
     pub(super) staged: oneshot::Sender<()>,
 }
 
-/// A staged snapshot after the attempt to switch the generation to it.
+/// A staged snapshot after the attempt to make its directory the current store.
 pub(crate) struct Opened {
     pub(super) state: Staged,
     /// Whether the log stays (see [`imported`](super::imported)).
@@ -88,7 +88,8 @@ pub(super) struct Snapshots {
     metrics: Arc<Metrics>,
     /// The running transfers. Dropping the value cancels one.
     sending: BTreeMap<NodeId, Option<oneshot::Sender<()>>>,
-    /// The same for the copies that peers have asked for, each with its last index.
+    /// The running copies that peers have asked for, each with its last index. Dropping the sender
+    /// cancels the copy.
     copies: BTreeMap<NodeId, (Index, oneshot::Sender<()>)>,
     pause: TransferPause,
     /// The transfers and copies that wait for the end of the pause.
@@ -135,7 +136,8 @@ impl Snapshots {
         let (cancel, cancelled) = oneshot::channel();
         self.sending.insert(to, Some(cancel));
         if is_corrupt {
-            // Another member leads soon and sends its own state.
+            // Report a failure. A corrupt leader soon steps down, and its successor sends the
+            // snapshot.
             self.sent(to, false, Index(0), consensus);
             return;
         }
@@ -215,7 +217,7 @@ impl Snapshots {
         self.deferred.push(task);
     }
 
-    /// Begins or ends a pause, if that is due.
+    /// Updates the pause for compaction, and restarts the deferred transfers once it is over.
     pub(super) fn tick(&mut self, applier: &mut Applier, settings: &Settings) {
         if !self.yields(applier, settings) {
             self.deferred.drain(..).for_each(|task| applier.add(task));
@@ -282,7 +284,7 @@ impl Snapshots {
         let (disk, stores) = (self.runtime.disk(), self.stores.clone());
         let (runtime, events) = (self.runtime.clone(), self.events.clone());
         let replaced = applier.reader().store().storage().clone();
-        // The store's worker does this, so it comes after any batch for the old generation.
+        // Switch on the store's worker, so that all queued flushes of the old store finish first.
         applier.store_writer().run(move || {
             replaced.end_copy();
             runtime.crash_point("snapshot_before_switch");
@@ -294,41 +296,41 @@ impl Snapshots {
     }
 }
 
-/// The most memory for decoded pieces that wait for the disk. It keeps the decoder busy during one
+/// The most memory for decoded chunks that wait for the disk. It keeps the decoder busy during one
 /// commit.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 
-/// Where an arriving store goes.
+/// The directory and the limits for receiving a snapshot.
 pub(crate) struct Destination {
     pub(crate) runtime: Runtime,
     pub(crate) repairs: Arc<Repairs>,
     pub(crate) stores: PathBuf,
-    /// The reserve of the disk.
+    /// The free disk space that the member keeps in reserve.
     pub(crate) reserve_bytes: u64,
     /// The memory budget of the member.
     pub(crate) budget_bytes: usize,
     pub(crate) cluster_id: ClusterId,
 }
 
-/// An unfinished store, with the checkpoints of a repair.
+/// A partly received store, with its checkpoints if the transfer is resumable.
 type Unfinished = (Receiver, Option<Checkpoints>);
 
-/// Receives a snapshot piece by piece, on a worker of its own. If the transfer does not complete,
+/// Receives a snapshot chunk by chunk, on a worker of its own. If the transfer does not complete,
 /// nothing stays on disk, because repeated failures would fill it. The exception is a repair with
 /// [`Checkpoints`].
 pub(crate) struct Incoming {
     worker: Worker,
-    /// Decodes the next pieces while `worker` writes earlier ones.
+    /// Decodes the next chunks while `worker` writes earlier ones.
     decoder: Worker,
     /// Returns an error if the disk has no space for this number of further bytes.
     check_space: Arc<dyn Fn(u64) -> Result<(), IncomingError> + Send + Sync>,
     /// Only the jobs of `worker` lock it. It is `None` after an error.
     receiver: Arc<Mutex<Option<Unfinished>>>,
-    /// The number of pieces that are written or queued.
+    /// The number of chunks that are written or queued.
     taken: u64,
-    /// The memory and the result of each piece that `worker` has not written yet.
+    /// The memory and the result of each chunk that `worker` has not written yet.
     queue: VecDeque<(usize, oneshot::Receiver<Result<(), IncomingError>>)>,
-    /// The limit for that memory. A larger piece waits until the queue is empty.
+    /// The limit for that memory. A larger chunk waits until the queue is empty.
     queue_bytes_max: usize,
     directory: Directory,
 }
@@ -342,7 +344,8 @@ impl Drop for Incoming {
 }
 
 /// The directory of an unfinished store. Dropping this value deletes the directory, so everything
-/// that has it open must be dropped before. A directory with a label stays while the repair lasts.
+/// that has it open must be dropped before. The directory of a resumable transfer (see `Label`)
+/// stays while the repair lasts.
 #[derive(Default)]
 struct Directory(Option<Box<dyn FnOnce() + Send>>);
 
@@ -374,7 +377,7 @@ impl Drop for Directory {
 /// The reason for rejecting an arriving snapshot.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IncomingError {
-    /// The pieces are not a valid snapshot of this cluster.
+    /// The chunks are not a valid snapshot of this cluster.
     #[error(transparent)]
     Receive(#[from] ReceiveError),
     /// The disk returned an error.
@@ -392,7 +395,8 @@ pub(crate) enum IncomingError {
 }
 
 impl Incoming {
-    /// Prepares a directory for the snapshot. With a label, the transfer survives a restart.
+    /// Prepares a directory for the snapshot. If `label` is given, the transfer can resume after a
+    /// restart.
     pub(crate) async fn begin(
         to: Destination,
         label: Option<Label>,
@@ -426,7 +430,7 @@ impl Incoming {
         opened.await.inspect_err(|error| warn!(%error, "a transfer cannot be continued")).ok()
     }
 
-    /// Returns the number of pieces so far.
+    /// Returns the number of chunks that are written or queued.
     pub(crate) fn taken(&self) -> u64 {
         self.taken
     }
@@ -438,6 +442,8 @@ impl Incoming {
         worker.ask(|| ()).await;
     }
 
+    /// Starts the workers, and runs `open` on the writing one. `open` returns the store, the number
+    /// of chunks that it already has, and its directory.
     async fn open<F>(to: Destination, open: F) -> Result<Self, IncomingError>
     where
         F: FnOnce(
@@ -450,8 +456,8 @@ impl Incoming {
         let runtime = to.runtime.clone();
         let worker = runtime.worker("receive snapshot");
         let (same_disk, above) = (runtime.disk(), to.stores.clone());
-        // The snapshot may replace a larger store. So it may use a part of the reserve, and the log
-        // gets the rest.
+        // The snapshot may free space by replacing a larger store. So let it use half of the disk's
+        // reserve, and keep the other half for the log.
         let kept = to.reserve_bytes / 2;
         let check_space = Arc::new(move |bytes: u64| match same_disk.free_bytes(&above)? {
             free if free < bytes.saturating_add(kept) => Err(IncomingError::NoSpace(free)),
@@ -478,7 +484,7 @@ impl Incoming {
     }
 
     /// Waits until the queue has at most this many bytes. Returns the first error of a written
-    /// piece.
+    /// chunk.
     async fn drain_to(&mut self, bytes_max: usize) -> Result<(), IncomingError> {
         let mut bytes: usize = self.queue.iter().map(|(bytes, _)| bytes).sum();
         while let Some((own_bytes, written)) = self.queue.front_mut()
@@ -492,7 +498,7 @@ impl Incoming {
         Ok(())
     }
 
-    /// Queues the next piece. If it cannot be written, a later call returns the error.
+    /// Queues the next chunk. If it cannot be written, a later call returns the error.
     pub(crate) async fn take(&mut self, chunk: Chunk) -> Result<(), IncomingError> {
         let bytes = if let Chunk::Header(header) = &chunk { header.store_bytes } else { 0 };
         let decoded = self.decoder.ask(move || Decoded::from(chunk)).await;
@@ -513,7 +519,8 @@ impl Incoming {
             });
             match taken {
                 Ok(()) => *slot = Some((receiver, checkpoints)),
-                // If the label stays, the next transfer deletes the store.
+                // Mark the store as not resumable. If that fails too, the next transfer deletes the
+                // store.
                 Err(_) => drop(checkpoints.map(Checkpoints::end)),
             }
             drop(done.send(taken));

@@ -1,4 +1,5 @@
-//! Notices that entries wait and nothing moves. An idle or merely slow member has no stall.
+//! Detects stalls: entries are pending, but the index does not advance. An idle or merely slow
+//! member is not stalled.
 //!
 //! Heartbeats do not wait for the machine, so nobody would replace a leader whose store or worker
 //! hangs. Such a leader gives way by itself ([`Handover`]). The core does the same for the WAL.
@@ -25,16 +26,18 @@ use crate::common::hex;
 /// The time that a successor gets to apply the entries that were committed last.
 const APPLY_TIME: Duration = Duration::from_millis(500);
 
-/// A leader whose log has no room for proposals gives way after this many election timeouts.
+/// A stalled leader whose log has no room for proposals transfers leadership after this many
+/// election timeouts.
 const BLOCKING_ELECTIONS: u32 = 3;
 
-/// The same while its followers can still write. Leases and membership changes wait meanwhile.
+/// The longer limit for a stalled leader whose log still has room, so that followers can serve
+/// writes. Leases and membership changes wait meanwhile.
 const STALLED_ELECTIONS: u32 = 15;
 
-/// After this many election timeouts without a stall, a member forgets that it has given way.
+/// The backoff is reset after this many election timeouts without a stall.
 const CALM_ELECTIONS: u32 = 600;
 
-/// The waits grow by at most this factor.
+/// The maximum factor by which the backoff multiplies the two stall limits.
 const BACKOFF_MAX: u32 = 16;
 
 /// Counts the ticks for which an index has stayed below its goal without moving. A suspended
@@ -63,7 +66,7 @@ pub(super) struct Handover {
     events: mpsc::UnboundedSender<Event>,
     election_ticks: u32,
     stall: Stall,
-    /// Whether this member has given way during the current stall.
+    /// Whether this member has begun a leadership transfer during the current stall.
     has_given_way: bool,
     backoff: u32,
     calm_ticks: u32,
@@ -75,7 +78,8 @@ impl Handover {
         Self { events, election_ticks, stall, has_given_way: false, backoff: 1, calm_ticks: 0 }
     }
 
-    /// Notes that a heartbeat interval has passed. The driver may then get [`Event::Successor`].
+    /// Counts a tick. If this leader has stalled for too long, asks the voters for their applied
+    /// index, and reports the first up-to-date one in [`Event::Successor`].
     pub(super) fn tick(&mut self, consensus: &Consensus, reader: &Reader) {
         let node = consensus.node();
         let (applied, commit) = (node.applied(), node.commit());
@@ -121,6 +125,8 @@ impl Handover {
         }
     }
 
+    /// Updates the stall and the backoff for one tick. Returns whether to look for a successor now.
+    /// `is_blocking` tells whether the log is too full for large proposals.
     fn is_due(&mut self, applied: Index, commit: Index, is_blocking: bool) -> bool {
         if self.stall.ticks(applied) == 0 && std::mem::take(&mut self.has_given_way) {
             self.backoff = (2 * self.backoff).min(BACKOFF_MAX);

@@ -40,7 +40,8 @@ use super::event::Event;
 /// written twice.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The same for a packed store. Its commits are rarer, because each one copies the change buffer.
+/// The default flush interval for a packed store. It is longer, because each commit copies the
+/// change buffer.
 const PACKED_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A batch is closed when its entries or its changes have this size, even if the pool has room.
@@ -59,9 +60,9 @@ pub(crate) struct StoreWriter {
     /// Tells a store how much space it has, and returns whether the disk is nearly full. Only the
     /// worker may call it.
     fit_space: Arc<dyn Fn(&Storage) -> bool + Send + Sync>,
-    /// Whether the conversion waited for space in the last step.
+    /// Whether the conversion of rows to the packed format lacked disk space in the last step.
     is_waiting: bool,
-    /// The batch that waits for the log, or for space on the disk.
+    /// The batch that waits until the WAL has its entries, or until the disk has space.
     kept: Option<FlushJob>,
     /// The worker gets nothing to do before this time, because the disk was full.
     resume_at: Instant,
@@ -85,15 +86,15 @@ pub(crate) struct StoreWriter {
     /// Whether the last job was a batch. Then a due compaction step comes next, so that constant
     /// writes cannot starve it.
     has_flushed: bool,
-    /// The compact revision after the last applied entry, and whether it is newer than the last
-    /// closed batch.
+    /// The compact revision after the last applied entry.
     compact_revision: Option<Revision>,
+    /// Whether `compact_revision` has changed since the last batch was closed.
     awaits_compaction: bool,
     budget: Budget,
-    /// The memory of the changes after the last applied entry or written batch.
+    /// The memory used by changes that are not in the file yet, as last measured.
     unwritten: Unwritten,
-    /// The size of the entries that are applied and not in a closed batch. A start would have to
-    /// read them.
+    /// The size of the entries that are applied and not in a closed batch. A restart would have to
+    /// replay them.
     entry_bytes: u64,
 }
 
@@ -106,7 +107,7 @@ pub(crate) struct CompactionStepDone {
     rows: u64,
     /// Whether it was the last step of a compaction.
     is_last: bool,
-    /// Whether old rows are left to convert.
+    /// Whether rows remain to be converted to the packed format.
     is_converting: bool,
     is_disk_tight: bool,
 }
@@ -122,8 +123,8 @@ fn compaction_outcome(
     }
 }
 
-/// Tells whether there are rows to delete or to convert. Each step of a compaction also converts
-/// some.
+/// Tells whether there are compacted rows to delete, or old rows to convert to the packed format. A
+/// compaction step does both.
 fn has_steps(reader: &Reader) -> bool {
     let store = reader.store();
     store.storage().damage().is_none()
@@ -141,8 +142,8 @@ impl StoreWriter {
         let (quota_bytes, disk_space, lacks) =
             (settings.quota_bytes, settings.disk_space.clone(), is_full.clone());
         let fit_space = Arc::new(move |storage: &Storage| {
-            // A batch needs twice its size. So this is a quarter more than the reserve, and a
-            // conversion stops before clients must.
+            // The check demands twice the given size, so 5/8 tests for 1.25 times the reserve. The
+            // conversion of rows thus pauses before clients' writes are rejected.
             let is_disk_tight = lacks(disk_space.reserve_bytes() as usize / 8 * 5);
             storage.fit_space(Space { quota_bytes, is_disk_tight });
             is_disk_tight
@@ -185,7 +186,8 @@ impl StoreWriter {
 
     /// Returns the longest time before an applied entry is in a closed batch.
     fn flush_interval(&self) -> Duration {
-        // A compaction begins only when it is in the file.
+        // Physical compaction cannot begin until its revision is flushed, so use the shorter
+        // interval while one is waiting.
         let is_patient = self.is_packed && !self.awaits_compaction;
         self.chosen_interval.unwrap_or(if is_patient {
             PACKED_FLUSH_INTERVAL
@@ -194,7 +196,7 @@ impl StoreWriter {
         })
     }
 
-    /// Tells whether the next batch should not wait for its time.
+    /// Tells whether enough changes have accumulated to flush before the interval is over.
     fn is_large(&self, storage: &Storage) -> bool {
         let limit = self.budget.limit(Pool::Store);
         self.is_behind()
@@ -291,7 +293,7 @@ impl StoreWriter {
         if self.busy {
             return None;
         } else if let Some(job) = &self.kept {
-            // A report of the log wakes the driver by itself.
+            // No timer is needed while the batch waits for the WAL, whose report wakes the driver.
             return (job.position().index <= logged).then_some(self.resume_at);
         }
         let flush = self.dirty_since.map(|since| since + self.flush_interval());
@@ -313,6 +315,7 @@ impl StoreWriter {
         let due = self.dirty_since.is_some_and(|since| now >= since + self.flush_interval())
             || (self.dirty_since.is_some()
                 && (self.is_large(&storage) || buggify!("store_flushes_early")));
+        // After a flush, a due compaction step goes first, so that writes cannot starve it.
         let compacts = is_free
             && self.kept.is_none()
             && std::mem::take(&mut self.has_flushed)
@@ -402,7 +405,7 @@ impl StoreWriter {
         );
     }
 
-    /// Gives up the batch that waits, for a last write of everything.
+    /// Takes the waiting batch, for the final flush when the member stops.
     pub(crate) fn take_kept(&mut self) -> Option<FlushJob> {
         self.kept.take()
     }

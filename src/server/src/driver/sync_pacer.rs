@@ -1,8 +1,9 @@
 //! Spaces the syncs of the log on a disk that limits its operations, as cloud volumes do.
 //!
 //! Such a disk is fast until it has spent its allowance, and then it stalls. A log that syncs at
-//! once spends the allowance on small batches, and all writers wait for the next one. So the pacer
-//! turns the time of the stalls into short pauses between syncs, in which the batches grow.
+//! once spends the allowance on small batches, and all writers then wait until it is renewed. So
+//! the pacer turns the time of the stalls into short pauses between syncs, in which the batches
+//! grow.
 //!
 //! - A disk without stalls causes no pauses, even if it is slow.
 //! - A pause ends when all recent writers have an entry in the batch. So a single writer never
@@ -18,23 +19,24 @@ const STALL_FACTOR: u32 = 8;
 
 const PAUSE_MAX: Duration = Duration::from_millis(8);
 
-/// Timers cannot keep a shorter pause.
+/// Shorter pauses are skipped, because timers are not precise enough for them.
 const PAUSE_MIN: Duration = Duration::from_micros(500);
 
-/// A stall lengthens the pause by one part in this many of its duration.
+/// A stall lengthens the pause by its duration divided by this number.
 const STALL_SHARE: u32 = 32;
 
-/// The pause falls to about a third within this time.
+/// The time constant of the pause's exponential decay.
 const DECAY: Duration = Duration::from_secs(1);
 
-/// See the module docs.
+/// Computes the pause between WAL syncs on a throttled disk. See the module docs.
 #[derive(Default)]
 pub(super) struct SyncPacer {
     /// An estimate of the median duration of a sync.
     usual: Option<Duration>,
     pause: Duration,
-    /// The end of the last sync, and the number of entries that were in its batch or waited for it.
+    /// The end of the last sync.
     synced_at: Instant,
+    /// Estimates the concurrent writers: the entries in the last sync or queued during it.
     writers: usize,
 }
 
@@ -43,6 +45,7 @@ impl SyncPacer {
     /// meanwhile.
     pub(super) fn synced(&mut self, now: Instant, took: Duration, writers: usize) {
         let usual = *self.usual.get_or_insert(took);
+        // Track the median by moving the estimate a small step towards each sample.
         let step = usual / 16 + Duration::from_micros(1);
         self.usual = Some(if took > usual { usual + step } else { usual.saturating_sub(step) });
         let passed = now.saturating_since(self.synced_at);

@@ -128,7 +128,8 @@ impl Transfers {
         self.stopping.is_some()
     }
 
-    /// Tells whether this member has to stop and nothing keeps it from that any more.
+    /// Tells whether a stop was requested, and its leadership transfer, if any, has ended or timed
+    /// out.
     pub(super) fn may_stop(&self, now: Instant, node: &Node) -> bool {
         let Some(stopping) = &self.stopping else { return false };
         let Some((began, deadline)) = stopping.transfer else { return true };
@@ -152,7 +153,8 @@ impl Transfers {
         settings: &Settings,
     ) {
         if let Some(Stopping { transfer: Some((_, deadline)), .. }) = &mut self.stopping {
-            // An election takes about this long.
+            // This member has stepped down, so wait at most one election timeout for the next
+            // leader.
             let time_limit = settings.heartbeat_interval * settings.election_ticks;
             *deadline = (now + time_limit).min(*deadline);
         }

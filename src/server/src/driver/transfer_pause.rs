@@ -18,10 +18,10 @@ use mainstay_types::Revision;
 
 use crate::transport::STALL_MAX;
 
-/// See the module docs.
+/// Once compaction has waited this long, it gets to run in the next gap between transfers.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// See the module docs.
+/// Transfers resume if compaction makes no progress for this long.
 const IDLE_MAX: Duration = Duration::from_secs(15);
 
 /// The state of the store's physical compaction.
@@ -37,11 +37,12 @@ pub(super) struct Backlog {
     pub(super) room: u64,
 }
 
-/// See the module docs.
+/// Decides when snapshot transfers pause for physical compaction. See the module docs.
 #[derive(Default)]
 pub(super) struct TransferPause {
     state: State,
-    /// After a useless pause, a store without any room gets no further one before this time.
+    /// After a pause in which compaction made no progress, a full store does not trigger another
+    /// pause before this time.
     not_before: Instant,
 }
 
@@ -61,12 +62,12 @@ enum State {
 }
 
 impl TransferPause {
-    /// Tells whether a deletion waits, or transfers pause for it.
+    /// Tells whether compaction is waiting for transfers, or transfers are paused for compaction.
     pub(super) fn is_pending(&self) -> bool {
         !matches!(self.state, State::Free)
     }
 
-    /// Follows the store. Returns whether transfers must pause.
+    /// Updates the state from the progress of compaction. Returns whether transfers must pause.
     pub(super) fn update(&mut self, backlog: Backlog, is_sending: bool, now: Instant) -> bool {
         let Backlog { newest, finished, moved, room: left } = backlog;
         self.state = match self.state {

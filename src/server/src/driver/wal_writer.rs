@@ -26,9 +26,9 @@ use crate::common::disk_space::DiskSpace;
 /// One set of writes.
 #[derive(Default)]
 pub(crate) struct HandOver {
-    /// The core's name for it. A hand-over that only starts the WAL again has none.
+    /// The Raft node's id for these writes. `None` for a mere reset of the WAL.
     pub(crate) ticket: Option<Ticket>,
-    /// The WAL starts again at this mark, after an installed snapshot.
+    /// The position of an installed snapshot, to which the WAL is reset.
     pub(crate) mark: Option<Mark>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) truncate_from: Option<Index>,
@@ -40,7 +40,7 @@ pub(crate) type WalJob = Box<dyn FnOnce(&mut Wal) + Send>;
 
 /// A report to the driver.
 pub(crate) enum WalReport {
-    /// These tickets are durable. The flag tells whether the WAL has started again at a mark.
+    /// These tickets are durable. The flag tells whether the WAL was reset after a snapshot.
     Durable(Vec<Ticket>, bool),
     /// These entries were read back for a peer.
     Read(LogRead, Vec<Entry>),
@@ -48,7 +48,7 @@ pub(crate) enum WalReport {
     Failed(WalError),
 }
 
-/// The WAL, the hand-overs that wait for it, and what the jobs need to write them.
+/// The WAL, its queued writes, and what the jobs need to write them.
 struct QueuedWal {
     wal: Mutex<Wal>,
     queue: Mutex<Queue>,
@@ -60,7 +60,7 @@ struct QueuedWal {
 }
 
 impl QueuedWal {
-    /// Runs work on the WAL's disk, so that the member notices if the disk hangs.
+    /// Runs WAL I/O and tracks its duration, so that the health monitor notices a hanging disk.
     fn timed<T>(&self, work: impl FnOnce() -> T) -> T {
         self.metrics.log_waits.during(|| self.runtime.now().0, work)
     }
@@ -69,10 +69,10 @@ impl QueuedWal {
 #[derive(Default)]
 struct Queue {
     waiting: Vec<HandOver>,
-    /// The number of their entries.
+    /// The number of entries in `waiting`.
     entries: usize,
     pacer: SyncPacer,
-    /// Whether a job will look at the waiting hand-overs.
+    /// Whether a `write_queue` job is already queued on the worker.
     scheduled: bool,
     /// Whether a timer will schedule a job.
     has_timer: bool,
@@ -112,7 +112,7 @@ impl WalWriter {
         Self { shared, worker }
     }
 
-    /// Queues a hand-over.
+    /// Queues writes for the next group commit.
     pub(crate) fn submit(&self, hand_over: HandOver) {
         let mut queue = lock(&self.shared.queue);
         queue.entries += hand_over.entries.len();
@@ -150,8 +150,8 @@ impl WalWriter {
         let shared = self.shared.clone();
         self.worker.run(move || {
             let job = lock(&shared.wal).read_job(read.from);
-            // NB: The job must not keep the WAL, because its lock file has to be free when the
-            // member has stopped.
+            // NB: Capture only the callback, and not the WAL, whose lock file must be released when
+            // the member stops.
             let report = shared.report.clone();
             reading.run(move || {
                 let entries = job.run().into_iter().map_while(|record| records::entry(record).ok());
@@ -185,9 +185,8 @@ impl WalWriter {
         });
     }
 
-    /// If no hand-over is waiting, writes a seal after the last batch. The seal proves that the
-    /// batch was durable. So a later start can distinguish damage to the batch from an interrupted
-    /// write.
+    /// If no write is queued, writes a seal after the last batch. The seal proves that the batch
+    /// was durable. So a later start can distinguish damage to the batch from an interrupted write.
     fn seal_if_idle(shared: &Arc<QueuedWal>) {
         if lock(&shared.queue).waiting.is_empty() && !buggify!("wal_is_not_sealed") {
             let sealed = lock(&shared.wal).seal();
@@ -222,7 +221,7 @@ fn fail(shared: &QueuedWal, error: WalError) {
     (shared.report)(WalReport::Failed(error));
 }
 
-/// Lets the worker write the waiting hand-overs.
+/// Schedules `write_queue` on the worker, unless the queue is empty or it is already scheduled.
 fn schedule(shared: &Arc<QueuedWal>, worker: &Worker, mut queue: MutexGuard<'_, Queue>) {
     if !queue.waiting.is_empty() && !std::mem::replace(&mut queue.scheduled, true) {
         drop(queue);
@@ -231,6 +230,7 @@ fn schedule(shared: &Arc<QueuedWal>, worker: &Worker, mut queue: MutexGuard<'_, 
     }
 }
 
+/// Writes and syncs everything in the queue, or sets a timer if the pacer asks for a pause.
 fn write_queue(shared: &Arc<QueuedWal>, worker: Worker) {
     let batch = {
         let mut queue = lock(&shared.queue);
@@ -238,11 +238,12 @@ fn write_queue(shared: &Arc<QueuedWal>, worker: Worker) {
         assert!(is_only, "two jobs write the same hand-overs");
         let pause = queue.pacer.pause(shared.runtime.now(), queue.entries);
         let pause = buggify!("wal_pauses", Some(Duration::from_millis(3)), pause);
-        // A trim must not overtake a mark.
+        // Never delay the reset after a snapshot (`mark`), because a later trim job could overtake
+        // it.
         if let Some(pause) = pause.filter(|_| queue.waiting.iter().all(|it| it.mark.is_none())) {
             if !std::mem::replace(&mut queue.has_timer, true) {
-                // NB: The timer must not keep the WAL, because its lock file has to be free when
-                // the member has stopped.
+                // NB: The timer gets a weak reference, because the WAL's lock file must be released
+                // when the member stops.
                 let (weak, runtime) = (Arc::downgrade(shared), shared.runtime.clone());
                 shared.runtime.spawn(Executor::Engine, "pace the log", async move {
                     runtime.sleep(pause).await;
@@ -264,6 +265,7 @@ fn write_queue(shared: &Arc<QueuedWal>, worker: Worker) {
     }
 }
 
+/// Writes and syncs a batch, and reports the result to the driver.
 fn write_batch(shared: &Arc<QueuedWal>, batch: &[HandOver]) {
     if lock(&shared.queue).broken {
         return;

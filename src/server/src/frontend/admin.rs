@@ -75,13 +75,14 @@ impl<'a> Admin<'a> {
     /// When the disk has no space for the copy, a disk error occurs, or the member stops.
     pub(crate) async fn defragment(&self) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        // Operators compact and then defragment to erase a value. On a full disk, a compaction
-        // cannot go on, and the defragmentation reports that.
+        // Operators compact and then defragment to erase a value, so a pending compaction must
+        // finish first. Do not wait if the disk is short of space: the compaction cannot proceed,
+        // and the defragmentation reports the shortage.
         let (local, claim) = (self.local.clone(), self.caller.claim.clone());
         if local.disk_space().is_short() || !local.reader().store().compaction_pending() {
             return local.defragment().await;
         }
-        // As in etcd, the work goes on after the client's timeout.
+        // Use a separate task so that, as in etcd, the work continues if the client times out.
         let (done, result) = tokio::sync::oneshot::channel();
         self.local.runtime().spawn(
             mainstay_runtime::Executor::Serve,
@@ -160,8 +161,8 @@ impl<'a> Admin<'a> {
     /// As for [`Admin::member_add`], and when the learner is not in sync with the leader.
     pub(crate) async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
         self.local.cluster().promote(id, &self.by).await?;
-        // The response lists the members that this member knows. The barrier makes sure that it
-        // knows the change.
+        // The response lists this member's view of the membership, so wait until the promotion is
+        // applied here.
         self.local.read_barrier().await?;
         Ok(self.local.reader().members().members().cloned().collect())
     }
@@ -190,7 +191,7 @@ impl<'a> Admin<'a> {
     /// When a member does not respond or does not support that level, or no leader responds in
     /// time.
     pub(crate) async fn finalize_upgrade(&self) -> Result<(FormatLevel, FormatLevel), ServeError> {
-        // A member that lags may not know all members.
+        // Catch up first, so that recently added members are asked too.
         self.local.read_barrier().await?;
         self.handle.auth(self.caller, Auth::permits_admin).await?;
         let status = UpgradeStatus::ask(self.local).await;

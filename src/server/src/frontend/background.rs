@@ -54,7 +54,7 @@ impl Background {
         self.chunks.run(of, work).await
     }
 
-    /// Runs long work for a connection that cannot be split.
+    /// Runs long work that cannot be split into chunks, on behalf of the connection `of`.
     ///
     /// # Errors
     /// When the member stops, or the work failed.

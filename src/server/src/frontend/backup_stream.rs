@@ -31,11 +31,13 @@ impl Drop for BackupStream {
 }
 
 impl BackupStream {
+    /// Starts a backup. If earlier backups have blocked a physical compaction for too long, first
+    /// gives that compaction time to run.
     pub(super) async fn open(local: LocalMember, of: Origin) -> Result<Self, ServeError> {
-        if is_in_the_way(&local) {
+        if is_compaction_overdue(&local) {
             info!("a backup waits until compacted rows are deleted");
         }
-        while is_in_the_way(&local) {
+        while is_compaction_overdue(&local) {
             if local.status().stopped.is_some() {
                 return Err(ServeError::Stopped);
             }
@@ -50,7 +52,7 @@ impl BackupStream {
         Ok(Self { local, backup, revision, began })
     }
 
-    /// Returns the next piece. The last piece is the hash.
+    /// Returns the next part of the backup file, and finally the file's hash.
     ///
     /// # Errors
     /// When the store is damaged, or the member stops.
@@ -69,7 +71,7 @@ impl BackupStream {
         Ok(piece)
     }
 
-    /// Returns a check for a client that reads nothing.
+    /// Returns the check that decides when to abort this backup if its client stops reading.
     pub(crate) fn stall_check(&self) -> StallCheck {
         StallCheck(self.local.clone())
     }
@@ -91,20 +93,20 @@ impl BackupStream {
 pub(crate) struct StallCheck(LocalMember);
 
 impl StallCheck {
-    /// Completes if the client has read nothing for a while, and the store cannot wait for it any
-    /// longer. Begin this anew with each message.
+    /// Completes once at least `PAUSE_MAX` has passed and a physical compaction is overdue. Race a
+    /// new call against the sending of each message.
     pub(crate) async fn must_end(&self) {
         loop {
             self.0.runtime().sleep(PAUSE_MAX).await;
-            if is_in_the_way(&self.0) {
+            if is_compaction_overdue(&self.0) {
                 return;
             }
         }
     }
 }
 
-/// Tells whether the deletion of compacted rows has waited for backups too long.
-fn is_in_the_way(local: &LocalMember) -> bool {
+/// Tells whether backups have blocked the deletion of compacted rows for too long.
+fn is_compaction_overdue(local: &LocalMember) -> bool {
     local
         .resources()
         .compaction_backlog()

@@ -10,8 +10,8 @@ pub(crate) struct Chunked<T> {
     local: LocalMember,
     /// The connection of the client.
     of: Origin,
-    /// `None` while the other thread has it, and for good if the work failed or its caller did not
-    /// wait.
+    /// `None` while a background thread runs a chunk. It stays `None` if that chunk failed or the
+    /// future of `next` was dropped.
     task: Option<T>,
 }
 

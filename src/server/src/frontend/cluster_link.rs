@@ -25,16 +25,16 @@ use crate::driver::{CHANGE_TIMEOUT, Event};
 /// The pause before a membership change is proposed again if Raft did not accept it.
 const CHANGE_RETRY: Duration = Duration::from_millis(100);
 
-/// The keys that a member has to hash.
+/// Selects which hash of its keys a member is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HashOf {
     /// The keys at this revision, with the current compact revision.
     Revision(i64),
-    /// The keys that the compaction at this revision has found.
+    /// The keys as the compaction at this revision saw them.
     Compaction(i64),
 }
 
-/// The response of another member.
+/// A peer's response to a request for the hash of its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerHash {
     /// The hash. `None` means that the member has applied everything that was committed, and its
@@ -42,7 +42,8 @@ pub struct PeerHash {
     pub hash: Option<u32>,
     /// The compact revision that the hash belongs to, or −1 if there is none.
     pub compact_revision: i64,
-    /// Whether the member has received no copy of the state since all voters last agreed with it.
+    /// Whether the hash is independent evidence: the member has not copied its state from a peer
+    /// since all voters last agreed with it.
     pub is_independent: bool,
 }
 
@@ -62,8 +63,8 @@ pub(crate) type Renewal = (LeaseId, oneshot::Sender<Result<i64, ServeError>>);
 
 /// The calls that a member makes to other members.
 pub(crate) trait PeerCalls: Send + Sync {
-    /// Renews leases at the leader, with one call in a task. `via` is this member, and a term that
-    /// it had after all renewals had arrived.
+    /// Renews a batch of leases at the leader, with one call in a new task. `via` is this member's
+    /// id and its term, which must be read after the last of these renewals arrived.
     fn renew_leases(&self, leader: NodeId, via: (NodeId, Term), renewals: Vec<Renewal>);
     /// Passes [`Hub::push_progress`](mainstay_store::watch::Hub::push_progress) on to all peers, in
     /// tasks on `runtime`. It may get lost.
@@ -120,8 +121,8 @@ impl ClusterLink {
         self.peers.connected()
     }
 
-    /// Lets the other members report a revision to the watchers below a key. It does not wait for
-    /// them.
+    /// Asks the other members to report `revision` as progress to their watchers under the prefix
+    /// `key`. Does not wait for them.
     pub(super) fn push_progress(&self, key: &Bytes, revision: Revision) {
         self.peers.push_progress(&self.runtime, key, revision);
     }
@@ -136,7 +137,8 @@ impl ClusterLink {
         .await
     }
 
-    /// Sends a renewal to the leader, together with all others that this thread has ready.
+    /// Sends a renewal to the leader. The first renewal of a batch spawns the task that sends it,
+    /// and others on this thread join the batch until that task runs.
     fn forward_renewal(
         &self,
         leader: NodeId,
@@ -152,7 +154,8 @@ impl ClusterLink {
             drop(self.runtime.spawn(Executor::Serve, "forward renewals", async move {
                 let batch =
                     waiting.lock().expect("nobody panics with this lock held").remove(&leader);
-                // The driver publishes a term before its vote or acknowledgement in it can leave.
+                // The leader counts `via` as confirmation of its term. That is safe, because the
+                // driver publishes a new term before sending any vote or acknowledgement in it.
                 let via = (context.id, context.status.borrow().term);
                 peers.renew_leases(leader, via, batch.unwrap_or_default());
             }));
@@ -173,7 +176,8 @@ impl ClusterLink {
         if renewed == Err(ServeError::NotPrimaryLessor)
             && self.context.status.borrow().leader == Some(self.context.id)
         {
-            // The clock of a new leader starts when it has applied the entries of its predecessors.
+            // A new leader starts its lease clock only after applying the entries of earlier terms.
+            // Wait for that, and retry.
             self.driver.read_barrier().await?;
             renewed = renew().await;
         }
@@ -202,8 +206,8 @@ impl ClusterLink {
         self.driver.ask(|reply| Event::Remaining { id, reply }).await
     }
 
-    /// Runs `here` if this member leads, and `there` otherwise. Repeats that until one works or the
-    /// time is up.
+    /// Runs `here` if this member leads, and otherwise `there` with the leader's id. Retries after
+    /// leadership errors until the request timeout.
     async fn on_leader<T, F>(
         &self,
         there: impl Fn(NodeId) -> BoxFuture<'static, Result<T, ServeError>>,
@@ -223,7 +227,7 @@ impl ClusterLink {
                 Some(leader) => tokio::select! {
                     biased;
                     outcome = there(leader) => outcome,
-                    // A frozen leader does not respond, but the others soon elect another one.
+                    // A frozen leader never responds, so abandon the call when the leader changes.
                     () = self.no_longer_leads(leader) => Err(ServeError::NotLeader),
                 },
                 None => Err(ServeError::NoLeader),
@@ -250,7 +254,7 @@ impl ClusterLink {
         let mut status = self.context.status.clone();
         while status.borrow_and_update().leader == Some(leader) {
             if status.changed().await.is_err() {
-                // This member stops, and its callers get an error.
+                // This member is stopping, which is no change of leader, so never complete.
                 std::future::pending::<()>().await;
             }
         }
@@ -270,7 +274,8 @@ impl ClusterLink {
         self.peers.levels(member)
     }
 
-    /// Returns the peers that count towards the quorum after a membership change.
+    /// Returns the connected peers, for the quorum check of a membership change. A peer is
+    /// `settled` once it has been connected for five seconds.
     pub(crate) fn reachable(&self) -> Reachable {
         let now = self.runtime.now();
         let connected = self.peers.connected();
@@ -336,10 +341,10 @@ impl ClusterLink {
     async fn try_promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
         let (matched, commit) = self.driver.progress(id).await?;
         let check = |members: &Membership| {
-            // A learner that was added a moment ago may be in the membership but not yet among the
-            // leader's peers. Such a learner is not in sync, but it is not an unknown member either
-            // (scenario `promoted-too-soon`). The leader is not among its own peers. It has the
-            // whole log, and the change is rejected because the leader is a voter.
+            // `matched` is `None` for two kinds of member, and neither may be reported as unknown.
+            // A learner that was just added counts as having no entries, so it is not in sync
+            // (scenario `promoted-too-soon`). The leader itself counts as up to date, and is
+            // rejected later for being a voter.
             let member = members.members().find(|member| member.id == id);
             let absent = member.map(|member| if member.learner { Index(0) } else { commit });
             let strict = self.context.limits.strict_reconfig;

@@ -1,13 +1,13 @@
 //! Limits how long backups defer the deletion of compacted rows.
 //!
-//! A compaction does not delete rows while a backup reads the store. A client that reads its backup
-//! too slowly loses it (`api/send_timeout.rs`), but the next one may begin before that. So without
-//! another limit, the deletion might never have its turn, and the store would only grow.
+//! A compaction does not delete rows while a backup reads the store. A backup that is read too
+//! slowly is aborted (`api/send_timeout.rs`), but the next one may begin before that. So without
+//! another limit, overlapping backups could block the deletion for ever.
 //!
-//! A deletion that has waited for [`BACKLOG_MAX`] is *overdue*. Then a client that reads nothing
-//! for [`PAUSE_MAX`] loses its backup, and new backups wait. A client that reads its backup without
-//! pauses keeps it. When nobody reads, the deletion has [`TURN_MAX`]. If that is not enough, for
-//! example because the disk is full, backups go on.
+//! A deletion that has waited for [`BACKLOG_MAX`] is *overdue*. New backups then wait, and a
+//! running one is aborted if its client reads nothing for [`PAUSE_MAX`]. Once the last backup has
+//! ended, the deletion gets [`TURN_MAX`] to finish. After that, new backups start anyway, because
+//! the deletion may be stuck, for example on a full disk.
 //!
 //! Left out: snapshots for other members. `driver/transfer_pause.rs` has their limits.
 
@@ -21,14 +21,14 @@ use mainstay_types::Revision;
 /// How long deletions wait for backups before they are overdue.
 const BACKLOG_MAX: Duration = Duration::from_secs(600);
 
-/// How long a client may read nothing while a deletion is overdue. New backups look as often
-/// whether it is their turn.
+/// How long a client may read nothing while a deletion is overdue. This is also the polling
+/// interval of backups that wait to start.
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// How long new backups wait when no other one is left.
+/// How long new backups wait for an overdue deletion once nothing blocks it any more.
 const TURN_MAX: Duration = Duration::from_secs(30);
 
-/// The oldest compaction whose rows backups have kept.
+/// Tracks the oldest compaction whose deletion of rows has been blocked by backups.
 #[derive(Default)]
 pub(crate) struct CompactionBacklog(Mutex<Option<Waiting>>);
 
@@ -36,7 +36,7 @@ pub(crate) struct CompactionBacklog(Mutex<Option<Waiting>>);
 struct Waiting {
     compaction: Revision,
     since: Instant,
-    /// When somebody last kept its rows, as far as a backup has looked.
+    /// When the compaction was last seen to be blocked.
     held_at: Instant,
 }
 
@@ -47,8 +47,8 @@ impl CompactionBacklog {
         self.update(held, store.finished_compaction(), now)
     }
 
-    /// `held` is the newest compaction, if somebody keeps rows of a compaction. `done` is the last
-    /// complete one.
+    /// Updates the state, and tells whether a deletion is overdue. `held` is the newest compact
+    /// revision if a reader is blocking the deletion. `done` is the last finished compaction.
     fn update(&self, held: Option<Revision>, done: Option<Revision>, now: Instant) -> bool {
         let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         waiting.take_if(|it| done >= Some(it.compaction));

@@ -21,7 +21,8 @@ pub struct Limits {
     pub txn_ops_max: usize,
     /// The highest format level that this member supports.
     pub supported_level: FormatLevel,
-    /// The format level at which this member was created, as far as its store does not show it.
+    /// The format level at which this member was created. It is a lower bound for the store's
+    /// level, because the store's format does not reveal every level.
     pub first_level: FormatLevel,
     /// A hash of `--initial-cluster-token`.
     pub token_hash: u64,

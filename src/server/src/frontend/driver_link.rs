@@ -65,14 +65,14 @@ impl DriverLink {
         Self { requests, renewals, runtime, thread, ..self.clone() }
     }
 
-    /// Renews a lease at this member's clock. See [`Event::Renew`].
+    /// Renews a lease on this member's lease clock. See [`Event::Renew`].
     pub(super) async fn renew(
         &self,
         id: LeaseId,
         arrived: Instant,
         via: Option<(NodeId, Term)>,
     ) -> Result<i64, ServeError> {
-        // The renewals of peers arrive on the driver's own thread.
+        // Forwarded renewals skip the batching queue, because they arrive on the driver's thread.
         let queue = if via.is_some() { &self.events } else { &self.renewals };
         call(queue, |reply| Event::Renew { id, arrived, via, reply: self.reply(reply) }).await
     }
@@ -85,7 +85,8 @@ impl DriverLink {
         call(&self.events, event).await
     }
 
-    /// Makes the channel for a frequent response to a caller on this thread.
+    /// Tags a reply channel with this serving thread, so that the driver can batch its replies per
+    /// thread.
     fn reply<T>(&self, to: oneshot::Sender<Result<T, ServeError>>) -> Reply<T> {
         Reply::new(self.thread, to)
     }
@@ -95,7 +96,8 @@ impl DriverLink {
         super::quota::check_write(&self.context, self, op).await
     }
 
-    /// Makes a command with a new id. The machine checks the permissions of a client.
+    /// Builds a command with a new request id. It carries `who`, so that the state machine can
+    /// check the client's permissions when it applies the command.
     pub(super) fn command(&self, sender: Sender, who: Identity, op: Op) -> Command {
         Command { id: self.ids.next(), sender, user: who.user, auth_revision: who.revision, op }
     }
@@ -106,8 +108,8 @@ impl DriverLink {
         self.submit(Origin::Internal, &command, command.encode(), Charge::default()).await
     }
 
-    /// Proposes a command without checking the quota and the disk space. `data` is its encoding,
-    /// for which `charge` pays.
+    /// Hands a command to the driver and waits for its outcome. Does not check the quota or the
+    /// disk space. `data` is the encoded command, and `charge` pays for applying it.
     pub(super) async fn submit(
         &self,
         of: Origin,
@@ -116,10 +118,11 @@ impl DriverLink {
         charge: Charge,
     ) -> Result<Outcome, ServeError> {
         let (id, op) = (command.id, &command.op);
-        // As in etcd, because the end of a lease can free much.
+        // As in etcd, a revocation may overtake other proposals, because it can free many keys.
         let urgent = matches!(op, Op::LeaseRevoke { .. });
         let kind = op.kind();
-        // An operator must be able to list and clear alarms in an overloaded cluster.
+        // Alarms bypass the clients' queue, so that an operator can list and clear them in an
+        // overloaded cluster.
         let is_alarm = matches!(op, Op::Alarm { .. });
         if data.len() > self.context.limits.request_bytes_max {
             return Err(ServeError::TooLarge);
@@ -135,7 +138,7 @@ impl DriverLink {
         };
         let outcome = call(queue, propose).await;
         let took = self.runtime.now() - began;
-        // As in etcd, a request that has a result is successful, even if the result is a rejection.
+        // As in etcd, the metrics count a rejection by the state machine as a success.
         let has_result = matches!(outcome, Ok(_) | Err(ServeError::Rejected(..)));
         self.context.metrics.requests.observe(kind, has_result, took);
         outcome
@@ -201,8 +204,9 @@ impl DriverLink {
     }
 }
 
-/// Returns a queue whose events go on to the driver together, after the tasks that are ready now.
-/// Otherwise, the first request of each packet would wake the driver and get a round to itself.
+/// Returns a queue that forwards events to the driver in batches. The forwarding task runs after
+/// the tasks that are already runnable, so their events share a batch. Otherwise, the first request
+/// of each packet would wake the driver and be processed alone.
 fn batched(
     runtime: &Runtime,
     driver: mpsc::UnboundedSender<Event>,

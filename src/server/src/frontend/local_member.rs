@@ -34,8 +34,8 @@ use crate::driver::leases::LEASES_PER_PAGE;
 /// The time between two checks whether compacted rows are gone.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);
 
-/// How long a physical compaction waits for others that read its rows. Short reads end in this
-/// time.
+/// How long `wait_for_compaction` keeps waiting while readers block the deletion of rows. Short
+/// reads finish within this time.
 const COMPACTION_HELD_MAX: Duration = Duration::from_secs(1);
 
 /// A running member, as one serving thread uses it.
@@ -122,7 +122,7 @@ impl LocalMember {
         self.context().cluster_id
     }
 
-    /// Returns the machine's reading side.
+    /// Returns read access to the state machine.
     pub fn reader(&self) -> &Reader {
         &self.context().reader
     }
@@ -175,13 +175,13 @@ impl LocalMember {
         self.context().status.borrow().clone()
     }
 
-    /// Returns a receiver that is notified of another leader, another role, and the end of this
-    /// member.
+    /// Returns a receiver that is notified when the leader or this member's role changes, and when
+    /// the member stops.
     pub fn watch_status(&self) -> latest::Receiver<NodeStatus> {
         self.context().status.clone()
     }
 
-    /// Returns a member's version of Mainstay, if that member has told it.
+    /// Returns a member's version of Mainstay, if that member has reported it.
     pub fn release_of(&self, member: NodeId) -> Option<String> {
         if member == self.id() {
             return Some(env!("CARGO_PKG_VERSION").to_owned());
@@ -213,9 +213,9 @@ impl LocalMember {
         self.driver().defragment().await
     }
 
-    /// Waits until the rows of every compaction so far are gone from this member's store. If
-    /// somebody still reads them, they go later. The caller does not wait for that, because the
-    /// reader may be a client that has stalled.
+    /// Waits until this member's store has deleted the rows of all compactions so far. Returns `Ok`
+    /// early if a reader blocks the deletion for `COMPACTION_HELD_MAX`, because that reader may be
+    /// a stalled client.
     ///
     /// # Errors
     /// When the member stops.
@@ -243,8 +243,7 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Returns the ids of all leases. The one that ends first comes first, as far as this member
-    /// knows.
+    /// Returns the ids of all leases, ordered by their remaining time as this member knows it.
     ///
     /// # Errors
     /// When the member stops.
@@ -267,8 +266,8 @@ impl LocalMember {
     }
 }
 
-/// Returns the remaining time of each lease according to the table, by id. It reads a few leases at
-/// a time, because no entry can be applied meanwhile.
+/// Returns each lease's remaining time according to the lease table, in id order. Reads a page at a
+/// time, because no entry can be applied while the table is locked.
 fn lives(reader: &Reader) -> Vec<(LeaseId, Duration)> {
     let mut lives: Vec<(LeaseId, Duration)> = Vec::new();
     loop {

@@ -1,4 +1,5 @@
-//! Decides whether the member can afford a command, and encodes it at its caller's expense.
+//! Checks a command against this member's memory limits, encodes it, and charges its cost to the
+//! caller.
 //!
 //! Nothing local may influence an entry's outcome. So every limit that depends on this member's
 //! memory applies here, before the command is proposed.
@@ -19,34 +20,35 @@ use super::handle::Caller;
 use super::local_member::LocalMember;
 use crate::common::ServeError;
 
-/// A transaction with more operations and compares is examined and encoded on another thread.
+/// A transaction with more operations and compares than this is encoded on a background thread.
 const INLINE_OPS_MAX: usize = 128;
 
-/// A command of at most this size needs no charge. Its request pays for more, and the driver drops
-/// it at its next tick if that ends.
+/// A command whose size plus cost is at most this needs no charge of its own. Its request's claim
+/// already pays for more, and if the request ends, the driver drops the command at its next tick.
 const FREE_BYTES: usize = 512;
 /// Reading this many bytes takes about as long as writing one.
 const READ_BYTES_PER_WRITTEN: usize = 8;
 
-/// See [`FullLeases::check`].
+/// About how often a lease is measured while it fills up. See [`FullLeases::check`].
 const LEASE_SAMPLES: usize = 64;
 
-/// A lease counts as full for this long before it is weighed again.
+/// A lease counts as full for this long before its size is measured again.
 const FULL_LEASE_TIME: Duration = Duration::from_secs(1);
 
-/// An identity may have one of the [`LastLeases`] for each this many bytes of the pool. That is a
-/// sixteenth of them.
+/// The size of the table pool, divided by this, is how many [`LastLeases`] one identity may hold.
+/// That comes to a sixteenth of them.
 const LAST_LEASE_BYTES: usize = 32 << 10;
-/// Each grant checks whether this many of the [`LastLeases`] have ended.
+/// How many of the [`LastLeases`] each grant examines, to forget those that have ended.
 const LAST_LEASES_CHECKED: usize = 64;
 /// A lease that does not exist this long after its proposal has ended, or was never granted.
 const GRANT_TIME: Duration = Duration::from_secs(5);
 
-/// Returns the encoded command, and the charge for applying it.
+/// Checks a command against the memory limits. Returns its encoding, and the charge for applying
+/// it.
 ///
-/// The claim has paid for the encoding together with the request's message, and the charge keeps
-/// the claim open. NB: Do not reserve it here. Requests that hold the whole pool would wait for
-/// each other.
+/// NB: Do not reserve memory for the encoding here: requests that together hold the whole pool
+/// would deadlock. The claim already paid for it with the request's message, and the returned
+/// charge keeps that claim open.
 pub(super) async fn encode(
     local: &LocalMember,
     caller: &Caller,
@@ -74,14 +76,16 @@ pub(super) async fn encode(
     if data.len() + cost <= FREE_BYTES {
         return Ok((data, Charge::default()));
     }
-    // A large entry borrows memory from outside the budget. The charge keeps a client from having
-    // many of them, and the driver weighs the proposal by it.
+    // Applying a large entry uses memory outside the budget, so the charge can be capped. It only
+    // has to limit how many such entries a client has in flight, and to give the driver a weight
+    // for the proposal.
     let cost = if cost == 0 { 0 } else { cost.min(local.budget().request_bytes_max() / 4) };
     Ok((data, caller.claim.reserve(cost).await?))
 }
 
-/// Finds the cost of a command, and rejects it as soon as that is too high. A long walk runs in
-/// chunks on another thread, and it ends when the caller gives up.
+/// Computes a command's cost by scanning the key ranges that it touches, and rejects the command as
+/// soon as the cost is too high. A long scan runs in chunks on a background thread, and stops if
+/// the caller gives up.
 pub(super) async fn afford(
     local: &LocalMember,
     caller: &Caller,
@@ -110,9 +114,9 @@ pub(super) async fn afford(
     }
 }
 
-/// Rejects a command that would add to the tables in memory while they fill their pool. Each table
-/// may have an eighth of the pool in any case. So a flood of leases does not keep users from
-/// logging in.
+/// Rejects a command that would grow an in-memory table (leases, users and roles, or tokens) while
+/// the tables' pool is full. Each table is guaranteed an eighth of the pool, so that a flood of
+/// leases cannot keep users from authenticating.
 pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Result<(), ServeError> {
     let (kind, name) = match op {
         Op::LeaseGrant { .. } => (0, "leases"),
@@ -154,15 +158,15 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
 /// part of the last eighth. So a flood of grants leaves room for other clients.
 #[derive(Default)]
 pub(super) struct LastLeases {
-    /// Each lease with its identity and the time of its proposal. The front is the next one to look
-    /// at.
+    /// Each lease with the identity that requested it and the time of its proposal. `admit` rotates
+    /// through this queue to find leases that have ended.
     leases: VecDeque<(LeaseId, Arc<str>, Instant)>,
     counts: BTreeMap<Arc<str>, usize>,
 }
 
 impl LastLeases {
-    /// Notes a lease, unless its identity has `most` of them. It first forgets some that have
-    /// ended.
+    /// Records a new lease, or returns false if its identity already has `most` leases. First
+    /// forgets some leases that have ended.
     fn admit(&mut self, local: &LocalMember, identity: Arc<str>, id: LeaseId, most: usize) -> bool {
         let now = local.runtime().now();
         for _ in 0..self.leases.len().min(LAST_LEASES_CHECKED) {
@@ -184,7 +188,7 @@ impl LastLeases {
     }
 }
 
-/// The leases that take no further keys, each with the time at which that was found.
+/// The leases that accept no more keys, each with the time when it was last measured as full.
 ///
 /// One entry deletes all keys of a lease, and nobody can reject an expiry. So a lease must not grow
 /// beyond what one entry may cost.
@@ -192,10 +196,11 @@ impl LastLeases {
 pub(super) struct FullLeases(Mutex<BTreeMap<LeaseId, Instant>>);
 
 impl FullLeases {
-    /// Rejects a write that makes the end of a full lease cost `added` more bytes.
+    /// Rejects a write that attaches keys to a full lease. `added` is the memory that deleting
+    /// those keys will need.
     ///
-    /// Weighing a lease passes all its keys. So only random writes do it, about [`LEASE_SAMPLES`]
-    /// while a lease fills.
+    /// Measuring a lease scans all its keys. So writes trigger it at random, in proportion to
+    /// `added`: about [`LEASE_SAMPLES`] times while a lease fills up.
     async fn check(
         &self,
         local: &LocalMember,

@@ -6,10 +6,10 @@ use mainstay_runtime::yield_now;
 use mainstay_store::watch::Wake;
 use tokio::sync::{Notify, mpsc};
 
-/// The number of streams that are woken before other tasks get their turn.
+/// How many streams are woken before the waking task yields.
 const WOKEN_TOGETHER: usize = 16;
 
-/// The streams that have to be woken, in their order.
+/// The queue of streams that have something to deliver and must be woken.
 pub(crate) type Due = mpsc::UnboundedReceiver<Arc<Notify>>;
 
 /// Tells [`wake_round_robin`] that a stream has something to deliver.
@@ -19,7 +19,7 @@ pub(crate) struct StreamWaker {
 }
 
 impl StreamWaker {
-    /// `due` leads to the thread of the stream.
+    /// Creates a waker. `due` is the queue of `wake_round_robin` on the stream's serving thread.
     pub(crate) fn new(stream: Arc<Notify>, due: mpsc::UnboundedSender<Arc<Notify>>) -> Self {
         Self { stream, due }
     }

@@ -1,9 +1,9 @@
 //! Asks the members for their format levels, and decides whether the cluster may be raised
 //! ([`level`]).
 //!
-//! No supported level is stored, because a member may come back with another release at any time.
-//! So each decision asks all members again. A member that goes back just after its response stops
-//! at the entry, and loses nothing.
+//! No supported level is stored, because a member may restart with another release at any time. So
+//! each decision asks all members again. A member that is downgraded just after responding stops
+//! before the entry that raises the level, and loses nothing.
 
 use futures_util::future::join_all;
 use mainstay_store::cluster::level;

@@ -43,17 +43,18 @@ pub(crate) struct WatchStream {
     wait: Mutex<Option<Wait>>,
 }
 
-/// A task that waits for the memory of the next events. It ends when this is dropped.
+/// A handle to the task that reserves memory for the stream's next events. Dropping it cancels the
+/// task.
 ///
-/// NB: The stream's own task cannot do that. While its client does not read, it would block all who
-/// wait behind it.
+/// NB: The stream's own task must not queue for memory. It stalls when its client stops reading,
+/// and would then block everyone behind it in the queue.
 struct Wait {
     need: Need,
     granted: oneshot::Receiver<Result<Charge, Shortage>>,
 }
 
-/// Waits for memory, however long it takes. Fails only if the bytes do not fit beside those that
-/// the stream keeps.
+/// Reserves memory without a time limit. If `bytes` plus what the stream already holds exceeds the
+/// claim's limit, retries for as long as the stream keeps freeing memory.
 async fn reserve_patiently(
     clock: &Runtime,
     claim: &Claim,
@@ -62,7 +63,8 @@ async fn reserve_patiently(
     let mut before = usize::MAX;
     loop {
         match claim.reserve(bytes).await {
-            // The client may still be reading an earlier response.
+            // `bytes` alone would fit, and the client may free memory by reading earlier responses.
+            // Retry while the total keeps shrinking.
             Err(Shortage::TooLarge { needed, most }) if bytes <= most && needed < before => {
                 before = needed;
                 clock.sleep(READ_PAUSE_MAX).await;
@@ -72,7 +74,7 @@ async fn reserve_patiently(
     }
 }
 
-/// The basis of the last check of the stream's permissions.
+/// The user and the auth version with which the stream's permissions were last checked.
 #[derive(Default)]
 struct AuthState {
     /// The user, if one has authenticated. It is stored because a token may expire before the
@@ -101,8 +103,8 @@ impl WatchStream {
         self.handle.local.resources().hub()
     }
 
-    /// Locks the hub for a request of the client. The response will not be older than anything that
-    /// the client has read here.
+    /// Locks the hub and tells it the store's revision, which may be ahead of the hub's. So the
+    /// response to a watch request is never older than what the client has read from this member.
     fn hub_for_request(&self) -> MutexGuard<'_, Hub> {
         let stored = self.handle.local.reader().revision();
         let mut hub = self.hub();
@@ -112,6 +114,7 @@ impl WatchStream {
 
     /// Adds a watcher. Also returns the member's revision.
     pub(crate) fn register(&self, spec: WatchSpec) -> (Result<Registered, WatchError>, Revision) {
+        // The hub rejects a negative start revision, and that error takes precedence.
         let permitted = if spec.start < 0 { Ok(()) } else { self.may_watch(&spec) };
         let mut hub = self.hub_for_request();
         let registered = match permitted {
@@ -124,6 +127,7 @@ impl WatchStream {
         (registered, hub.newest())
     }
 
+    /// Checks that the caller may read the range, and remembers the user for later checks.
     fn may_watch(&self, spec: &WatchSpec) -> Result<(), ServeError> {
         let auth = self.handle.local.reader().auth();
         let who = self.handle.identify(&self.caller, &auth)?;
@@ -162,7 +166,8 @@ impl WatchStream {
         &self.caller.claim
     }
 
-    /// Charges more memory for events that the stream has taken. Waits until it is there.
+    /// Reserves additional memory for events that the stream has already taken, waiting if
+    /// necessary.
     ///
     /// # Errors
     /// If the bytes can never fit.
@@ -170,12 +175,12 @@ impl WatchStream {
         reserve_patiently(self.handle.runtime(), self.claim(), bytes).await
     }
 
-    /// Takes up to about `bytes_max` bytes of due events and reports. Also returns the watchers
-    /// that have just ended, because their user may not read their range any more, or because a
-    /// revision is too large for the budget.
+    /// Takes about `bytes_max` bytes of pending events and progress reports from the hub. Also
+    /// returns the watchers that were just cancelled, each with its reason: a lost permission, a
+    /// revision too large for the budget, or damaged history.
     ///
-    /// If memory is short, the stream is woken when there is some. It loses events if this future
-    /// is dropped.
+    /// If memory is short, the stream is woken once some is available. This is not cancel-safe:
+    /// dropping the future loses events.
     pub(crate) async fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, ServeError)>) {
         let (mut taken, too_large, unreadable) = self.take_with_memory(bytes_max);
         let mut ended = self.recheck_permissions().await;
@@ -195,8 +200,9 @@ impl WatchStream {
         (taken, ended)
     }
 
-    /// Takes from the hub, and gets the memory that it asks for. Also returns a watcher whose next
-    /// events can never fit, and one that has ended because its history is damaged.
+    /// Passes any newly reserved memory to the hub, takes deliveries, and starts another
+    /// reservation if the hub needs one. Also returns the watcher, if any, whose next events can
+    /// never fit, and the one that was cancelled because its history is damaged.
     fn take_with_memory(&self, bytes_max: usize) -> (Taken, Option<(i64, Shortage)>, Option<i64>) {
         let mut wait = self.wait.lock().expect("a panic with this lock held ends the process");
         let outcome = wait.as_mut().and_then(|it| Some((it.need, it.granted.try_recv().ok()?)));
@@ -219,6 +225,7 @@ impl WatchStream {
         (taken, None, unreadable)
     }
 
+    /// Spawns a task that reserves the memory for `need` and then wakes the stream.
     fn start_waiting(&self, need: Need) -> Wait {
         let (claim, due) = (self.claim().clone(), self.due.clone());
         let clock = self.handle.runtime().clone();
@@ -237,8 +244,8 @@ impl WatchStream {
         Wait { need, granted }
     }
 
-    /// Ends the watchers that have lost their permission, if permissions have changed. Their ids
-    /// are ascending.
+    /// If users or roles have changed, cancels the watchers that have lost their permission.
+    /// Returns them in ascending order of id.
     async fn recheck_permissions(&self) -> Vec<(i64, ServeError)> {
         let auth = self.handle.local.reader().auth();
         let who = {
@@ -249,7 +256,7 @@ impl WatchStream {
             auth_state.by = auth.version();
             match &auth_state.user {
                 Some(known) => auth.renewed(known),
-                // The watchers began while authentication was off.
+                // The watchers were created while authentication was off, so identify the user now.
                 None => self.handle.identify(&self.caller, &auth).unwrap_or_default(),
             }
         };
@@ -276,7 +283,7 @@ impl WatchStream {
         ended
     }
 
-    /// Makes progress reports due for the watchers that requested them at regular intervals.
+    /// Triggers the periodic progress reports of the watchers with `progress_notify`.
     pub(crate) async fn progress_tick(&self) {
         let mut next = Some(i64::MIN);
         while let Some(from) = next {
@@ -285,7 +292,7 @@ impl WatchStream {
         }
     }
 
-    /// Makes a progress report for the whole stream due.
+    /// Asks the hub for a progress report for the whole stream.
     pub(crate) fn request_progress(&self) {
         self.hub_for_request().request_progress(self.id);
     }

@@ -8,8 +8,8 @@
 //!
 //! gRPC requests are not checked, because a browser cannot send them.
 //!
-//! [`reject_names`] rejects calls of the JSON gateway whose client expects that its certificate
-//! signs it in.
+//! [`reject_names`] rejects calls of the JSON gateway whose client expects to be authenticated by
+//! its certificate.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,8 +49,8 @@ pub(crate) fn restrict(
 /// The paths of the JSON gateway.
 const GATEWAY: [&str; 2] = ["/v3/", "/v3beta/"];
 
-/// Rejects calls of the JSON gateway with a certificate that has a common name, while
-/// authentication is on. The gateway does not use that name, so the call would have no user.
+/// While authentication is on, rejects JSON gateway calls whose client certificate has a common
+/// name. The JSON gateway ignores that name, so the call would have no user.
 pub(crate) fn reject_names(routes: Router, local: LocalMember) -> Router {
     routes.layer(from_fn(move |request: Request, next: Next| {
         let named = request.extensions().get::<PeerIdentity>();
@@ -116,7 +116,7 @@ fn host(request: &Request) -> &str {
     let host = request.uri().authority().map(|it| it.as_str()).or_else(header).unwrap_or_default();
     match host.rsplit_once(':') {
         Some((name, _)) if !name.contains(':') => name,
-        // The brackets belong to an IPv6 address with a port.
+        // An IPv6 address with a port, as in `[::1]:2379`.
         Some((name, _)) if name.ends_with(']') => name.trim_matches(['[', ']']),
         _ => host,
     }

@@ -25,10 +25,12 @@ fn values<'q>(query: Option<&'q str>, name: &str) -> Vec<&'q str> {
         .collect()
 }
 
+/// Performs the test read of a probe. The error is the reason that the probe reports.
 async fn read_one_key(local: &LocalMember, serializable: bool) -> Result<(), String> {
     if !serializable {
         local.read_barrier().await.map_err(|e| status::status(&e).message().to_owned())?;
-        // In etcd, the read itself fails then. Probes rely on that, and know no further check.
+        // Report these conditions as a failed read, as etcd does when its writes stall. Existing
+        // probes rely on that, and would not ask for an additional check.
         if local.status().is_stalled {
             return Err("mainstay: writes do not become durable".to_owned());
         }
@@ -64,7 +66,7 @@ pub(super) async fn health(
     match reason {
         None => {
             let mut well = text(StatusCode::OK, r#"{"health":"true","reason":""}"#.to_owned());
-            // Only this page of etcd's probes leaves the header out.
+            // etcd omits this header from a successful `/health`, unlike from its other probes.
             well.headers_mut().remove(header::X_CONTENT_TYPE_OPTIONS);
             well
         }
@@ -84,6 +86,7 @@ pub(super) fn alarm_name(kind: i32) -> &'static str {
     }
 }
 
+/// Returns the reason why `/health` fails, if any. Alarms named in `exclude` are ignored.
 async fn unhealthy(local: &LocalMember, serializable: bool, exclude: &[&str]) -> Option<String> {
     for alarm in local.reader().alarms() {
         let name = alarm_name(alarm.kind);
@@ -137,7 +140,8 @@ async fn run(local: &LocalMember, check: Check) -> Result<(), String> {
         }
         Check::SerializableRead => read_one_key(local, true).await,
         Check::LinearizableRead => read_one_key(local, false).await,
-        // NB: The status may lag behind the entries that the linearizable read has waited for.
+        // NB: Use the applied membership. `status().is_learner` may lag behind the entries that the
+        // linearizable read has waited for.
         Check::NonLearner
             if !local.limits().read_replica
                 && local.reader().members().member(local.id()).is_some_and(|it| it.learner) =>
@@ -182,6 +186,7 @@ async fn checks(
     }
 }
 
+/// Runs the single check `name`, as in `/readyz/NAME`.
 async fn one(
     local: &LocalMember,
     path: &'static str,

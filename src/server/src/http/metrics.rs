@@ -37,7 +37,7 @@ use crate::common::hex;
 use crate::frontend::{Levels, LocalMember};
 
 pub(super) async fn metrics(State(local): State<LocalMember>) -> Response {
-    // The counts include this response.
+    // Begin before rendering, so that the in-flight gauge includes this request.
     let sending = Sending::begin(&local.metrics().pages);
     let kind = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
     ([(header::CONTENT_TYPE, kind)], sending.body(text(&local))).into_response()
@@ -89,7 +89,7 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
     page.gauge("mainstay_leases", "Leases.", local.reader().with_leases(|leases| leases.len()));
     let timeout = seconds(local.limits().election_timeout);
     page.gauge("mainstay_election_timeout_seconds", "The election timeout.", timeout);
-    // The first leader is no change.
+    // Subtract at least 1, because learning of the first leader does not count as a change.
     let recent = local.status().leader_changes.saturating_sub(metrics.old_leaders.get().max(1));
     page.gauge(
         "mainstay_leader_changes_recent",
@@ -97,8 +97,8 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
         recent,
     );
     let members = local.reader().members();
-    // A member that joins knows only a part of the membership, until it has applied its own
-    // addition.
+    // Count current and removed members, but only once this member has applied its own addition.
+    // Until then, it knows only part of the membership.
     let ever =
         members.member(local.id()).map(|_| members.members().count() + members.removed().count());
     page.gauge(
@@ -247,7 +247,7 @@ fn requests(page: &mut Page, metrics: &Metrics) {
              equally.",
         ),
         metrics.applied.read().map(|(kind, ok, took)| {
-            // etcd writes this one in lower case here, and only here.
+            // etcd spells "unknown" in lower case in this metric only.
             let op = if kind == "Unknown" { "unknown" } else { kind };
             ([("op", op), ("success", truth(ok)), ("version", "v3")], took)
         }),
@@ -295,6 +295,7 @@ fn truth(ok: bool) -> &'static str {
     if ok { "true" } else { "false" }
 }
 
+/// Writes the feature gates, the versions and the member's id.
 fn facts(page: &mut Page, local: &LocalMember) {
     let name = "etcd_server_feature_enabled";
     page.begin(name, "gauge", "1 if the feature is on.");

@@ -22,8 +22,8 @@ pub(crate) fn read_first(routes: Router) -> Router {
 }
 
 async fn respond(request: Request, next: Next) -> Response {
-    // NB: A body without a length can be a stream that waits for responses, for example one of the
-    // JSON gateway.
+    // NB: Do not wait for a body without a length. It may be a JSON gateway stream, whose client
+    // waits for responses before it sends more.
     let length = request.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|it| it.to_str().ok()?.parse::<usize>().ok());
     if !length.is_some_and(|length| (1..=SHORT_BYTES).contains(&length)) {

@@ -1,4 +1,4 @@
-//! Stops the members of etcd that a replacement has left behind.
+//! Stops the etcd members that are still running after a majority has migrated to Mainstay.
 //!
 //! Once a majority runs Mainstay, the remaining members of etcd can never have a quorum again. They
 //! still accept connections, so their clients wait for ever instead of using a member that serves.
@@ -6,8 +6,8 @@
 //! Gone". It writes nothing about that to its data directory.
 //!
 //! Invariant: an etcd gets this response only after Mainstay has confirmed a quorum of the cluster
-//! that this etcd is a member of. So a member that waits stops nobody, and neither does one that
-//! was made a cluster of its own.
+//! that this etcd is a member of. So no etcd is stopped by a member that still waits for a
+//! majority, or that was started with `--force-new-cluster`.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -27,7 +27,8 @@ pub(super) async fn stream(State(local): State<LocalMember>, headers: HeaderMap)
         && id("x-etcd-cluster-id") == Some(local.cluster_id().0)
         && local.status().leader.is_some()
         && local.read_barrier().await.is_ok()
-        // An etcd that was restored from the final backup may have the same ids.
+        // A fenced cluster is returning to etcd. Do not stop the restored etcd, which may have the
+        // same ids.
         && !local.reader().is_fenced()
         && local.reader().members().member(NodeId(from)).is_some()
     {
@@ -35,7 +36,7 @@ pub(super) async fn stream(State(local): State<LocalMember>, headers: HeaderMap)
             remote_peer_id = format!("{from:x}"),
             "told a member of etcd to stop, because the majority runs Mainstay; replace it too"
         );
-        // Without a version, etcd does not look at the status.
+        // etcd ignores the status code unless the version header is present.
         return (StatusCode::GONE, [("x-server-version", SERVER_VERSION)]).into_response();
     }
     super::not_found().await

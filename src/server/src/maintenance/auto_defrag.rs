@@ -5,8 +5,8 @@
 //! has been free for half an hour. The pages that regular compactions free are in use again before
 //! that.
 //!
-//! Each member waits up to a quarter of an hour longer, by chance. So the disks of a quorum are
-//! rarely busy together.
+//! Each member adds a random delay of up to 15 minutes, so that the disks of a quorum are rarely
+//! busy together.
 
 use std::time::Duration;
 
@@ -38,7 +38,8 @@ pub(crate) async fn run(mut member: Periodic) {
         };
         if schedule.is_due(file_bytes, used_bytes) || hurries {
             info!(file_bytes, used_bytes, "starting auto defragmentation");
-            // The run logs its own result. After a failure, the whole wait begins again.
+            // The defragmentation logs its own result. After a failure, the whole wait begins
+            // again.
             let _ = local.defragment().await;
         }
     }

@@ -12,7 +12,7 @@
 //!   (`CompactHashCheck`). It costs almost nothing.
 //!
 //! Members with equal keys have equal hashes only at the same revision *and* the same compact
-//! revision. So an response with another compact revision is never compared. If there was a
+//! revision. So a response with another compact revision is never compared. If there was a
 //! compaction during a round, the leader repeats the round.
 //!
 //! The majority of the voters is right. Each member outside it gets the alarm CORRUPT, which names
@@ -56,7 +56,7 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of times that a round is repeated because of compactions.
 const ROUNDS_MAX: usize = 3;
 
-/// The pause before a member that may not lead tries to give leadership away again.
+/// The pause between a corrupt leader's attempts to transfer leadership.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pause after a comparison is at least this many times as long as the leader needed for its
@@ -64,7 +64,7 @@ const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_PER_HASH: u32 = 50;
 
 /// How often [`observe`] looks for new connections.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a verdict of [`observe`] lasts while no member reconnects.
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(300);
@@ -104,7 +104,8 @@ impl LocalMember {
     }
 
     /// Returns the log index at which this member's store was copied from another one, unless all
-    /// voters have agreed with it since. Such a copy does not confirm its source.
+    /// voters have agreed with it since. Until then, its hash is no independent evidence that the
+    /// source is correct.
     pub(super) fn unconfirmed_copy(&self) -> Option<u64> {
         let copied = self.reader().store().storage().loaded()?.index.0;
         Some(copied).filter(|copied| *copied > self.repairs().record().confirmed)
@@ -187,11 +188,11 @@ pub(crate) async fn run(runtime: Runtime, local: LocalMember, check: Check, inte
 /// Publishes whether all voters have the same keys, or `None` while that is not known. A member
 /// that reconnects may have come back with other data, so it causes a new comparison.
 pub(crate) async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdict>)) {
-    // The connections at the last verdict, when that verdict ends, and when the member may hash
-    // again.
+    // The connections at the last verdict, the expiry of that verdict, and the earliest time for
+    // the next hash.
     let start = member.runtime().now();
-    let (mut compared, mut ends, mut rested) = (None, start, start);
-    while let Some(local) = member.after(LOOK_INTERVAL).await {
+    let (mut compared, mut ends, mut hash_at) = (None, start, start);
+    while let Some(local) = member.after(POLL_INTERVAL).await {
         let (connected, now) = (local.cluster().connected(), local.runtime().now());
         let voters: Vec<NodeId> = local.reader().members().voters().collect();
         if voters == [local.id()] {
@@ -203,18 +204,19 @@ pub(crate) async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdic
             ends = now;
         }
         let are_connected = voters.iter().all(|id| *id == local.id() || connected.contains_key(id));
-        if !are_connected || now < ends.max(rested) {
+        if !are_connected || now < ends.max(hash_at) {
             continue;
         }
         let mut hashing = Duration::ZERO;
         let Some(hashed) = member.unless_stopped(hash_keys(&local, &mut hashing)).await else {
             return;
         };
+        // A difference always counts, but `Equal` needs the hashes of all voters.
         let verdict = hashed.ok().flatten().and_then(|(responses, _)| {
             let is_complete = responses.have_all_voters();
             Some(responses.verdict()).filter(|it| is_complete || *it != Verdict::Equal)
         });
-        rested = local.runtime().now() + pause(LOOK_INTERVAL, hashing);
+        hash_at = local.runtime().now() + pause(POLL_INTERVAL, hashing);
         (compared, ends) = (verdict.is_some().then_some(connected), now + OBSERVE_INTERVAL);
         publish(verdict);
     }
@@ -270,7 +272,8 @@ pub(crate) struct Responses {
     /// The number of members that should have responded.
     asked: usize,
     voters: Vec<NodeId>,
-    /// The peers that run the same release as this member, and whose stores are no mere copies.
+    /// The peers whose hashes are independent evidence: they run this member's release, and their
+    /// stores are not unconfirmed copies.
     witnesses: Vec<NodeId>,
 }
 
@@ -372,8 +375,8 @@ pub(super) async fn hash_keys(
         if !responses.are_complete() && compact != own.compact_revision {
             continue;
         }
-        // NB: If this member lacks the last writes of an idle cluster, all hashes at its revision
-        // are equal.
+        // NB: If this member has lost the last writes of an idle cluster, all hashes at its
+        // revision are still equal. So also ask for the next revision, which no peer should have.
         let is_idle = || local.reader().revision().0 == own.hash_revision;
         if responses.asked > 0 && responses.verdict() == Verdict::Equal && is_idle() {
             let mut next =
@@ -441,7 +444,7 @@ async fn act(local: &LocalMember, responses: &Responses, own: HashKv) -> Result<
     Ok(false)
 }
 
-/// Clears the alarm of a member that has given its wrong store up, if that alarm is on.
+/// Clears the CORRUPT alarm, if any, of a member that has discarded its diverged store.
 pub(crate) async fn clear_alarm(local: &LocalMember, member: NodeId) -> Result<(), ServeError> {
     if local.reader().is_corrupt(member) {
         let action = AlarmAction::Deactivate;

@@ -19,8 +19,8 @@ use crate::frontend::{LocalMember, WeakMember};
 /// The time between two checks of the disk.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The alarm is cleared when the store is below the quota by this part of the quota, or by this
-/// many bytes if that is less.
+/// The alarm is cleared when the store is below the quota by `quota / QUOTA_MARGIN_PART` or by
+/// `QUOTA_MARGIN_BYTES`, whichever is less.
 const QUOTA_MARGIN_PART: u64 = 10;
 const QUOTA_MARGIN_BYTES: u64 = 64 << 20;
 
@@ -32,26 +32,27 @@ fn clear_below(quota: u64) -> u64 {
 /// Finds the directories of the log and the store.
 pub(crate) type Dirs = Arc<dyn Fn(&dyn Disk) -> [PathBuf; 2] + Send + Sync>;
 
-/// Checks the free space under `dirs` as long as the member runs.
+/// Checks the free space under `dirs` as long as the member runs. `clears` tells whether to clear
+/// the NOSPACE alarm automatically.
 pub(crate) async fn watch(runtime: Runtime, local: LocalMember, dirs: Dirs, clears: bool) {
     let disk_space = local.disk_space().clone();
     let mut status = local.watch_status();
     let member = Watched { member: local.downgrade(), clears };
     drop(local);
     let worker = runtime.worker("disk-space");
-    let (mut blind, mut has_warned) = (false, false);
+    let (mut is_failing, mut has_warned) = (false, false);
     loop {
         match ask(&worker, runtime.disk(), dirs.clone()).await {
             Some(Ok(free)) => {
-                blind = false;
+                is_failing = false;
                 disk_space.observe_reusable(free, || member.reusable_bytes());
-                let turned = disk_space.observe(free);
-                if member.act(&disk_space, turned).await.is_none() {
+                let has_changed = disk_space.observe(free);
+                if member.act(&disk_space, has_changed).await.is_none() {
                     return;
                 }
             }
-            Some(Err(error)) if !blind => {
-                blind = true;
+            Some(Err(error)) if !is_failing => {
+                is_failing = true;
                 warn!(%error, "the file system does not say how much is free");
             }
             Some(Err(_)) => {}
@@ -93,7 +94,7 @@ impl Watched {
         store.storage().file_bytes().saturating_sub(store.storage().occupied_bytes())
     }
 
-    /// Warns if the data fits the quota only because it is compressed. Returns whether it has.
+    /// Warns if the data fits the quota only because it is compressed. Returns whether it warned.
     fn warn_of_backups(&self) -> bool {
         let Some(local) = self.member.upgrade() else { return false };
         let (store, quota) = (local.reader().store(), quota(local.context()));
@@ -113,7 +114,7 @@ impl Watched {
 
     /// Raises or clears alarms, depending on the free space. Returns `None` once the member is
     /// gone.
-    async fn act(&self, disk_space: &DiskSpace, turned: bool) -> Option<()> {
+    async fn act(&self, disk_space: &DiskSpace, has_changed: bool) -> Option<()> {
         let local = self.member.upgrade()?;
         let own = local.id();
         let alarms = local.reader().alarms();
@@ -121,7 +122,7 @@ impl Watched {
         let (needed, free) = (needed(&local, disk_space.rejects()), disk_space.free_bytes());
         let rejects = disk_space.is_short() && needed;
         disk_space.set_rejects(rejects);
-        match (turned, disk_space.is_short()) {
+        match (has_changed, disk_space.is_short()) {
             (true, true) if needed => {
                 error!(free, "the disk is nearly full; writes are rejected until there is room");
             }
@@ -141,8 +142,8 @@ impl Watched {
             set(&local, AlarmAction::ActivateAutomatic, own.0).await;
         } else if !rejects && self.clears && is_automatic() {
             let used = local.reader().store().storage().quota_bytes();
-            // After a restart, the entries that are not applied yet may contain an operator's
-            // alarm.
+            // Check `is_automatic` again behind a read barrier. After a restart, unapplied entries
+            // may contain an operator's alarm, which must stay.
             if used < clear_below(quota(local.context()))
                 && local.read_barrier().await.is_ok()
                 && is_automatic()
@@ -170,7 +171,8 @@ async fn set(local: &LocalMember, action: AlarmAction, member: u64) -> bool {
 
 /// Tells whether the cluster needs this member for its quorum. The result becomes true as soon as
 /// connections break. It becomes false only after the others have been connected for a while. So a
-/// short interruption does not change it back and forth.
+/// short interruption does not change it back and forth. `was` tells whether the member is
+/// rejecting writes now.
 fn needed(local: &LocalMember, was: bool) -> bool {
     let (members, reachable) = (local.reader().members(), local.cluster().reachable());
     if !members.voters().any(|id| id == local.id()) {

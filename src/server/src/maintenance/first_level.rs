@@ -23,10 +23,11 @@ pub(crate) async fn run(mut member: Periodic) {
     while let Some(local) = member.after(pause).await
         && due(&local).is_some()
     {
-        // One entry is enough, so the leader comes first. But its store may have come from a
-        // snapshot.
+        // One proposal is enough, so at first only the leader tries. Followers join in at the
+        // longest pause, because the leader's store may have come from a snapshot and lack the new
+        // level.
         if local.status().leader == Some(local.id()) || pause == PAUSE.1 {
-            // `upgrade status` shows what is in the way.
+            // Ignore errors. The loop retries, and `upgrade status` shows the obstacle.
             let _ = attempt(&local, None).await;
         }
         pause = (pause * 2).min(PAUSE.1);
@@ -37,7 +38,7 @@ pub(crate) async fn run(mut member: Periodic) {
 /// `lost` its data does not count, because it rejoins only with a release that has the level.
 pub(crate) async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result<(), ServeError> {
     let Some(level) = due(local) else { return Ok(()) };
-    // A member that lags may not know all members.
+    // Catch up first, because a lagging member may not know all members.
     local.read_barrier().await?;
     let mut status = UpgradeStatus::ask(local).await;
     status.members.retain(|member| Some(member.id) != lost);
@@ -48,14 +49,15 @@ pub(crate) async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result
     Ok(())
 }
 
-/// Tells whether most stores are ahead of the cluster. One may belong to a founder that came late
-/// to an older cluster.
+/// Tells whether the cluster is below `level` although most stores have it, which marks a new
+/// cluster. A single such store may belong to an initial member that joined an older cluster late.
 fn is_new(status: &UpgradeStatus, level: FormatLevel) -> bool {
     let ahead =
         status.members.iter().filter(|it| it.levels.as_ref().is_ok_and(|it| it.store >= level));
     level > status.level && ahead.count() > status.members.len() / 2
 }
 
+/// Returns the format level of this member's store, if it is higher than the cluster's.
 fn due(local: &LocalMember) -> Option<FormatLevel> {
     Some(Levels::of(local).store).filter(|store| *store > local.reader().members().level())
 }

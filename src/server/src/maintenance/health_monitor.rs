@@ -27,21 +27,21 @@ use crate::frontend::LocalMember;
 /// How often the log repeats a problem that lasts.
 pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The time between two looks at the member.
+/// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A batch of the store is slow if it takes longer. No request waits for it, but the changes
 /// collect in memory meanwhile.
 const STORE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// A problem that one look has found.
+/// A problem that a check has found.
 #[derive(Default)]
 struct Found {
     problem: &'static str,
     reason: String,
     /// How long the member has waited for its disk, if that is the problem.
     waited: Option<Duration>,
-    /// The state is normal for this long.
+    /// How long the problem may last before it is logged.
     grace: Duration,
 }
 
@@ -55,7 +55,7 @@ pub(crate) async fn run(mut member: Periodic) {
             local.metrics().old_leaders.set(usize::try_from(*old).unwrap_or(usize::MAX));
             leaders.pop_front();
         }
-        for found in look(&local, now) {
+        for found in find_problems(&local, now) {
             if let Some(began) = known.note(&found, now, wall) {
                 let Found { problem, reason, waited, .. } = found;
                 let (since, waited) = (timestamp(began), waited.map(tracing::field::debug));
@@ -68,7 +68,7 @@ pub(crate) async fn run(mut member: Periodic) {
     }
 }
 
-fn look(local: &LocalMember, now: Instant) -> impl Iterator<Item = Found> + use<> {
+fn find_problems(local: &LocalMember, now: Instant) -> impl Iterator<Item = Found> + use<> {
     let (metrics, election_timeout) = (local.metrics(), local.limits().election_timeout);
     let found = [
         no_leader(local),
@@ -168,7 +168,7 @@ struct Lasting {
     since: Duration,
     first_found: Instant,
     last_found: Instant,
-    /// The problem ends if no look finds it until then.
+    /// The problem counts as over unless a check finds it again by this time.
     ends: Instant,
     /// The time and the reason of the last warning.
     logged: Option<(Instant, String)>,
@@ -182,7 +182,7 @@ impl Known {
         let known = self.0.entry(found.problem).or_insert(new);
         assert!(known.last_found <= now, "the clock went back from {:?}", known.last_found);
         known.last_found = now;
-        // A slow disk only shows while somebody writes.
+        // A slow disk is only visible during writes, so keep that problem open between them.
         known.ends = if found.waited.is_some() { now + REPEAT_INTERVAL } else { now };
         let is_due = match &known.logged {
             None => now - known.first_found >= found.grace,

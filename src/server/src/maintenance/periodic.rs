@@ -1,4 +1,4 @@
-//! The pauses of a task that looks at the member from time to time.
+//! Lets a periodic task sleep without keeping the member alive, and ends it when the member stops.
 
 use std::time::Duration;
 

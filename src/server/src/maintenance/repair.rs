@@ -24,7 +24,7 @@ use crate::common::hex;
 use crate::frontend::LocalMember;
 use crate::transport::grpc::describe;
 
-/// How often the tasks look at the member.
+/// How often the tasks check the member's state.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// A rejoining learner is promoted when it has kept up with the commit index for this time.
@@ -36,8 +36,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(600);
 /// The shortest pause between two comparisons of the keys that a repair causes.
 const COMPARE_AFTER: Duration = Duration::from_secs(10);
 
-/// Asks the peers that expect another member here, and stops this one if they are right. `is_new`
-/// tells whether this process has created the member.
+/// Queries the peers that expect a different member or data directory at this address, and stops
+/// this member if they are right. `is_new` tells whether this process has created the member.
 pub(crate) async fn check_identity(mut member: Periodic, store_id: u64, is_new: bool) {
     while let Some(local) = member.after(INTERVAL / 2).await {
         let (local, repairs) = (&local, local.repairs());
@@ -61,7 +61,7 @@ fn judge(
     peer: &DescribeResponse,
 ) -> Option<Finding> {
     let (members, has_writes) = (local.reader().members(), local.reader().has_writes());
-    // An operator has given this peer up, for example with --force-new-cluster.
+    // Ignore a peer that an operator has removed, for example with --force-new-cluster.
     if members.is_removed(NodeId(peer.member_id)) {
         return None;
     }
@@ -77,9 +77,11 @@ fn judge(
         && peer.leader_id != 0
         && foreign > members.voters().count() / 2
     {
-        // Most members have begun another history, so this one can never have a quorum again.
+        // Most members now run with other data directories, so the cluster that this member
+        // remembers can never have a quorum again.
         return Some(Finding::Superseded);
     }
+    // Look for a member that has this member's id, or its name and URLs, but another store.
     let rival = peer.members.iter().find(|it| {
         let has_place = it.id == own.id.0 || (it.name == own.name && it.peer_urls == own.peer_urls);
         has_place
@@ -87,13 +89,13 @@ fn judge(
             && it.store_id != store_id
             && !members.is_removed(NodeId(it.id))
     })?;
-    // A peer without a quorum may be the rest of a cluster that an operator has given up. So it
-    // stops only a member that has just bootstrapped alone, or that has nothing to lose.
+    // A peer without a quorum may be left over from a cluster that an operator has abandoned. So
+    // believe it only if this member is alone, and has just bootstrapped or has no writes.
     let is_unproven = members.members().count() == 1 && (is_new || !has_writes);
     let is_same_cluster = peer.cluster_id == local.cluster_id().0
         && (rival.id == own.id.0 || peer.is_subject_removed);
-    // A member that has never had a quorum serves nothing. If it was restored, it waits for the
-    // others.
+    // A member that has never had a quorum has not published its store id, and serves nothing. If
+    // it has writes, it was restored, so let it wait for the other restored members.
     let has_served = members.store_of(own.id).is_some();
     let is_rejected = peer.leader_id != 0 && if has_served { is_same_cluster } else { !has_writes };
     (is_unproven || is_rejected).then_some(Finding::Superseded)
@@ -120,13 +122,13 @@ pub(crate) async fn watch_damage(mut member: Periodic) {
         let reason = format!("the store is damaged: {damage}");
         is_noted = true;
         if repairs.finding() < Some(Finding::Damaged) {
-            // After an error, the driver tries again when it stops.
+            // Ignore a write error: the driver records the finding again when it stops.
             let _ = repairs.update(|record| record.note(Finding::Damaged, &reason)).await;
         }
         let failure = "the last attempt has failed, and the next one follows within ten minutes";
         let refusal = repairs.refusal().or((runtime.now() < earliest).then_some(failure));
-        // NB: The flag is set before the question. So of two members, at least one sees the
-        // other's.
+        // NB: Set the flag before querying the peers. If two members want to leave at once, at
+        // least one then sees the other's flag.
         repairs.is_leaving.store(refusal.is_none(), Ordering::SeqCst);
         let Some(obstacle) = prepare_to_leave(&local).await.err().or(refusal) else {
             return local.driver().stop_for(Finding::Damaged, reason);
@@ -146,7 +148,8 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
     let source = staying.iter().filter(|it| !it.is_damaged).max_by_key(|it| it.applied_index);
     let source =
         source.ok_or("no other voter has an undamaged store; if none returns, restore a backup")?;
-    // A peer that responds may still be unable to write, so it must have kept up, too.
+    // A peer that responds may still be unable to write. So ask again after a pause, and count only
+    // the peers that have reached this member's applied index.
     let applied = local.status().applied.index.0;
     let others = staying.iter().filter_map(|it| members.member(NodeId(it.member_id)));
     local.runtime().sleep(INTERVAL).await;
@@ -175,7 +178,8 @@ async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
     None
 }
 
-/// Compares the keys while the alarm CORRUPT names this member, and after it has received a copy.
+/// Compares this member's keys with its peers' while the CORRUPT alarm names it, or while its store
+/// is an unconfirmed copy. Stops the member for a rebuild if the alarm proves right.
 pub(crate) async fn watch_divergence(mut member: Periodic) {
     let (mut next, mut was_named, mut backoff) = (INTERVAL, false, COMPARE_AFTER);
     while let Some(local) = member.after(std::mem::replace(&mut next, INTERVAL)).await {
@@ -191,7 +195,8 @@ pub(crate) async fn watch_divergence(mut member: Periodic) {
                 .voters()
                 .all(|id| id == local.id() || connected.contains_key(&id))
         };
-        // After a rebuild, the start clears the alarm of the old store.
+        // Do not compare during an unfinished repair. The alarm then refers to the old store, and
+        // the startup code clears it.
         if local.repairs().record().unfinished.is_some()
             || !(is_named || copy.is_some() && is_complete())
         {
@@ -210,7 +215,7 @@ pub(crate) async fn watch_divergence(mut member: Periodic) {
                 && responses.have_all_voters()
                 && responses.verdict() == Verdict::Equal
             {
-                // After an error, the next start compares again.
+                // Ignore a write error: the next start then just compares again.
                 let _ = local.repairs().update(|record| record.confirmed = copy).await;
                 continue;
             }
@@ -236,7 +241,8 @@ pub(crate) fn leave_if_refuted(local: &LocalMember, responses: &Responses) -> bo
 
 /// While this member leads, promotes each rejoining learner that keeps up with the commit index.
 pub(crate) async fn promote_rejoined(mut member: Periodic) {
-    // For each learner: an earlier commit index, and for how long it has reached those in time.
+    // For each learner: the commit index that it must reach by the next check, and for how long it
+    // has met these targets.
     let mut learners: BTreeMap<NodeId, (Index, Duration)> = BTreeMap::new();
     let interval = 2 * INTERVAL;
     while let Some(local) = member.after(interval).await {

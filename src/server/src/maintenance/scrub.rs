@@ -7,7 +7,8 @@
 //! | store tables | [`Verification`], also after each start | report the damage for a rebuild |
 //!
 //! Invariants:
-//! - Reads race with writes, so a finding in a file counts only if [`LOOKS`] reads agree on it.
+//! - Reads race with writes, so a finding in a file counts only if [`CONFIRMING_READS`] reads agree
+//!   on it.
 //! - The scrubber holds no lock, and it ends when the member stops.
 
 use std::io;
@@ -34,16 +35,16 @@ const BLOCK_BYTES: usize = 4096;
 const SAVE_BYTES: u64 = 16 << 20;
 
 /// The number of reads that must agree on a finding, and the time between them.
-const LOOKS: usize = 3;
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+const CONFIRMING_READS: usize = 3;
+const REREAD_PAUSE: Duration = Duration::from_millis(500);
 
 /// A pause is this many times as long as the step before it. The verification after a start is
 /// faster, because the member may serve from a stale page until it ends.
 const PAUSE_FACTOR: u32 = 99;
 const PAUSE_FACTOR_AFTER_START: u32 = 4;
 
-/// The least pause after a read of a daily scrub. A volume with 500 operations per second responds
-/// quickly until they are spent, so the time of a read does not show its cost.
+/// The minimum pause after each read of a daily scrub. A volume that is limited to 500 IOPS is fast
+/// until it is throttled, so the duration of a read does not show its cost.
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
 /// The longest pause. One stalled read must not delay the scrub for hours.
@@ -51,10 +52,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The number of seconds for which the scrubber helps the WAL to trim a damaged segment.
+/// How many times, one second apart, the scrubber tries to get a damaged WAL segment trimmed.
 const TRIM_ATTEMPTS: usize = 30;
 
-/// The task. Its functions return `None` when the member stops.
+/// The scrub task. Its methods return `None` when the member stops.
 pub(crate) struct Scrubber {
     member: Periodic,
     worker: Worker,
@@ -80,6 +81,7 @@ impl Scrubber {
         }
     }
 
+    /// Scrubs once per interval, continuing from the saved progress.
     async fn repeat(&mut self, interval: Duration) -> Option<()> {
         let metrics = self.member.now()?.metrics().clone();
         let (disk, path) = (self.member.runtime().disk(), self.path.clone());
@@ -91,16 +93,17 @@ impl Scrubber {
         }
         loop {
             metrics.scrubs.completed.set_seconds(Duration::from_secs(progress.completed));
-            let turn = {
+            let slot = {
                 let local = self.member.after((interval / 4).min(PAUSE_MAX)).await?;
                 let members = local.reader().members();
                 let before = members.members().filter(|member| member.id < local.id()).count();
                 (before as u64, members.members().count() as u64)
             };
-            if !progress.is_due(self.seconds(), interval.as_secs(), turn) {
+            if !progress.is_due(self.seconds(), interval.as_secs(), slot) {
                 continue;
             }
-            // The comparison comes before the verification, which may evict the only good copy.
+            // Compare the file with the page cache before verifying the tables. The verification
+            // may evict cached pages that are the only good copy.
             self.scrub_wal().await?;
             self.scrub_store(progress).await?;
             self.verify(PAUSE_FACTOR).await?;
@@ -113,17 +116,19 @@ impl Scrubber {
         }
     }
 
+    /// Verifies each WAL segment, and replaces those that fail repeatedly.
     async fn scrub_wal(&mut self) -> Option<()> {
         'segments: for number in self.on_wal(|wal| wal.segment_numbers()).await? {
             let Some(damage) = self.read_segment(number).await? else { continue };
-            for _ in 1..LOOKS {
-                self.member.after(LOOK_PAUSE).await?;
+            for _ in 1..CONFIRMING_READS {
+                self.member.after(REREAD_PAUSE).await?;
                 if self.read_segment(number).await?.is_none() {
                     continue 'segments;
                 }
             }
             self.member.now()?.metrics().scrubs.wal_findings.inc();
-            // The member would stop if the new segment did not fit.
+            // Do not repair on a nearly full disk: the member would stop if the new segment did not
+            // fit.
             if self.member.now()?.repairs().is_automatic
                 && !self.member.now()?.disk_space().is_short()
             {
@@ -137,7 +142,8 @@ impl Scrubber {
         Some(())
     }
 
-    /// Returns the damage in a segment, if the WAL still has the segment afterwards.
+    /// Verifies a WAL segment, and returns its damage, if any. Errors are ignored if the segment
+    /// was trimmed meanwhile.
     async fn read_segment(&mut self, number: u64) -> Option<Option<WalError>> {
         let Some(mut job) = self.on_wal(move |wal| wal.scrub_job(number)).await? else {
             return Some(None);
@@ -157,11 +163,13 @@ impl Scrubber {
         }
     }
 
+    /// Retires a damaged segment, and waits until the WAL has trimmed it.
     async fn replace_segment(&mut self, number: u64) -> Option<()> {
-        // After an error, the WAL stops the member.
+        // Just return on an error, because a failed WAL write stops the member anyway.
         self.on_wal(move |wal| wal.retire(number)).await?.ok()?;
         for _ in 0..TRIM_ATTEMPTS {
-            // Trims follow the commits of the store, so an idle member needs some entries.
+            // The WAL is trimmed only after the store commits, so propose a no-op in case the
+            // member is idle.
             let nothing = Op::Alarm { action: AlarmAction::Get, member: 0, alarm: 0 };
             let _ = self.member.now()?.propose(nothing).await;
             self.member.after(Duration::from_secs(1)).await?;
@@ -178,6 +186,8 @@ impl Scrubber {
         self.on_wal(move |wal| wal.segment_numbers().contains(&number)).await
     }
 
+    /// Compares the store's file on disk with the page cache, from the saved offset. Repairs the
+    /// store at the first difference that repeated reads confirm.
     async fn scrub_store(&mut self, mut progress: Progress) -> Option<()> {
         let end = self.storage()?.file_bytes();
         while progress.offset < end {
@@ -185,9 +195,9 @@ impl Scrubber {
             self.member.now()?.metrics().scrubs.remaining_bytes.set(remaining);
             let path = self.storage()?.dir().join("data.mdb");
             let mut flaws = self.read_chunk(&path, progress.offset).await?;
-            for _ in 1..LOOKS {
+            for _ in 1..CONFIRMING_READS {
                 if !flaws.is_empty() {
-                    self.member.after(LOOK_PAUSE).await?;
+                    self.member.after(REREAD_PAUSE).await?;
                     let again = self.read_chunk(&path, progress.offset).await?;
                     flaws.retain(|flaw| again.contains(flaw));
                 }
@@ -206,7 +216,7 @@ impl Scrubber {
     async fn read_chunk(&mut self, path: &Path, offset: u64) -> Option<Vec<Flaw>> {
         let (disk, path) = (self.member.runtime().disk(), path.to_owned());
         let compared = self.paced(PAUSE_FACTOR, 1, move || compare(&*disk, &path, offset)).await?;
-        // A snapshot or a defragmentation may have replaced the file.
+        // A missing file is not an error: a snapshot or a defragmentation may have replaced it.
         if let Err(error) = &compared
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -215,12 +225,15 @@ impl Scrubber {
         Some(compared.unwrap_or_default())
     }
 
+    /// Rewrites the store from the page cache by defragmenting it. If that fails or is impossible,
+    /// reports the damage for a rebuild.
     async fn repair_store(&self, path: &Path, flaw: &Flaw) -> Option<()> {
         let local = self.member.now()?;
         let what = if flaw.stored.is_some() { "has changed" } else { "cannot read" };
         let damage = format!("the disk {what} {} at byte {}", path.display(), flaw.offset);
         local.metrics().scrubs.store_findings.inc();
-        // NB: Without the cached bytes, a defragmentation would end the process with SIGBUS.
+        // NB: Defragment only if the page cache has the block. Otherwise, reading it through the
+        // memory map would end the process with SIGBUS.
         if flaw.cached.is_some() {
             if !local.repairs().is_automatic {
                 error!(
@@ -230,7 +243,7 @@ impl Scrubber {
                 return Some(());
             }
             warn!(damage, "the scrub found damage in the store, and writes it again from memory");
-            // The run logs its own result.
+            // The defragmentation logs its own result.
             if local.defragment().await.is_ok() {
                 self.count_repair(&damage).await?;
             }
@@ -244,7 +257,7 @@ impl Scrubber {
 
     async fn count_repair(&self, reason: &str) -> Option<()> {
         let (repairs, now) = (self.member.now()?.repairs().clone(), self.seconds());
-        // The log has reported the repair in any case.
+        // Ignore a write error, because the repair has already been logged.
         let _ = repairs.update(|record| record.count(Repair::Rewrite, reason, now)).await;
         Some(())
     }
@@ -292,6 +305,7 @@ impl Scrubber {
         Some(output)
     }
 
+    /// Marks the current scrub as incomplete. Logs only its first error.
     fn note_gap(&mut self, error: &dyn std::error::Error) {
         if !std::mem::replace(&mut self.has_gaps, true) {
             warn!(%error, "the scrub could not read all files");
@@ -301,7 +315,7 @@ impl Scrubber {
     async fn save(&mut self, progress: Progress) -> Option<()> {
         self.member.after(Duration::ZERO).await?;
         let (disk, path) = (self.member.runtime().disk(), self.path.clone());
-        // Without the file, only a restart loses the progress.
+        // Ignore a write error. At worst, a restart loses the progress.
         self.worker.ask(move || drop(progress.save(&*disk, &path))).await
     }
 
@@ -335,7 +349,7 @@ struct Flaw {
     stored: Option<Vec<u8>>,
 }
 
-/// Compares one chunk of a file with the disk.
+/// Returns the blocks of one chunk of a file that differ between the page cache and the disk.
 fn compare(disk: &dyn Disk, path: &Path, offset: u64) -> io::Result<Vec<Flaw>> {
     let files = [disk.open(path, OpenMode::Read)?, disk.open_uncached(path)?];
     let [cached, stored] = files.map(|file| {
@@ -363,15 +377,16 @@ fn compare(disk: &dyn Disk, path: &Path, offset: u64) -> io::Result<Vec<Flaw>> {
 struct Progress {
     /// When the last scrub ended, or when the member first ran.
     ended: u64,
-    /// When the last scrub ended that could read everything, or 0.
+    /// The end of the last scrub that could read everything, or 0.
     completed: u64,
     /// The part of the store's file that the current scrub has compared.
     offset: u64,
 }
 
 impl Progress {
-    /// Tells whether the member's turn has come since the last scrub. The turns of `count` members
-    /// are spread evenly over the interval. A clock that jumps causes at most one more scrub.
+    /// Tells whether this member's scheduled time has passed since the last scrub. The `count`
+    /// members are staggered evenly over the interval, by `rank`. A clock that jumps causes at most
+    /// one more scrub.
     fn is_due(self, now: u64, interval: u64, (rank, count): (u64, u64)) -> bool {
         let interval = interval.max(1);
         let round = |time: u64| time.saturating_add(interval * rank / count.max(1)) / interval;

@@ -29,7 +29,8 @@ use crate::frontend::{ClientResources, DriverLink, Limits, LocalMember, MemberCo
 use crate::transport::grpc::Silence;
 use crate::transport::{Hello, Inbox, Transport};
 
-/// Each entry carries the boot number, so more bits would make the log larger.
+/// The number of random bits appended to the boot number. Every entry carries that number, so more
+/// bits would make the log larger.
 const BOOT_RANDOM_BITS: u32 = 24;
 
 /// A synced watcher that falls behind has at least this long to catch up before a compaction
@@ -48,6 +49,7 @@ pub(super) struct Assembled {
     pub(super) stores: PathBuf,
 }
 
+/// Builds a member from its opened data directory. The caller must spawn the returned driver.
 pub(super) fn assemble(
     config: &Config,
     runtime: &Runtime,
@@ -59,7 +61,8 @@ pub(super) fn assemble(
     let paths = &repairs.paths;
     let stores = paths.stores.clone();
     let Booted { id, cluster_id, boot, store_id, log, machine, restored, lock, .. } = booted;
-    // A directory that was rolled back repeats its boot numbers, but must not repeat request ids.
+    // Append random bits, so that request ids stay unique even if a rolled-back data directory
+    // repeats a boot number.
     let boot = (boot << BOOT_RANDOM_BITS) | (runtime.random_u64() >> (64 - BOOT_RANDOM_BITS));
     let (events, own_events) = mpsc::unbounded_channel();
     let (requests, requested) = mpsc::unbounded_channel();
@@ -233,7 +236,7 @@ fn start_catching_up(
                 clock.sleep(Duration::from_millis(50)).await;
             }
             loop {
-                // The hub no longer exists, because the member has stopped.
+                // If the hub is gone, the member has stopped.
                 let Some(hub) = hub.upgrade() else { return };
                 let (reader, (done, more)) = (reader.clone(), oneshot::channel());
                 worker.run(move || {
@@ -263,6 +266,8 @@ fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
     drop(runtime.spawn(Executor::Serve, "watch guards", task));
 }
 
+/// Reads one batch of events for unsynced watchers, starting at `from`. If those events are
+/// compacted, the error is the compact revision.
 fn read_history(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revision> {
     let store = reader.store();
     let (budget, mut batch) = (mainstay_store::mvcc::Budget::default(), BatchBuilder::default());
@@ -272,12 +277,13 @@ fn read_history(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revisio
             Ok(batch.finish(next).compacted_at(compact))
         }
         Err(Rejection::Compacted(revision)) => Err(revision),
-        // The store is damaged. A batch without a revision ends the watcher.
+        // The store is damaged. Return a batch that makes no progress, which cancels the watcher.
         Err(_) => Ok(CatchUpBatch::new(Vec::new(), from)),
     }
 }
 
-/// Returns the flags that the metrics report. A relative path would mean nothing to their reader.
+/// Returns the flags for `mainstay_flag_info`. Relative paths are omitted, because a reader of the
+/// metrics does not know the working directory.
 fn reported_flags(config: &Config) -> Vec<(&'static str, String)> {
     let (client, peer) = (&config.client_tls, &config.peer_tls);
     let dial = peer.dial_cert_and_key_files.as_ref();

@@ -30,8 +30,8 @@ impl Certificates {
         Self::load_for(config, runtime, None)
     }
 
-    /// Also demands that the certificates of all other members are valid for `domain`, and not for
-    /// the names of their hosts.
+    /// Like `load`, but with a `domain`, the certificates of peers are verified against that domain
+    /// instead of their host names.
     pub(super) fn load_for(
         config: &Config,
         runtime: &Runtime,
@@ -89,7 +89,7 @@ impl Certificates {
         Ok(Self { client: client.map(|(tls, _)| tls), peer: peer.map(|(tls, _)| tls), dial })
     }
 
-    /// Returns the security of a client port. All URLs must have the address of that port.
+    /// Returns whether a client port speaks TLS, plaintext or both. `urls` are that port's URLs.
     pub(super) fn client_security(&self, urls: &[&Url]) -> Security {
         match &self.client {
             Some(tls) if urls.iter().all(|url| url.is_tls()) => Security::Tls(tls.clone()),
@@ -135,6 +135,8 @@ fn protocol(settings: &TlsSettings) -> Protocol {
 
 type Files = (PathBuf, PathBuf);
 
+/// Loads the TLS settings for listening at `urls`, or returns `None` if none of them uses TLS. Also
+/// returns the certificate and key files. A self-signed pair is generated in `fixtures`.
 fn server_tls(
     settings: &TlsSettings,
     urls: &[Url],

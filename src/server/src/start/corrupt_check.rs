@@ -33,7 +33,8 @@ pub(super) async fn corrupt_check(local: &LocalMember) -> Result<(), StartError>
         Err(_) => None,
     };
     let Some(mine) = hashed else {
-        // The store has noted its damage, so the member is rebuilt as soon as that is safe.
+        // Let the start continue. The store has recorded its damage, so the member is rebuilt as
+        // soon as that is safe.
         warn!("local-member-id" = hex(own.0), "this member cannot hash its own keys");
         return Ok(());
     };

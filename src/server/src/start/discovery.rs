@@ -1,5 +1,5 @@
-//! Finds the first members of a cluster with another cluster that is already running
-//! (`--discovery-endpoints`).
+//! Finds the initial members of a new cluster through a discovery service, which is another running
+//! cluster (`--discovery-endpoints`).
 //!
 //! An operator writes the number of members to the key `/_etcd/registry/TOKEN/_config/size`. Each
 //! member writes its name and its peer URLs to `/_etcd/registry/TOKEN/members/ID`, and waits until
@@ -25,7 +25,7 @@ use tracing::{info, warn};
 
 use super::StartError;
 
-/// The longest pause before a request is repeated is two to the power of this number, in seconds.
+/// How often the retry backoff doubles, starting from one second.
 const DOUBLINGS_MAX: u32 = 8;
 
 /// A key of the registry with its value. `created` is the revision of its creation.
@@ -69,7 +69,7 @@ pub(super) async fn join(
     Ok(members)
 }
 
-/// The keys of one token.
+/// A client for the discovery service's keys under one discovery token.
 struct Registry {
     client: Client,
     limit: Duration,
@@ -93,7 +93,8 @@ impl Registry {
         })
     }
 
-    /// Returns the text of the whole cluster, and the peer URLs of each member.
+    /// Registers this member and waits for the rest. Returns the cluster in the form of
+    /// `--initial-cluster`, and each member's peer URLs.
     async fn join(&self, own: &str) -> Result<(String, Vec<Vec<Url>>), String> {
         self.found().await?;
         let (key, value) = (self.own_key.clone().into(), own.to_owned().into());
@@ -119,7 +120,8 @@ impl Registry {
         }
     }
 
-    /// Reads the number of members, the members by their age, and the revision of this response.
+    /// Reads the expected cluster size, the registered members (oldest first), and the revision of
+    /// that read. Fails if the cluster is full without this member.
     async fn found(&self) -> Result<(usize, Vec<Entry>, i64), String> {
         let size = self.read(&self.size_key, false).await;
         let size = size_of(&entries(size))?;
@@ -260,7 +262,7 @@ fn members_of(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries
 }
 
-/// Tells whether other members have taken all places.
+/// Tells whether `size` other members registered before this one.
 fn is_full(members: &[Entry], size: usize, own_key: &str) -> bool {
     members.len() >= size && !members[..size].iter().any(|member| member.key == own_key)
 }

@@ -4,9 +4,10 @@
 //! writes. The lock of the data directory does not prevent that, because each copy has its own
 //! lock.
 //!
-//! So a restarted member asks at all its peer URLs whether somebody responds there in its name. Its
-//! own ports do not respond yet, so a response comes from another process. Such URLs are those in
-//! the flags and those in the data. The latter lead to the original if the copy has other flags.
+//! So a restarted member calls its own peer URLs to see whether a process responds with its id. Its
+//! own ports still reject calls, so any response comes from another process. It tries the URLs in
+//! its flags and those in the stored membership, which lead to the original even if the copy has
+//! different flags.
 //!
 //! Separate clusters with the same peer URLs have the same ids, for example two single members with
 //! the default URL on one host. So only a process with the same store id counts.
@@ -26,8 +27,8 @@ use mainstay_types::NodeId;
 use super::{Certificates, StartError};
 use crate::transport::grpc::describe;
 
-/// How long to wait for a response at one URL. A member that has moved to another address waits for
-/// this time.
+/// How long to wait for a response at one URL. An unreachable old address delays the start by this
+/// much.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns an error if another process runs as the member `own`.
@@ -50,7 +51,8 @@ pub(super) async fn check_not_running(
         let is_same = (found.cluster_id, found.member_id) == (membership.cluster_id().0, own.0);
         let has_same_store = match found.members.iter().find(|member| member.id == own.0) {
             Some(member) if member.store_id != 0 => member.store_id == store_id,
-            // That process has not published its store id, so a copy of it has not either.
+            // The other process has not published a store id. This directory can be a copy of its
+            // directory only if none is published here either.
             _ => membership.store_of(own).is_none(),
         };
         (is_same && has_same_store).then_some(url)

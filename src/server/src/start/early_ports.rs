@@ -1,4 +1,4 @@
-//! Serves the ports of a member until the member can do so itself.
+//! Temporary servers for a member's ports while it is starting.
 //!
 //! - The peer ports reject each call, and note who has called. So a member without data learns
 //!   where its cluster is, even if its flags name nobody.
@@ -24,7 +24,7 @@ use super::services::http_service;
 use crate::common::{ImportStage, Repairs};
 use crate::transport::{IMPORT_HEADER, STORE_HEADER};
 
-/// The most bytes that are read of a hello.
+/// The size limit for the first message of a peer's stream, which carries its `Hello`.
 const HELLO_BYTES_MAX: usize = 16 << 10;
 
 /// A listening socket, and the server that uses it for the time being.
@@ -75,6 +75,8 @@ impl Port {
     }
 }
 
+/// Rejects a peer's call, and records the peer's URLs if it opens a Raft stream. The response's
+/// headers give this process's store id, and say whether it waits to complete an import.
 async fn reject(call: Request, repairs: Arc<Repairs>, store_id: u64) -> Response<Body> {
     if call.uri().path().ends_with("/Exchange") {
         let decoder = mainstay_proto::Codec::<(), PeerBatch>::default().decoder();

@@ -1,5 +1,5 @@
-//! Reports certificates of this member that are lost or near their end, in the log and in the
-//! metrics.
+//! Reports this member's certificates in the log and the metrics if they are unreadable or about to
+//! expire.
 //!
 //! Open connections outlive their certificates. Without this check, such a member would seem well
 //! until the next handshake.
@@ -21,8 +21,7 @@ use crate::maintenance::Periodic;
 /// The time between two reads of the files.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often the log repeats a warning about a certificate. The first one comes weeks before the
-/// end.
+/// How often the log repeats a warning about a certificate. Warnings start weeks before it expires.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
 
 enum Source {

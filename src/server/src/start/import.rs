@@ -4,7 +4,8 @@
 //! Only then does it lock etcd out. So the operator can go back as long as etcd could still serve.
 //!
 //! Invariants:
-//! - The member holds etcd's lock until the barrier is durable, and its Raft node starts later.
+//! - The member holds etcd's file lock until etcd is durably locked out. Its Raft node starts
+//!   later.
 //! - A peer counts only if it has passed all checks of its own import.
 //! - The member does not go on while a peer binds its id to another data directory.
 
@@ -28,10 +29,11 @@ use crate::common::{ImportStage, StopReason};
 use crate::transport::IMPORT_HEADER;
 use crate::transport::grpc::describe;
 
-/// The pause between two rounds of questions. A call from a peer shortens it.
+/// The pause between two polls of the peers. A call from a peer shortens it.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the other peers may take to object when a majority has responded.
+/// Once a majority is ready, how long to wait for each further peer, which might report that this
+/// data directory is outdated.
 const OBJECTION_TIME: Duration = Duration::from_millis(200);
 
 /// How often the log repeats the progress, and why the member waits.
@@ -39,7 +41,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const WAIT_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Recovery<'_> {
-    /// Takes the directory over if it is etcd's. Otherwise, it keeps etcd out.
+    /// Imports the data directory if it is etcd's. Otherwise, only ensures that etcd cannot start
+    /// in it.
     pub(super) async fn import(&mut self) -> Result<(), StartError> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
         match takeover::progress(disk, paths)? {
@@ -63,6 +66,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// Converts etcd's database step by step on a worker, and logs the progress.
     async fn convert(&mut self) -> Result<Import, StartError> {
         self.show_import(ImportStage::Converting);
         let (config, runtime) = (self.config, self.runtime);
@@ -94,6 +98,7 @@ impl Recovery<'_> {
         }
     }
 
+    /// Polls the peers until a majority of the voters runs Mainstay.
     async fn wait_for_majority(&mut self, member: &EtcdMember) {
         let (log, mut callers) = (LogLimit::new(self.runtime, WAIT_INTERVAL), BTreeSet::new());
         self.show_import(ImportStage::Waiting(self.badge(member, member.id)));
@@ -130,7 +135,8 @@ impl Recovery<'_> {
     async fn ask_voters(&self, own: &EtcdMember, callers: BTreeSet<String>) -> Result<(), String> {
         let (members, tls) = (&own.membership, self.repairs.tls.as_ref());
         let others = members.members().filter(|it| it.id != own.id);
-        // The members may have changed since etcd has stopped here, so callers are asked too.
+        // Also ask the peers that have called, because the membership may have changed since this
+        // member's etcd stopped.
         let urls: BTreeSet<_> = others.flat_map(|it| &it.peer_urls).chain(&callers).collect();
         let ask = |url: String| async move {
             (describe(self.runtime, &url, tls, Some(own.id)).await, url)
@@ -160,6 +166,8 @@ impl Recovery<'_> {
                             hex(own.id.0)
                         ));
                     }
+                    // A peer with a leader proves that a majority runs Mainstay, so count all
+                    // voters.
                     ready.extend(
                         members.voters().filter(|id| id.0 == peer.member_id || peer.leader_id != 0),
                     );

@@ -11,7 +11,7 @@
 //! - Serve clients. By then, the member has applied everything that a quorum had committed before.
 //!   So a restarted member never serves old data.
 //!
-//! NB: This module is above `server`, because it also uses the services.
+//! NB: This is the crate's top module: it uses all the others, including the services.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -85,7 +85,7 @@ mod traces;
 /// The time that running requests get to end when the member stops.
 const DRAIN: Duration = Duration::from_secs(2);
 
-/// The time in which the remaining requests get their errors after the driver has stopped.
+/// How long the remaining requests get to deliver their errors after the driver has stopped.
 const LAST_RESPONSES: Duration = Duration::from_millis(200);
 
 /// The number of file descriptors that clients cannot use. It is the same as in etcd.
@@ -134,7 +134,7 @@ pub enum StartError {
          directories"
     )]
     Known(u64),
-    /// An earlier finding or a request keeps the member from using a part of its directory.
+    /// A recorded finding or an operator's request forbids using part of the data directory.
     #[error("{1}")]
     Recorded(Loss, String),
     /// The directory has writes that its cluster lacks.
@@ -267,8 +267,8 @@ impl Server {
             advertise_client_urls = ?client_urls,
             "closing etcd server"
         );
-        // NB: GOAWAY comes before the end of the streams. Otherwise, clients would open them again
-        // on the same connection.
+        // NB: Send GOAWAY before ending the streams. Otherwise, clients would reopen them on the
+        // same connection.
         self.clients.iter().for_each(Serving::drain);
         // An error means that the driver has stopped by itself, which ends the streams too.
         let _ = self.events.send(Event::Drain);
@@ -281,8 +281,8 @@ impl Server {
             // An error means that the driver has stopped by itself.
             let _ = is_done.await;
         }
-        // In etcd, a task adjusts the version of the cluster, and tools wait for its message. The
-        // driver, which has just ended, does this here.
+        // Tools wait for this log line of etcd's version monitor. In Mainstay, that work belongs to
+        // the driver, which has just stopped.
         info!("server has stopped; stopping cluster version's monitor");
         for serving in self.clients {
             serving.shutdown(LAST_RESPONSES).await;
@@ -316,8 +316,8 @@ impl Server {
 /// If the flags, the certificates, the ports or the disk do not allow a start. No data is lost in
 /// this case.
 ///
-/// NB: The box keeps the translation of the server in this library. The compiler translates an
-/// `async fn` where its future is first used.
+/// NB: The future is boxed so that the server's code is generated in this crate. An `async fn`
+/// would be compiled in the crate that uses its future.
 pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Server, StartError>> {
     let (disk, data_dir, wal_dir) =
         (runtime.disk(), config.data_dir.clone(), config.wal_dir.clone());
@@ -349,6 +349,7 @@ pub fn check_config(config: &Config, runtime: &Runtime) -> Result<(), StartError
     token_kind(config, runtime).map(drop)
 }
 
+/// Performs the steps of a start, in the order given in the module docs.
 async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server, StartError> {
     addresses::use_default_host(&mut config, &runtime);
     let mut tls = Certificates::load(&config, &runtime)?;
@@ -410,7 +411,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let recovery =
         Recovery::new(&config, &runtime, &repairs, new_store_id, probed).map_err(add_remedy)?;
     let (booted, origin) = boot(recovery, &tls).await.map_err(add_remedy)?;
-    // From now on, only the callers count that this member rejects.
+    // Forget the peers that called during the start, when every call was rejected. From now on, a
+    // recorded caller indicates a dispute about this member's identity.
     repairs.take_callers();
     info!("bootstrap successfully");
     info!(current_rev = booted.machine.reader().revision().0, "kvstore restored");
@@ -476,7 +478,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
             }
             publish(&config, &local, store_id).await;
             if local.reader().members().members().count() == 1 {
-                // Nobody has to be asked. After an error, the task below tries again.
+                // A single member has no peers to ask, so raise the format level before serving.
+                // After an error, the "first-level" task below retries.
                 let _ = first_level::attempt(&local, None).await;
             }
             recovery::finish(&local).await;
@@ -484,6 +487,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         } => checked?,
     }
     drop(runtime.spawn(Executor::Serve, "first-level", first_level::run(Periodic::new(&local))));
+    // Quarantined files may exist if this member was ever repaired, or uses `--join`.
     if repairs.record().times[0] != 0 || config.join {
         let task = repair::release_quarantine(Periodic::new(&local));
         drop(runtime.spawn(Executor::Serve, "quarantine", task));
@@ -542,7 +546,7 @@ fn start_maintenance(
     local: &LocalMember,
     paths: &DataDirPaths,
 ) {
-    // The folder of the log can get another name while the member runs.
+    // Resolve the paths for each check, because the WAL's directory can be renamed at run time.
     let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
     let dirs: disk_monitor::Dirs = Arc::new(move |disk| {
         let paths = DataDirPaths::new(disk, &data_dir, wal_dir.as_deref());
@@ -606,6 +610,7 @@ fn start_repair_tasks(local: &LocalMember, store_id: u64, origin: Origin) {
     drop(runtime.spawn(Executor::Serve, "promotion", repair::promote_rejoined(member())));
 }
 
+/// Waits until the driver has stopped, and returns the reason.
 async fn stop_of(status: &mut latest::Receiver<NodeStatus>) -> StopReason {
     loop {
         if let Some(reason) = status.borrow_and_update().stopped.clone() {
@@ -646,8 +651,8 @@ async fn listen(runtime: &Runtime, urls: &[Url]) -> Result<Vec<Box<dyn Listener>
     Ok(listeners)
 }
 
-/// Defragments the store if enough of its file is free. Without a success, the member starts with
-/// the store as it is.
+/// Defragments the store if enough of its file is free. A failure is only logged, and the member
+/// starts with the store as it is.
 fn defragment(config: &Config, disk: &dyn Disk, paths: &DataDirPaths, storage: &Storage) {
     let threshold = config.bootstrap_defrag_threshold_megabytes.saturating_mul(1 << 20);
     let (size, used) = (storage.file_bytes(), storage.used_bytes());
@@ -740,13 +745,14 @@ async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Ori
         let mut removed = before.voters().filter(|id| after.is_removed(*id));
         let abandoned = std::array::from_fn(|_| removed.next().map_or(0, |id| id.0));
         if abandoned[0] != 0 {
-            // The log reports an error, and the operator needs the cluster in any case.
+            // Record the removed voters, so that no repair copies from their cluster. A failure is
+            // already logged, and must not prevent the start.
             let _ = repairs.update(|record| record.abandoned = abandoned).await;
         }
     }
     let membership = booted.machine.reader().members();
-    // The last voter may still have to learn from this member that the removal is committed. Then
-    // the driver ends the start.
+    // A removed member still starts if only one voter remains, because that voter may need it to
+    // learn that the removal is committed. The driver then stops this member.
     let is_needed = membership.voters().count() == 1 && !config.force_new_cluster;
     if membership.is_removed(booted.id) && !is_needed {
         return Err(StartError::Removed(booted.id.0));

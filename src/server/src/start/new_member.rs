@@ -57,7 +57,7 @@ const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// How long to wait for the response of a member of etcd.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a bootstrapping member looks whether another cluster still runs.
+/// How often a bootstrapping member checks whether another cluster is still running.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// How long the members of another cluster must be silent before a bootstrapping member goes on.
@@ -78,7 +78,7 @@ struct PeerView {
     cluster_level: FormatLevel,
     store_level: FormatLevel,
     members: Vec<Member>,
-    /// The members that have published a data directory.
+    /// The members that have published a store id.
     bound: Vec<NodeId>,
     token_hash: u64,
 }
@@ -102,13 +102,15 @@ pub(super) async fn new_member(start: &mut Recovery<'_>) -> Result<NewMember, St
     if let Err(error @ StartError::Known(_)) = &found
         && start.repairs.finding().is_none()
     {
-        // After an error, the rejoin fails too.
+        // Record the data loss, so that no later start bootstraps. A write error can be ignored
+        // here, because the rejoin then fails too.
         let _ =
             start.repairs.update(|record| record.note(Finding::Blank, &error.to_string())).await;
     }
     found
 }
 
+/// Does the work of `new_member`, following the rules in the module docs.
 async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
     let (config, runtime) = (start.config, start.runtime);
     let resolved = look_up(config, runtime).await;
@@ -125,13 +127,15 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
     if start.peer_urls().is_empty() {
         start.listen().await;
     }
-    // A restore may have been killed just after it moved the old data aside.
+    // An `OLD_MEMBER` directory shows that a member has run here: a restore may have been killed
+    // just after moving the old data aside.
     let names = runtime.disk().list(&config.data_dir).unwrap_or_default();
     let had_member = names.iter().any(|name| name.starts_with(datadir::OLD_MEMBER));
     let is_known = (had_member || start.repairs.finding().is_some()) && !config.force_new_cluster;
     match config.initial_cluster_state {
         ClusterState::New => {
-            // A discovery service rejects a member that has registered before.
+            // Ask the peers first whether this member must rejoin, so that a rejoin does not depend
+            // on the discovery service.
             if config.discovery.is_some()
                 && let Some(found) = ask_others(start, false).await
                 && let Some(id) = found.predecessor(&config.name, &own_urls)
@@ -142,8 +146,8 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
                 let members = join(runtime, discovery, own, &config.cluster_text()).await?;
                 members.into_iter().map(|urls| (String::new(), texts(&urls))).collect()
             } else {
-                // Initial members that use DNS do not know the names of the others, and all must
-                // write the same entries. Each member publishes its name later.
+                // With DNS discovery, leave all names empty. Members do not know each other's
+                // names, but must write identical bootstrap entries. Each publishes its name later.
                 let named = config.discovery_srv.is_empty();
                 let name = |name: String| if named { name } else { String::new() };
                 initial_members
@@ -154,14 +158,16 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             let token = &config.initial_cluster_token;
             let (cluster_id, initial_members, entries) =
                 bootstrap_entries(&named, token).map_err(StartError::Bootstrap)?;
-            // NB: With a discovery service, the flags do not name the others. So this member asks
-            // them only now.
+            // NB: With a discovery service, the peers' URLs are known only now. Add them, so that
+            // `wait_for_end` asks those peers.
             start.named.extend(named.iter().flat_map(|(_, urls)| urls.clone()));
             let ids = &initial_members.voters;
             let check = |found: &PeerView| {
-                // With a new token, an operator asks for another cluster at the same URLs. The ids
-                // of a restored cluster come from another token than the one in its flags. A sole
-                // member is its own quorum, so a mistake would split the cluster.
+                // Treat the running cluster as this member's own, unless a new token shows that the
+                // operator wants a new one. Ids alone cannot decide that, because a restored
+                // cluster's ids do not derive from the token in its flags. A sole initial member
+                // always assumes its own cluster: it would be a quorum by itself, so a wrong guess
+                // would split the cluster.
                 let is_same = found.cluster_id == cluster_id
                     || token == DEFAULT_TOKEN
                     || found.token_hash == token_hash(token)
@@ -180,8 +186,8 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             {
                 return Err(known(own));
             }
-            // NB: The cluster may have begun with an older release. A higher store would end the
-            // time in which it can go back.
+            // NB: Adopt the running peer's format level. The cluster may have begun with an older
+            // release, and a store of a higher level would prevent a rollback.
             let level = running.map_or(FormatLevel::NEWEST, |found| found.store_level);
             Ok(NewMember {
                 id: own,
@@ -193,7 +199,8 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
         ClusterState::Existing => {
             let mut found = ask_others(start, true).await;
             if found.is_none() {
-                // The members in the flags may have left long ago.
+                // The members in the flags may have left long ago, so wait for a current one to
+                // call.
                 start.listen().await;
                 found = ask_others(start, false).await;
             }
@@ -210,7 +217,7 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             if let Some(id) = found.predecessor(&config.name, &own_urls) {
                 return Err(known(id));
             }
-            suits(config, &found.members).map_err(StartError::Bootstrap)?;
+            check_members_match(config, &found.members).map_err(StartError::Bootstrap)?;
             let id =
                 datadir::find_self(&found.members, &own_urls).expect("it was found a moment ago");
             let me = found.members.iter().find(|member| member.id == id);
@@ -242,6 +249,7 @@ fn started(id: NodeId) -> StartError {
     ))
 }
 
+/// Returns the error for an attempt to form a cluster with a member of etcd.
 fn mixed(url: &str) -> StartError {
     StartError::Bootstrap(format!(
         "the member at {url} responds only in HTTP/1. Either it is one of etcd, or a proxy does \
@@ -249,8 +257,9 @@ fn mixed(url: &str) -> StartError {
     ))
 }
 
-/// Waits as long as `check` finds that another cluster runs at the URLs of the initial members.
-/// Returns the response of a member that runs already.
+/// Waits until no other cluster runs at the initial members' URLs. `check` returns a reason to wait
+/// if a peer belongs to such a cluster. Returns the response of a peer that passes `check`, or
+/// `None` if no peer responds.
 async fn wait_for_end(
     start: &mut Recovery<'_>,
     check: impl Fn(&PeerView) -> Result<Option<String>, StartError>,
@@ -286,7 +295,7 @@ fn may_bootstrap(
     cluster_id: ClusterId,
     found: &PeerView,
 ) -> Result<Option<String>, StartError> {
-    // A member that has just joined does not know any member yet.
+    // A peer that has just joined knows no members yet, so its response proves nothing.
     if found.members.is_empty() {
         return Ok(None);
     }
@@ -295,8 +304,8 @@ fn may_bootstrap(
         return Err(started(own));
     }
     if found.cluster_id != cluster_id {
-        // Nobody can publish URLs without a majority. So this peer is alone, and maybe it has wrong
-        // flags.
+        // Publishing client URLs needs a quorum, so the peer's cluster has never served. Ignore the
+        // peer, which may just have wrong flags.
         if found.members.iter().all(|member| member.client_urls.is_empty()) {
             return Ok(None);
         }
@@ -319,7 +328,7 @@ fn may_bootstrap(
 }
 
 /// Checks that the members of the cluster are those of the command line.
-fn suits(config: &Config, members: &[Member]) -> Result<(), String> {
+fn check_members_match(config: &Config, members: &[Member]) -> Result<(), String> {
     if members.len() != config.initial_cluster.len() {
         return Err("error validating peerURLs: member count is unequal".to_owned());
     }
@@ -343,13 +352,14 @@ fn suits(config: &Config, members: &[Member]) -> Result<(), String> {
 ///
 /// Members of etcd do not tell their position, so their lists count only if there is no other one.
 ///
-/// A member that `joins` needs a response, so the log says why a peer gives none. Initial members
-/// often start before their peers.
+/// Unreachable peers are logged only if `joins` is set. During a bootstrap, it is normal for peers
+/// not to be running yet.
 async fn ask_others(start: &mut Recovery<'_>, joins: bool) -> Option<PeerView> {
     let (urls, runtime, tls) = (start.peer_urls(), start.runtime, start.repairs.tls.as_ref());
     let asked = urls.iter().map(|url| ask(runtime, tls, url, joins).boxed());
     let (config, own_urls) = (start.config, start.own_urls());
-    // A cluster that has this URL by mistake calls too. It must not keep this member from starting.
+    // Ignore a peer that is not in the flags, unless it knows this member. It may belong to a
+    // cluster that lists this URL by mistake, which must not block the start.
     let is_relevant = |found: &PeerView| {
         start.named.contains(&found.url) || found.predecessor(&config.name, &own_urls).is_some()
     };
@@ -412,8 +422,8 @@ async fn ask_etcd(runtime: &Runtime, url: &str, tls: Option<&Arc<ClientTls>>) ->
     read_etcd(url, &head, &body)
 }
 
-/// Reads etcd's page with the members. The id of the cluster is in the head. Returns `None` for the
-/// page of a member of Mainstay, which may have begun to serve a moment ago.
+/// Parses etcd's response to `/members`, whose headers carry the cluster id. Returns `None` if the
+/// response is from Mainstay, which may have begun to serve just after the gRPC call failed.
 fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<PeerView> {
     let field = |wanted: &str| {
         let mut fields = head.lines().filter_map(|line| line.split_once(':'));

@@ -38,15 +38,15 @@ pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64)
                 .is_some_and(|it| it.name == config.name && it.client_urls == urls)
     };
     for op in ops {
-        until_taken(sleep, is_known, || local.propose(op.clone())).await;
+        until_applied(sleep, is_known, || local.propose(op.clone())).await;
     }
     info!(
         local_member_id = hex(member.0),
         cluster_id = hex(local.cluster_id().0),
         "published local member to cluster through raft"
     );
-    // NB: After the replacement of an older etcd, the cluster keeps the version of that etcd. So
-    // its backups do too, and that etcd can still restore them.
+    // NB: Never overwrite the version. A cluster imported from an older etcd keeps that etcd's
+    // version, so that the older etcd can still restore its backups.
     if local.reader().members().version().is_none() {
         let version = CLUSTER_VERSION.to_string();
         // If another member was faster, it has set the same version. After an error, the next start
@@ -64,17 +64,17 @@ pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64)
 /// How long the first attempt waits for a response. Each further attempt waits twice as long.
 const FIRST_LIMIT: Duration = Duration::from_millis(500);
 
-/// The number of attempts that end before the deadline of their proposal.
+/// How many attempts use a short timeout. Later ones wait for the proposal's normal deadline.
 const SHORT_ATTEMPTS: u32 = 3;
 
-/// Proposes a command until the cluster has taken it. Never returns if the member stops. If the
-/// cluster knows the content already (`is_known`), a full disk is no reason to wait, because this
-/// member can still serve reads.
+/// Proposes a command until it is applied. Never returns if the member stops. If the cluster
+/// already has the published values (`is_known`), gives up on a full disk, so that this member can
+/// still serve reads.
 ///
-/// A member that gets a snapshot at its start may find its own entry in there. It does not apply
-/// this entry, so nobody responds. Without the short attempts, it would serve its clients only
-/// after the deadline. The cluster may take the command several times.
-async fn until_taken<F>(
+/// The first attempts time out early. A starting member may receive its own entry inside a
+/// snapshot, in which case the proposal gets no response, and waiting for the full deadline would
+/// delay the start. So the command may be applied several times.
+async fn until_applied<F>(
     sleep: impl Fn(Duration) -> BoxFuture<'static, ()>,
     is_known: bool,
     propose: impl Fn() -> F,
@@ -132,7 +132,7 @@ mod tests {
                 Ok(Outcome::Compact { revision: Revision(1) })
             }
         };
-        let taken = pin!(until_taken(sleep, false, propose));
+        let taken = pin!(until_applied(sleep, false, propose));
         assert_eq!(taken.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(()));
         assert_eq!(proposals.get(), 2);
         assert!(waited.get() < Duration::from_secs(1), "{:?}", waited.get());
@@ -143,7 +143,7 @@ mod tests {
         let is_published = |is_known| {
             let rejected = || async { Err(ServeError::Rejected(Rejection::NoSpace, Revision(1))) };
             let sleep = |_| -> BoxFuture<'static, ()> { Box::pin(std::future::pending()) };
-            let taken = pin!(until_taken(sleep, is_known, rejected));
+            let taken = pin!(until_applied(sleep, is_known, rejected));
             taken.poll(&mut Context::from_waker(Waker::noop())).is_ready()
         };
         assert!(is_published(true) && !is_published(false));

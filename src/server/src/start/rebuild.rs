@@ -38,7 +38,7 @@ type Copied = Result<Storage, Box<dyn std::error::Error + Send + Sync>>;
 /// A copy that is arriving.
 #[derive(Default)]
 struct Partial {
-    /// The id that the sender has given it. Releases up to 0.2.0 give none, and cannot continue.
+    /// The transfer id that the sender assigned. Releases up to 0.2.0 send none, and cannot resume.
     id: Option<u64>,
     incoming: Option<Incoming>,
 }
@@ -60,7 +60,8 @@ impl Recovery<'_> {
     /// Makes one attempt to rebuild.
     pub(super) async fn rebuild(&mut self, reason: &str) -> Result<(), Obstacle> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
-        // A rebuild needs an intact WAL and store id. So their errors never lead back here.
+        // A rebuild needs an intact WAL and store id. If either is unreadable, the error never
+        // causes another rebuild.
         let store_id = read_store_id(disk, paths)?;
         let identity = self.identity()?;
         let storage = match self.copy_from_peers(&identity, store_id).await {
@@ -77,7 +78,8 @@ impl Recovery<'_> {
         Ok(self.repaired(Repair::Rebuild, reason).await?)
     }
 
-    /// Copies the own store, unless its keys are in doubt. One start tries that only once.
+    /// Builds a new store from this member's own rows, which repairs a damaged index. Does nothing
+    /// if the keys may have diverged, or if this start has already tried it.
     async fn copy_own_rows(&mut self, identity: &Identity) -> Option<Storage> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
         if std::mem::replace(&mut self.has_tried_own_rows, true)
@@ -116,7 +118,8 @@ impl Recovery<'_> {
         peers.sort_by_key(|(_, peer)| Some(peer.member_id) != source);
         let mut obstacle = "no other member responds".to_owned();
         for (url, peer) in peers {
-            // The WAL and the store may be on two volumes, of which only one is outdated.
+            // Check both the member id (from the WAL) and the store id for a past rejoin. The WAL
+            // and the store may be on two volumes, of which only one is outdated.
             let is_replaced = peer.replaced.iter().any(|it| it.id == identity.id.0);
             let is_own = |it: &PeerMember| it.store_id == store_id;
             if peer.replaced.iter().any(is_own) || (is_replaced && peer.members.iter().any(is_own))
@@ -150,13 +153,14 @@ impl Recovery<'_> {
         Err(Obstacle::Temporary(obstacle))
     }
 
-    /// Reads the identity from the WAL. That takes long, so the attempts share the result.
+    /// Reads the member's identity from the WAL. That is slow, so the result is cached.
     pub(super) fn identity(&mut self) -> Result<Identity, Obstacle> {
         if let Some(identity) = self.identity {
             return Ok(identity);
         }
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
-        // This deletes the incomplete copies of earlier starts, if the current store is known.
+        // Called for its side effect: if the current store is known, it deletes the incomplete
+        // copies of earlier starts.
         let _ = generations::current(disk, &paths.stores);
         Ok(*self.identity.insert(rebuild::identity(disk, paths, self.log_options)?))
     }
@@ -172,8 +176,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// Receives the state of the member at a URL into a new generation, or into the interrupted
-    /// one. It calls again for as long as that brings further parts.
+    /// Copies the state of the member at `url` into a new store, or resumes the `interrupted` copy.
+    /// Reconnects for as long as each attempt makes progress.
     async fn copy(
         &self,
         identity: &Identity,

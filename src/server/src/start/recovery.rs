@@ -7,8 +7,8 @@
 //! - Nothing is moved before the cluster has confirmed the repair, and nothing is deleted before
 //!   the member serves again.
 //! - A start that is killed at any point leaves a directory from which the next one goes on.
-//! - While a repair waits, the member tries its own data again. So an error that passes, such as a
-//!   volume that was away for all members, needs no operator.
+//! - While a repair waits, the member retries its own data. So a transient error, such as a volume
+//!   outage on all members, needs no operator.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,21 +46,21 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The most attempts of a repair before the member tries its own data again.
 const ATTEMPTS_MAX: u32 = 64;
 
-/// How often a disowned member asks its peers, which may start at the same time.
+/// How many times `is_known_again` asks the peers, which may still be starting themselves.
 const APPEALS: u32 = 4;
-/// The most URLs that a start collects. Anybody on the peer port can name further ones.
+/// The limit on peer URLs learned during a start. Anybody who reaches the peer port can add some.
 const HEARD_MAX: usize = 128;
 /// How long a start verifies a store that may be usable. A supervisor would kill a longer start
 /// again and again, so the scrubber does the rest while the member serves.
 const VERIFY_TIME: Duration = Duration::from_secs(5);
 
-/// A start, until it has a member.
+/// The state of a start until the data directory is imported, created or repaired, and opened.
 pub(super) struct Recovery<'a> {
     pub(super) config: &'a Config,
     pub(super) runtime: &'a Runtime,
     pub(super) repairs: &'a Arc<Repairs>,
     pub(super) log_options: WalOptions,
-    /// The id that a new data directory gets. The peer ports show it.
+    /// The store id that a new data directory gets. The peer ports send it when they reject a call.
     pub(super) store_id: u64,
     /// The peer URLs from the flags and from discovery.
     pub(super) named: BTreeSet<String>,
@@ -130,7 +130,8 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// Returns the member. It waits as long as a necessary repair may still become possible.
+    /// Opens the data directory, after any import or repair that it needs. Keeps retrying while a
+    /// repair faces only temporary obstacles.
     pub(super) async fn run(mut self) -> Result<(Booted, Origin), StartError> {
         self.import().await?;
         self.review_record().await;
@@ -151,12 +152,13 @@ impl<'a> Recovery<'a> {
         let booted = loop {
             match self.open().await {
                 Ok(booted) => break booted,
-                // One failed read proves no damage.
+                // The read error may be transient, so retry once before starting a repair.
                 Err(StartError::Boot(error)) if attempts == 0 && error.loss().is_some() => {
                     warn!(%error, "reading the data directory once more");
                     self.runtime.sleep(PAUSE / 10).await;
                 }
-                // Asking the peers costs little, unlike reading the data again.
+                // A blank directory is cheap to reopen, so do that after every repair attempt. In
+                // the other cases, reopening reads all data, so back off exponentially.
                 Err(error @ StartError::Known(_)) => self.repair(error, 1).await?,
                 Err(error) => self.repair(error, attempts.max(1)).await?,
             }
@@ -169,8 +171,8 @@ impl<'a> Recovery<'a> {
         Ok((booted, self.origin))
     }
 
-    /// Drops the findings that an operator has settled, and makes sure that the record has its
-    /// file.
+    /// Clears a finding that an operator has resolved, by providing data or with
+    /// `--force-new-cluster`. Also creates the file of the repair record if it is missing.
     async fn review_record(&self) {
         let (disk, paths) = (self.runtime.disk(), &self.repairs.paths);
         if !datadir::exists(&*disk, paths) {
@@ -187,7 +189,7 @@ impl<'a> Recovery<'a> {
                 *finding == Finding::Blank
                     || (self.config.force_new_cluster && *finding > Finding::Unusable)
             };
-            // A member must be able to start on a full disk.
+            // Ignore write errors, because a member must be able to start on a full disk.
             let _ = self
                 .repairs
                 .update(|record| {
@@ -197,7 +199,8 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Tells whether a peer lists this directory. The peers may have run on the wrong ones.
+    /// Tells whether a peer lists this directory's store id after all. When the peers disowned it,
+    /// they may have been running on the wrong data directories themselves.
     async fn is_known_again(&mut self) -> bool {
         let own = datadir::read_store_id(&*self.runtime.disk(), &self.repairs.paths).ok();
         for _ in 0..APPEALS {
@@ -245,7 +248,7 @@ impl<'a> Recovery<'a> {
         if let Some(damage) = &booted.skipped_damage {
             let now = self.runtime.wall().as_secs();
             self.identity = None;
-            // The log has reported the repair in any case.
+            // Ignore write errors: this only counts the repair, which is already logged.
             let _ = self.repairs.update(|record| record.count(Repair::WalSkip, damage, now)).await;
         }
         booted.machine.support_only(self.config.supported_level()).map_err(BootError::from)?;
@@ -261,7 +264,8 @@ impl<'a> Recovery<'a> {
         Ok(booted)
     }
 
-    /// Verifies the store, and drops the finding if all of it is sound.
+    /// Verifies the store after a finding. Fails if the store is unusable. Otherwise clears the
+    /// finding, unless time runs out or the verification confirms `Finding::Damaged`.
     async fn verify(&mut self, reader: Reader) -> Result<(), StartError> {
         info!(reason = self.repairs.record().reason, "verifying the store");
         self.show(None);
@@ -283,8 +287,9 @@ impl<'a> Recovery<'a> {
                 return Err(StartError::Recorded(Loss::Store, reason));
             }
             (Some(_), Some(Finding::Damaged)) => {}
-            // If the store has noted damage, the running member records it and leaves when it can.
-            // After an error, the next start verifies again.
+            // Clear the finding. Newly found damage stays noted in the store, and the running
+            // member stops for a repair when that is safe. If this write fails, the next start
+            // verifies again.
             _ => drop(self.repairs.update(|record| record.finding = None).await),
         }
         Ok(())
@@ -341,13 +346,13 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Answers probes from now on, and shows this repair.
+    /// Starts answering health probes, and publishes `repair` as the one in progress.
     fn show(&mut self, repair: Option<Repair>) {
         self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
         self.repairs.show(repair);
     }
 
-    /// Answers probes from now on, and shows this stage of an import.
+    /// Starts answering health probes, and publishes the stage of the import.
     pub(super) fn show_import(&mut self, stage: ImportStage) {
         self.repairs.show_import(stage);
         for port in &mut self.probe_ports {
@@ -398,7 +403,7 @@ impl<'a> Recovery<'a> {
     /// Returns the URLs of all peers that this start has heard of.
     pub(super) fn peer_urls(&mut self) -> Vec<String> {
         if self.heard.len() > HEARD_MAX {
-            // The real peers call again.
+            // Forgetting all URLs is safe, because real peers keep calling.
             self.heard.clear();
         }
         self.heard.extend(self.repairs.take_callers());
@@ -412,8 +417,8 @@ impl<'a> Recovery<'a> {
         listed.unwrap_or_else(|| texts(&self.config.initial_advertise_peer_urls))
     }
 
-    /// Waits until a further peer has called, or until each running one must have. Nobody dials the
-    /// default URL from another machine, so a member with that URL does not wait.
+    /// Waits until a new peer calls, or until every running peer has had time to redial. Nobody
+    /// dials the default URL from another machine, so a member with that URL does not wait.
     pub(super) async fn listen(&mut self) {
         let (known, until) = (self.peer_urls().len(), self.began + 2 * REDIAL.1);
         while self.own_urls() != [DEFAULT_URL]
@@ -441,6 +446,7 @@ impl<'a> Recovery<'a> {
             join_all(urls.iter().map(|url| describe(self.runtime, url, tls, subject))).await;
         let mut peers: Vec<_> =
             urls.into_iter().zip(responses).filter_map(|(url, it)| Some((url, it.ok()?))).collect();
+        // Ignore the cluster that this member left with `--force-new-cluster`.
         let abandoned = self.repairs.record().abandoned;
         peers.retain(|(_, peer)| !peer.members.iter().any(|it| abandoned.contains(&it.id)));
         peers.sort_by_key(|(_, it)| (it.leader_id != it.member_id, u64::MAX - it.applied_index));
@@ -461,14 +467,15 @@ pub(super) async fn finish(local: &LocalMember) {
     {
         local.runtime().sleep(PAUSE / 10).await;
     }
-    // After an error, the next start comes here again.
+    // Ignore write errors: the next start then finishes the repair again.
     let _ = local.repairs().update(|record| record.unfinished = None).await;
     local.repairs().show(None);
     remove_unfinished_stores(local).await;
     info!(repair = repair.name(), local_member_id = hex(local.id().0), "repaired this member");
 }
 
-/// Deletes what interrupted transfers have left, because the member has caught up without it.
+/// Deletes the partial stores of interrupted transfers, which a member that has caught up no longer
+/// needs.
 async fn remove_unfinished_stores(local: &LocalMember) {
     let (disk, stores) = (local.runtime().disk(), local.repairs().paths.stores.clone());
     if generations::labelled(&*disk, &stores).is_empty() {

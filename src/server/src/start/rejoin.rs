@@ -34,7 +34,8 @@ impl Recovery<'_> {
         let has_value =
             !matches!(self.repairs.finding(), Some(Finding::Blank | Finding::Superseded));
         let old_store_id = datadir::read_store_id(disk, paths).ok().filter(|_| has_value);
-        // A wrong --wal-dir may name the WAL of another member, which may even run.
+        // Without a store id, read the WAL's owner so that it can be checked below. A wrong
+        // --wal-dir may point to the WAL of another member, which may even be running.
         let is_unnamed =
             old_store_id.is_none() && self.repairs.finding() != Some(Finding::Superseded);
         let owner = if is_unnamed { self.identity().ok() } else { None };
@@ -52,7 +53,8 @@ impl Recovery<'_> {
         }
         level::check("cluster", level, self.config.supported_level())
             .map_err(|error| Obstacle::Permanent(error.to_string()))?;
-        // After `member update`, --initial-cluster may still have the old URLs.
+        // Fall back to the advertised URLs, because --initial-cluster may be outdated after `member
+        // update`.
         let find = |urls: Vec<String>| {
             leader.members.iter().find(|it| urls.iter().any(|url| it.peer_urls.contains(url)))
         };
@@ -75,7 +77,8 @@ impl Recovery<'_> {
         {
             return Err(Obstacle::Permanent("the log belongs to another member".to_owned()));
         }
-        // A disk that takes no writes would use up another id at each start.
+        // Test that the disk is writable first. Otherwise, each start would use up a member id and
+        // then fail.
         self.repairs.update(|_| ()).await?;
         let request = RejoinRequest {
             cluster_id: leader.cluster_id,
@@ -111,7 +114,7 @@ impl Recovery<'_> {
         self.create(&NewMember { id, cluster_id, entries: Vec::new(), level })
             .map_err(|error| Obstacle::Permanent(error.to_string()))?;
         if is_new {
-            // Nothing was lost, so no alert should report a repair.
+            // A new member has lost nothing, so do not count a repair, which could trigger alerts.
             return Ok(self.repairs.update(|record| record.finding = None).await?);
         }
         Ok(self.repaired(Repair::Rejoin, reason).await?)
@@ -128,7 +131,7 @@ impl Recovery<'_> {
             return Ok(());
         }
         let reason = "this member was removed, and has been added again";
-        // After an error, the rejoin fails too.
+        // A write error can be ignored here, because the rejoin then fails too.
         let _ = self.repairs.update(|record| record.note(Finding::Superseded, reason)).await;
         Err(StartError::Recorded(Loss::Promises, reason.to_owned()))
     }

@@ -18,9 +18,9 @@ pub(super) fn add(error: StartError, config: &Config, has_store: bool) -> StartE
     }
 }
 
-/// Returns the commands for a loss.
+/// Returns the operator's instructions for recovering from `loss`, with and without a quorum.
 pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
-    // This drops a slash at the end.
+    // Drop any trailing slash, so that appending ".new" gives a sibling directory.
     let data_dir: PathBuf = config.data_dir.components().collect();
     let (old, new) = (path(&data_dir), word(&format!("{}.new", data_dir.display())));
     let with_quorum = match loss {

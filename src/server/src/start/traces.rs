@@ -49,6 +49,8 @@ pub(super) fn start(runtime: &Runtime, settings: &Tracing) -> Result<Arc<Tracer>
     Ok(tracer)
 }
 
+/// Exports spans in batches: when a batch is full, `BATCH_TIME` after its first span, or on a
+/// flush.
 async fn run(
     runtime: Runtime,
     channel: Channel,
@@ -96,7 +98,7 @@ async fn run(
             _ => {}
         }
         if let Some(done) = waiting {
-            // The other side may have given up.
+            // An error means that the caller of `flush` has stopped waiting.
             let _ = done.send(());
         }
     }

@@ -32,8 +32,8 @@ pub(crate) use grpc::Transport;
 use mainstay_raft::Envelope;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 
-/// A transfer of a whole state ends if no part has moved for this time. It needs an end, because
-/// the sender cannot delete compacted rows meanwhile.
+/// A snapshot transfer fails if it makes no progress for this long. The limit is needed because the
+/// sender cannot delete compacted rows during a transfer.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(300);
 
 /// How long both sides keep an interrupted snapshot.
@@ -43,8 +43,8 @@ pub(crate) const RESUME_WITHIN: Duration = Duration::from_secs(60);
 /// restart by up to five minutes.
 pub(crate) const RESTART_WITHIN: Duration = Duration::from_secs(600);
 
-/// How often a member that receives much data shows that it is alive. The sender's pings cannot
-/// find that out, because they wait behind the data.
+/// How often a member that receives bulk data sends a keepalive. The sender cannot rely on its own
+/// pings, because they queue behind the data.
 pub(crate) const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The header with the id of a snapshot's transfer.
@@ -85,9 +85,9 @@ pub(crate) struct Hello {
     /// The member that the sender wants to reach. In the template of a hello, it is the sender's
     /// own id.
     pub to: NodeId,
-    /// The data directory that the sender expects there, if it knows one.
+    /// The store id that the sender expects the receiver to have, if it knows one.
     pub to_store_id: Option<u64>,
-    /// Its name.
+    /// The name of the sender.
     pub name: String,
     /// The peer URLs of the sender.
     pub peer_urls: Vec<String>,
@@ -106,7 +106,7 @@ pub(crate) trait Inbox: Send + Sync + 'static {
     /// The reason as a string. The peer gets this message.
     fn admit(&self, hello: &Hello) -> Result<(), &'static str>;
 
-    /// Returns the data directory of a member, if it has published one.
+    /// Returns the store id of a member, if it has published one.
     fn store_of(&self, member: NodeId) -> Option<u64>;
 
     /// Returns the highest format level that this member supports.
@@ -132,7 +132,7 @@ pub(crate) trait Inbox: Send + Sync + 'static {
     /// is permanent.
     fn removed(&self);
 
-    /// The peer at this URL knows this member by another data directory.
+    /// The peer at this URL expects this member to have a different data directory.
     fn disputed(&self, url: &str);
 
     /// A peer proves that this member's WAL has lost entries. The member must stop.

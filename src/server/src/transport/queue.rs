@@ -14,7 +14,7 @@ use mainstay_raft::{Envelope, Message, Payload};
 use mainstay_runtime::buggify;
 use tokio::sync::mpsc;
 
-/// See the invariants.
+/// The maximum size of a batch, unless it is a single message.
 const BATCH_BYTES: usize = 256 << 10;
 
 /// The memory of a message or an entry beside its payload.
@@ -82,13 +82,13 @@ impl Queues {
     }
 }
 
-/// The memory of one queue.
+/// Counts the bytes in one queue.
 struct Level {
     all: Arc<Queues>,
     bytes: AtomicUsize,
 }
 
-/// The memory of one waiting message.
+/// Counts a queued message against its queue and the memory budget, until it is dropped.
 struct Held {
     level: Arc<Level>,
     bytes: usize,
@@ -123,6 +123,8 @@ impl Sender {
     /// Queues a message. Adds what does not fit to `refused`.
     pub(super) fn push(&self, mut envelope: Envelope, refused: &mut Vec<Envelope>) {
         let bytes = bytes(&envelope.message);
+        // Split a large batch of proposals, so that each one is accepted or refused by its own
+        // size.
         if let Message::Propose { proposals } = &mut envelope.message
             && proposals.len() > 1
             && bytes > SMALL_BYTES
@@ -151,8 +153,7 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    /// Waits for a message, and returns it with those that follow. The wait can be cancelled
-    /// without a loss.
+    /// Waits for a message, and returns it with those that follow. Cancel-safe.
     pub(super) async fn batch(&mut self) -> Option<Vec<Envelope>> {
         let (first, held) = match self.next.take() {
             Some(next) => next,

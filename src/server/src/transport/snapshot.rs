@@ -60,7 +60,7 @@ pub(crate) async fn send(
 
 struct Outgoing<'a> {
     transport: &'a Transport,
-    /// The name by which the receiver recognises this transfer.
+    /// The random id by which the receiver recognises this transfer.
     id: u64,
     envelope: Envelope,
     /// Only the jobs of `reading` lock it.
@@ -73,6 +73,7 @@ struct Outgoing<'a> {
 }
 
 impl Outgoing<'_> {
+    /// Retries the transfer until it succeeds, is rejected, or makes no progress for too long.
     async fn run(&self) -> Result<(), Status> {
         let runtime = self.transport.runtime();
         let (mut arrived, mut gives_up_at) = (None, Instant::default());
@@ -80,8 +81,8 @@ impl Outgoing<'_> {
             let before = arrived;
             let Err(status) = self.attempt(&mut arrived).await else { return Ok(()) };
             let has_checkpoints = self.has_checkpoints.load(Ordering::Relaxed);
-            // The first report counts even if it says 0. The connection may have broken before the
-            // second one was due.
+            // Progress extends the deadline. The receiver's first report counts even if it says 0
+            // parts, because the connection may have broken before the second report.
             if arrived != before {
                 gives_up_at =
                     runtime.now() + if has_checkpoints { RESTART_WITHIN } else { RESUME_WITHIN };
@@ -114,7 +115,8 @@ impl Outgoing<'_> {
         let ended = || Status::unavailable("the receiver has ended the transfer");
         let from = reports.message().await?.ok_or_else(ended)?.chunks;
         let sender = self.sender.clone();
-        // If the receiver has lost everything, a new snapshot is better than the same one again.
+        // Rewind to the receiver's position. If the receiver has lost all parts, fail instead,
+        // because a fresh snapshot is better than resending this one.
         if (from == 0 && *arrived > Some(0))
             || self.reading.ask(move || lock(&sender).rewind(from)).await != Some(true)
         {

@@ -14,7 +14,8 @@ use mainstay_types::{Index, NodeId};
 
 use super::grpc::lock;
 
-/// The watermarks of this member and of its peers.
+/// The watermarks of this member and its peers: the highest index that is both durable and
+/// committed on each.
 #[derive(Default)]
 pub(crate) struct Watermarks {
     /// The end of this member's WAL at its start.
@@ -49,7 +50,8 @@ impl Watermarks {
         lock(&self.peers).get(&(peer, store_id)).copied().unwrap_or(0)
     }
 
-    /// Checks the watermark that a peer remembers of this member.
+    /// Fails if a peer remembers a higher watermark than this member's WAL has reached, which
+    /// proves that the WAL has lost entries.
     pub(super) fn check(&self, remembered: u64) -> Result<(), String> {
         let last = self.own().max(self.restored.load(Ordering::SeqCst));
         if remembered <= last {

@@ -110,7 +110,7 @@ struct Claims {
 }
 
 impl Claims {
-    /// As in Go, a number that is too large becomes the largest integer.
+    /// Converts the JSON number to an auth revision. A number that is too large saturates.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
     fn revision(&self) -> u64 {
         self.revision as u64
@@ -139,8 +139,8 @@ impl Jwt {
             _ => Key::Shared(private.ok_or(JwtError::MissingKey)?.to_vec()),
         };
         let jwt = Self { name, method, ttl, provider, key };
-        // A damaged private key can be read although it cannot sign. The operator must learn this
-        // at the start, and not from users who cannot authenticate.
+        // Sign and verify a test message, because a damaged private key may parse but fail to sign.
+        // That should fail the start, rather than the first authentication.
         match jwt.signature(b"") {
             Ok(signature) if jwt.is_signature(b"", &signature) => Ok(jwt),
             Err(JwtError::VerifyOnly) => Ok(jwt),
@@ -213,6 +213,7 @@ impl Jwt {
         if half == 0 { Ok(signature) } else { to_fixed(&signature, half).ok_or(JwtError::BadKey) }
     }
 
+    /// Verifies the `signature` of `message` with the configured method and key.
     fn is_signature(&self, message: &[u8], signature: &[u8]) -> bool {
         match (self.method, &self.key) {
             (Method::Pair(scheme, half), Key::Pair { public, .. }) => {
@@ -242,6 +243,7 @@ fn is_mac<M: Mac + KeyInit>(key: &[u8], message: &[u8], signature: &[u8]) -> boo
     mac.chain_update(message).verify_slice(signature).is_ok()
 }
 
+/// Verifies a public-key signature, trying each of the provider's algorithms for `scheme`.
 fn is_signed(
     provider: &CryptoProvider,
     scheme: Scheme,
@@ -288,13 +290,14 @@ fn public_key(pem: &[u8]) -> Option<Vec<u8>> {
     Some(certificate.public_key().subject_public_key.data.to_vec())
 }
 
-/// Returns the key from a structure that contains the kind of the key and the key itself.
+/// Extracts the raw public key from a DER-encoded SubjectPublicKeyInfo.
 fn bits(info: &[u8]) -> Option<Vec<u8>> {
     let (_, info) = SubjectPublicKeyInfo::from_der(info).ok()?;
     Some(info.subject_public_key.data.to_vec())
 }
 
-/// Converts a signature from two ASN.1 numbers to two halves of fixed length.
+/// Converts an ECDSA signature from ASN.1 DER to JWT's form: `r` and `s`, each padded to `half`
+/// bytes.
 fn to_fixed(signature: &[u8], half: usize) -> Option<Vec<u8>> {
     let (_, sequence) = Sequence::from_der(signature).ok()?;
     let (rest, r) = Integer::from_der(&sequence.content).ok()?;
@@ -308,13 +311,13 @@ fn to_fixed(signature: &[u8], half: usize) -> Option<Vec<u8>> {
     Some(fixed)
 }
 
-/// Converts a signature from two halves to two ASN.1 numbers.
+/// Converts an ECDSA signature from JWT's fixed-length `r` and `s` to ASN.1 DER.
 fn to_asn1((r, s): (&[u8], &[u8])) -> Vec<u8> {
     let mut numbers = Vec::new();
     for half in [r, s] {
         let digits = without_zeros(half);
-        // Without the zero byte, a number whose first bit is set would be negative. The number zero
-        // needs the byte, too, because every number has at least one byte.
+        // DER integers are signed and never empty. So prepend a zero byte if the top bit is set, or
+        // if the number is zero.
         let zero = digits.first().is_none_or(|first| first & 0x80 != 0);
         let length =
             u8::try_from(digits.len() + usize::from(zero)).expect("a half has 66 bytes at most");

@@ -1,4 +1,4 @@
-//! Users who remain recognised during a long call.
+//! Keeps a user authenticated for the duration of a long call, such as a watch.
 //!
 //! An [`Identity`] is valid for one auth revision. But watches and waits for locks go on while
 //! administrators change users and roles, and while tokens expire. So a long call keeps a [`Known`]
@@ -8,7 +8,8 @@ use super::Identity;
 use super::table::Auth;
 use crate::command::{KeyRange, Rejection, Secret};
 
-/// A user whose permission was checked.
+/// A user who passed a permission check at the start of a long call, with the password hash of that
+/// moment.
 #[derive(Clone, Debug)]
 pub struct Known {
     /// The identity that was checked.

@@ -4,10 +4,10 @@
 //! and on ranges of keys, and users have roles. The role `root` permits everything. While
 //! authentication is off, nothing is checked.
 //!
-//! [`Auth`] is the replicated table. It contains the users, the roles, the switch, and the *auth
-//! revision*, which counts the changes. Only log entries change it, so it is equal on every member.
-//! [`Permissions`] combines the permissions of all roles of one user. [`Tokens`] contains the
-//! tokens that this member knows. They exist only in memory.
+//! [`Auth`] is the replicated table. It contains the users, the roles, whether authentication is
+//! on, and the *auth revision*, which counts the changes. Only log entries change it, so it is
+//! equal on every member. [`Permissions`] combines the permissions of all roles of one user.
+//! [`Tokens`] contains the tokens that this member knows. They exist only in memory.
 //!
 //! ```text
 //!   password ─bcrypt──→ entry ──→ Auth ──Change──→ Tokens ←── token of a request
@@ -23,11 +23,11 @@
 //!   which the user was recognised. After a later change of the table, the identity gives no access
 //!   to keys, and the member determines the user again. It cannot do this for a signed token, so
 //!   the client authenticates again.
-//! - **A token ends with the password.** After a new password, the deletion of its user, or a time
-//!   without authentication, a token permits nothing ([`Epoch`]). A request that is under way has a
-//!   [`Principal`], which ends with the password too.
-//! - **A missing user never stands for a member.** The entries of clients and those of members have
-//!   different marks.
+//! - **A token does not outlive the password.** It is revoked when the password changes, the user
+//!   is deleted, or authentication is turned off ([`Epoch`]). A request in flight carries a
+//!   [`Principal`], which a password change also invalidates.
+//! - **A request without a user is never mistaken for a member's own.** Each entry records whether
+//!   a client or a member proposed it.
 //! - **An identity is renewed only for a user whose permission was checked before.** Only
 //!   [`Auth::recognise`] makes a [`Known`] user, and it checks first. If the user is deleted, and
 //!   another one gets the same name, the identity is not renewed any more.
@@ -69,7 +69,7 @@ pub struct Identity {
     pub revision: u64,
 }
 
-/// A user together with the password that the user had when a request was checked.
+/// A user, with a fingerprint of the password that the user had when a request was checked.
 ///
 /// Unlike an [`Identity`], it remains valid while other users and roles change. Every member can
 /// verify it, so log entries contain it.

@@ -29,8 +29,8 @@ impl Permissions {
         }
     }
 
-    /// Combines the roles of a user. It shares their ranges, or else one grant would need memory
-    /// for each user of its role.
+    /// Combines the roles of a user. Their range lists are shared rather than copied, so a grant to
+    /// a role costs no memory per user.
     pub(super) fn of_user<'p>(root: bool, roles: impl Iterator<Item = &'p Self> + Clone) -> Self {
         Self {
             root,
@@ -71,8 +71,7 @@ impl Ranges {
         let mut merged: Vec<(Bytes, RangeEnd)> = Vec::new();
         for (start, end) in sorted {
             match merged.last_mut() {
-                // If a range begins exactly where the previous one ends, there is no key between
-                // them.
+                // Merge ranges that overlap, or where one begins exactly at the other's end.
                 Some((_, last)) if reaches(last, &start) => {
                     if ends_before(last, &end) {
                         *last = end;
@@ -98,12 +97,14 @@ impl Ranges {
         })
     }
 
-    /// Returns the end of the range that contains a key. The set contains all keys before that end.
+    /// Returns the end of the contiguous range of the set that contains `key`, or `None` if the set
+    /// does not contain it.
     pub fn end_around(&self, key: &[u8]) -> Option<&RangeEnd> {
         self.ends_from(key).last()
     }
 
-    /// Follows the ranges that continue each other from a key on, and returns their ends.
+    /// Yields the end of a range that contains `key`, then the end of a range that contains that
+    /// end, and so on. This chains adjacent or overlapping ranges of different roles.
     fn ends_from(&self, key: &[u8]) -> impl Iterator<Item = &RangeEnd> {
         let around = |key: &[u8]| {
             self.0.iter().find_map(|list| {

@@ -14,8 +14,8 @@ use super::table::{Auth, ROOT};
 use super::{Identity, Principal};
 use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Rejection, Txn, TxnOp};
 
-/// Returns the first key of a lease that does not come before the given one. A lease that does not
-/// exist has no keys.
+/// Returns the first key of a lease at or after the given key. A lease that does not exist has no
+/// keys.
 ///
 /// A lease can have millions of keys. So a check reads only one key for each permission of the
 /// user.
@@ -27,7 +27,7 @@ type Pick = fn(&Permissions) -> &Ranges;
 type Permitted = Result<(), Rejection>;
 
 impl Auth {
-    /// Returns a user together with the current password.
+    /// Binds a user name to the fingerprint of that user's current password.
     pub fn principal(&self, user: String) -> Principal {
         Principal { credential: self.credential(&user), user }
     }
@@ -49,12 +49,13 @@ impl Auth {
         Ok(Identity { user: principal.user.clone(), revision: self.revision() })
     }
 
+    /// Rejects a request if the user's password has changed since `credential` was taken.
     fn permits_credential(&self, user: &str, credential: u32) -> Permitted {
         let is_current = !self.is_enabled() || self.credential(user) == credential;
         if is_current { Ok(()) } else { Err(Rejection::AuthOldRevision) }
     }
 
-    /// Checks that any user has authenticated.
+    /// Checks that the request has an authenticated user, no matter which.
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`].
@@ -102,7 +103,7 @@ impl Auth {
         }
     }
 
-    /// Returns the keys that the user may read or write. Returns `None` if these are all keys.
+    /// Returns the keys that the user may read or write. Returns `None` if all keys are permitted.
     fn permitted(&self, who: &Identity, pick: Pick) -> Result<Option<&Ranges>, Rejection> {
         if !self.is_enabled() {
             return Ok(None);
@@ -154,8 +155,8 @@ impl Auth {
     /// Checks a transaction, but not the leases of its puts. Adds these leases to `leases`, so that
     /// each one is checked only once.
     ///
-    /// The order of the checks does not matter, because all errors after the first successful check
-    /// are equal.
+    /// Checking the leases last does not change the error that a client sees: once one check has
+    /// passed, any later failure is `PermissionDenied`.
     fn permits_txn_alone(
         &self,
         who: &Identity,
@@ -220,7 +221,8 @@ impl Auth {
         let mut next = lease_keys(lease, &[]);
         while let Some(key) = next {
             let Some(ranges) = self.permitted(who, pick)? else { return Ok(()) };
-            // The user may use all keys up to the end of this range.
+            // All keys up to the end of the permitted range around `key` are allowed too, so skip
+            // to the lease's first key beyond it.
             next = match ranges.end_around(&key).ok_or(Rejection::PermissionDenied)? {
                 RangeEnd::Open => None,
                 RangeEnd::Before(end) => lease_keys(lease, end),
@@ -300,12 +302,12 @@ impl Auth {
             }
             Op::Auth(AuthOp::Authenticate { .. }) => Ok(()),
             Op::Auth(_) | Op::FenceChange(_) => self.permits_admin(who),
-            // Without a user, such an entry counts as that of a member.
+            // In old logs, a compaction or alarm without a user counts as proposed by a member.
             Op::Compact { .. } | Op::Alarm { .. } if who.user.is_empty() => Ok(()),
             Op::Compact { .. } => self.permits_admin(who),
             Op::Alarm { action: crate::command::AlarmAction::Get, .. } => Ok(()),
             Op::Alarm { .. } => self.permits_admin(who),
-            // Such an entry never has a user.
+            // In old logs, these entries never carry a user, so there is nothing to check.
             Op::LeaseExpire { .. }
             | Op::LeaseCheckpoint { .. }
             | Op::ClusterVersionSet { .. }

@@ -40,7 +40,7 @@ pub struct User {
     pub no_password: bool,
     /// The names of the user's roles.
     pub roles: BTreeSet<String>,
-    /// The user's valid tokens are those of this epoch.
+    /// The current generation of the user's tokens. Replacing it revokes them all.
     pub(super) epoch: Epoch,
 }
 
@@ -60,7 +60,7 @@ pub enum Change {
     Permissions,
 }
 
-/// The users, the roles and the switch.
+/// The users, the roles, and whether authentication is on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Auth {
     enabled: bool,
@@ -85,7 +85,7 @@ impl Default for Auth {
 }
 
 impl Auth {
-    /// Estimates the memory of the table. It passes all users and roles.
+    /// Estimates the memory of the table. It iterates over all users and roles.
     pub fn bytes(&self) -> usize {
         const ITEM: usize = 128;
         let user = |(name, user): (&String, &User)| {
@@ -102,7 +102,7 @@ impl Auth {
             ITEM + name.len() + all.iter().map(permission).sum::<usize>()
         };
         let merged = self.by_role.values().map(Permissions::bytes);
-        // A change is made in a copy of the table.
+        // Count everything twice, because a change is applied to a copy of the table.
         2 * self
             .users
             .iter()
@@ -308,7 +308,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Records the current auth revision as the beginning of all new epochs.
+    /// Stamps each new token generation (`Epoch`) with the current auth revision. JWTs from an
+    /// earlier revision then count as revoked.
     fn date_epochs(&mut self) {
         for user in self.users.values_mut() {
             user.epoch.date(self.revision);
@@ -362,8 +363,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Rejects a change that removes something that administrators need, while authentication is
-    /// on.
+    /// Protects the `root` user and role while authentication is on. `needed` says whether the
+    /// change would remove one of them, or revoke that role from that user.
     fn keep_root(&self, needed: bool) -> Result<(), Rejection> {
         if self.enabled && needed { Err(Rejection::InvalidAuthManagement) } else { Ok(()) }
     }
@@ -397,6 +398,7 @@ impl Auth {
         Ok(())
     }
 
+    /// Adds a permission to a role, or replaces the access type of one with the same range.
     fn grant(&mut self, role: &str, permission: Option<&Permission>) -> Result<(), Rejection> {
         let permission = permission.ok_or(Rejection::PermissionNotGiven)?;
         if !is_grantable(&permission.range) {

@@ -9,8 +9,8 @@
 //! - A token expires if it is not used for its time to live, measured by this member's clock.
 //! - A token identifies a user and contains no permissions. Each use of the token looks up the
 //!   current permissions.
-//! - The table of users alone decides that a token has ended ([`Epoch`]). So no thread can see a
-//!   new password together with an old token.
+//! - The table of users alone decides whether a token is revoked ([`Epoch`]). So no thread can see
+//!   a new password together with an old token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,11 +28,12 @@ pub const TOKEN_LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNO
 /// The time between two searches for expired tokens.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time in which the tokens of a user are valid. A new one begins when the user is added or
-/// gets another password, when authentication is turned off, and when the table is loaded. A
-/// snapshot may hide any of these changes.
+/// A generation of one user's tokens. Only tokens of the current generation are valid. A new one
+/// begins when the user is added or changes password, and when authentication is turned off. It
+/// also begins when the table is loaded, because a snapshot may hide any of these changes.
 ///
-/// It exists only in memory, so all epochs are equal in a comparison with `==`.
+/// The `Arc`'s address identifies the epoch, and the number is the auth revision at which it began.
+/// Epochs are not replicated state, so `==` treats them all as equal.
 #[derive(Clone, Debug, Default)]
 pub struct Epoch(Arc<()>, Option<u64>);
 
@@ -45,21 +46,22 @@ impl PartialEq for Epoch {
 impl Eq for Epoch {}
 
 impl Epoch {
-    /// Records the auth revision at which a new epoch began. An older epoch keeps its revision.
+    /// Records the auth revision at which this epoch began, unless it is already set.
     pub(super) fn date(&mut self, revision: u64) {
         self.1.get_or_insert(revision);
     }
 }
 
 impl Auth {
-    /// Tells whether a signed token was issued before the current epoch of its user, or before its
-    /// user was deleted.
+    /// Tells whether a JWT is revoked: it was issued before its user's current `Epoch` began (for
+    /// example, before a password change), or before the user was deleted.
     pub fn has_revoked(&self, token: &Identity) -> bool {
         let began = self.user(&token.user).and_then(|user| user.epoch.1);
         token.revision < began.unwrap_or(self.revision())
     }
 
-    /// Tells whether a user exists and still has an epoch.
+    /// Tells whether `user` exists, and `epoch` is still the current generation of the user's
+    /// tokens.
     pub(super) fn has_epoch(&self, user: &str, epoch: &Epoch) -> bool {
         self.user(user).is_some_and(|user| Arc::ptr_eq(&user.epoch.0, &epoch.0))
     }
@@ -91,7 +93,7 @@ impl Tokens {
         Self { ttl, users: BTreeMap::new(), swept: Duration::ZERO, bytes: 0 }
     }
 
-    /// Adds the token of an authentication.
+    /// Stores the new token if `change` is an authentication. Ignores other changes.
     pub fn on(&mut self, change: &Change, now: Duration) {
         if let Change::SignedIn { user, token, epoch } = change {
             self.sweep(now);

@@ -4,8 +4,8 @@
 //! Invariants
 //! - Raising an active alarm or clearing an inactive one does not change which alarms are on.
 //! - An alarm is *automatic* if its member has raised it and no client has. Only then may the
-//!   member clear it by itself. The mark changes no outcome, because early releases do not store
-//!   it.
+//!   member clear it by itself. This flag must not affect the outcome of any entry, because early
+//!   releases do not store it.
 //! - Alarms with an unknown number are stored too. Number 0 is no alarm and is never stored.
 
 use std::collections::BTreeMap;
@@ -59,7 +59,7 @@ impl Alarms {
         self.on.contains_key(&alarm)
     }
 
-    /// Tells whether this alarm is on and automatic.
+    /// Tells whether this alarm is on and was raised only by its member, which may then clear it.
     pub fn is_automatic(&self, alarm: Alarm) -> bool {
         self.on.get(&alarm) == Some(&true)
     }

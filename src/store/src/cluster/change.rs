@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::member::{Member, to_go_json, unknown_field};
 
-/// The fields that a context may have beside those of the member. `machine` adds and reads the last
-/// two.
+/// The fields that the JSON context of a membership entry may have besides the member's record.
+/// `machine` adds and reads the last two.
 const CONTEXT_FIELDS: &[&str] = &["isPromote", "learnersMax", "storeID", "requestID", "client"];
 
 /// The effect of an entry on the Raft configuration.
@@ -53,11 +53,11 @@ pub enum Change {
     /// Removes a member that has lost its WAL, and adds a learner with the same name and URLs. It
     /// is one entry, because a crash between two would look like a removal by an operator.
     Replace {
-        /// The id that is never used again. So repeating the change has no effect.
+        /// The id to remove. It can never be used again, so repeating the change has no effect.
         old: NodeId,
         /// The id of the learner.
         new: NodeId,
-        /// The data directory of the learner.
+        /// The id of the learner's data directory.
         store_id: u64,
         /// Whether the leader promotes the learner even if the old member had no vote.
         promote: bool,
@@ -129,8 +129,7 @@ impl Change {
                 learners_max: *learners_max,
                 ..Context::default()
             }),
-            // In etcd's entry, the list of peer URLs is `null`. An empty list is decoded in the
-            // same way.
+            // etcd writes `null` for the peer URLs here. We write `[]`, which decodes the same.
             Self::Promote(id) => to_go_json(&Context {
                 member: Member::new(*id, Vec::new()),
                 promote: true,

@@ -1,13 +1,13 @@
 //! The ids of members and clusters. They are computed from addresses in the same way as in etcd.
 //!
-//! An id is the first eight bytes of a SHA-1 in big-endian order. The hash only identifies
-//! something. It does not protect it.
+//! An id is the first eight bytes of a SHA-1 in big-endian order. The hash is not used for
+//! security.
 
 use mainstay_types::{ClusterId, NodeId};
 use sha1::{Digest, Sha1};
 
-/// Returns the id of a first member. It depends on its sorted peer URLs and the token of the
-/// cluster. The caller must reject id 0.
+/// Returns the id of a member of the initial cluster. It depends on its sorted peer URLs and the
+/// token of the cluster. The caller must reject id 0.
 pub fn bootstrap_member_id(peer_urls: &[String], token: &str) -> NodeId {
     member_id(peer_urls, token)
 }
@@ -24,7 +24,7 @@ pub fn added_member_id(peer_urls: &[String], unix_seconds: u64) -> NodeId {
     member_id(peer_urls, &unix_seconds.to_string())
 }
 
-/// Returns the id of a cluster with these first members.
+/// Returns the id of a cluster with these initial members.
 pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> ClusterId {
     let mut ids: Vec<NodeId> = members.into_iter().collect();
     ids.sort_unstable();

@@ -6,8 +6,8 @@
 //!
 //! Invariants:
 //! - The cluster's level never falls.
-//! - A store is raised only after the entry is committed. The exception is the first store of a new
-//!   cluster, which has no earlier release to go back to.
+//! - A store switches to a newer format only after that entry is committed. The exception is the
+//!   first store of a new cluster, which has no earlier release to go back to.
 //! - A member applies no entry and installs no snapshot of a level that it does not support. It
 //!   stops instead.
 //! - No backup and no hash depends on a level.
@@ -30,7 +30,7 @@ pub const PACKED: FormatLevel = FormatLevel::new(2);
 /// The first level at which a member that has lost its WAL rejoins without an operator.
 pub const SELF_HEALING: FormatLevel = FormatLevel::new(3);
 
-/// A member cannot work at a level.
+/// The error for a format level that is newer than this member supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the {of} has format level {level}, and this member supports only level {supported}. Start it \
@@ -43,7 +43,8 @@ pub struct UnsupportedLevel {
     supported: FormatLevel,
 }
 
-/// Checks that a member supports the level `of` something, such as the cluster.
+/// Checks that `level` is at most `supported`. `of` says what has that level, such as "cluster",
+/// for the error message.
 pub fn check(
     of: &'static str,
     level: FormatLevel,
@@ -67,7 +68,7 @@ pub fn is_converting(storage: &Storage) -> bool {
     storage.is_converting()
 }
 
-/// Lets a store follow the cluster's level. It never lowers the store.
+/// Upgrades the store to the format of `level`, if necessary. It never downgrades.
 pub(crate) fn raise_store(storage: &Storage, level: FormatLevel) {
     if level >= PACKED {
         storage.pack();

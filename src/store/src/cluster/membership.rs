@@ -43,7 +43,7 @@ pub struct Membership {
     version: Option<Version>,
     /// The target of a downgrade that has not been cancelled.
     downgrade: Option<Version>,
-    /// The first level has no row.
+    /// The cluster's format level. Level 1 is the default, and is not stored.
     level: FormatLevel,
     fence: Option<Fence>,
     /// The id of the data directory of each member. The votes of the member are in this directory.
@@ -135,10 +135,11 @@ impl Membership {
                 self.rejoining.insert(read_hex(&key[ROW_REJOINING.len()..])?);
             }
             Table::Cluster if key == ROW_FENCE => self.fence = Some(Fence::decode(value).ok()?),
-            // The machine reads these rows.
+            // These rows belong to the state machine, which loads them itself.
             Table::Cluster
                 if matches!(key, b"confState" | b"imported" | b"placeholder" | b"terms") => {}
-            // Other members may act on a row of a newer release, so this member must not ignore it.
+            // An unknown row may come from a newer release, and other members may act on it. So
+            // fail instead of ignoring it.
             _ => return None,
         }
         Some(())
@@ -206,12 +207,13 @@ impl Membership {
         self.stores.iter().find(|(_, known)| **known == store_id).map(|(id, _)| *id)
     }
 
-    /// Tells whether a rejoin has removed this id. An operator's removal does not count.
+    /// Tells whether this id was removed because its member rejoined under a new id. A removal by
+    /// an operator does not count, because it also deletes the id from `stores`.
     pub fn is_replaced(&self, id: NodeId) -> bool {
         self.is_removed(id) && self.stores.contains_key(&id)
     }
 
-    /// Returns the ids that a rejoin has removed, each with its data directory.
+    /// Returns the old ids of members that have rejoined, each with the id of its data directory.
     pub fn replaced(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.stores.iter().map(|(id, store)| (*id, *store)).filter(|(id, _)| self.is_removed(*id))
     }
@@ -233,6 +235,7 @@ impl Membership {
                     return Err(MembershipError::IdExists);
                 }
                 self.check_urls(member.id, &member.peer_urls)?;
+                // Learners that will be promoted automatically do not count against the limit.
                 let learners = self.learners().filter(|id| !self.rejoining.contains(id)).count();
                 let max = learners_max.unwrap_or(LEARNERS_MAX_DEFAULT);
                 if member.learner && u32::try_from(learners).is_ok_and(|n| n >= max) {
@@ -348,12 +351,13 @@ impl Membership {
         }
     }
 
-    /// Returns the fence, if the cluster is returning to etcd.
+    /// Returns the fence, if there is one. It stops all service while the cluster migrates back to
+    /// etcd.
     pub fn fence(&self) -> Option<Fence> {
         self.fence
     }
 
-    /// Replaces or lifts the fence.
+    /// Sets or removes the fence, which stops all service before a migration back to etcd.
     pub fn set_fence(&mut self, fence: Option<Fence>, writes: &mut Vec<Write>) {
         self.fence = fence;
         let value = fence.map(|fence| fence.encode_to_vec().into());
@@ -400,9 +404,9 @@ impl Membership {
         self.set_version(Version { minor: target.minor.saturating_add(1), ..target }, writes);
     }
 
-    /// Stores the data directory of a member. Only the first directory is accepted. If a member
-    /// comes back with another one, it has lost its votes and its log. It must then be replaced by
-    /// a new member with a new id.
+    /// Binds a member to the id of its data directory. Only the first directory is accepted. If a
+    /// member comes back with another one, it has lost its votes and its log. It must then be
+    /// replaced by a new member with a new id.
     pub fn tie_store(
         &mut self,
         id: NodeId,

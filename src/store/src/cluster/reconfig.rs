@@ -1,11 +1,11 @@
 //! etcd's "strict reconfiguration". It rejects requests to change the membership if the cluster
 //! could easily lose its quorum after the change.
 //!
-//! These are pure functions. They need the membership and what the asked member knows about the
-//! others: to whom it has been connected for five seconds, and how far a learner has caught up.
-//! They protect against mistakes of operators. Safety does not depend on them, and two requests at
-//! the same time may both be accepted. The order of the checks is etcd's: first started voters,
-//! then connected voters. The progress of a learner comes before both.
+//! These are pure functions. They need the membership and what the member that serves the request
+//! knows about the others: to whom it has been connected for five seconds, and how far a learner
+//! has caught up. They protect against mistakes of operators. Safety does not depend on them, and
+//! two requests at the same time may both be accepted. The order of the checks is etcd's: first
+//! started voters, then connected voters. The progress of a learner comes before both.
 
 use std::collections::BTreeSet;
 
@@ -30,10 +30,10 @@ pub enum UnsafeChange {
     LearnerNotReady,
 }
 
-/// What the asked member knows about the others.
+/// Which peers the member that serves the request is connected to.
 #[derive(Clone, Debug)]
 pub struct Reachable {
-    /// The asked member. It counts as connected to itself.
+    /// This member. It counts as connected to itself.
     pub own: NodeId,
     /// The members to which it has been connected for at least five seconds without interruption.
     pub settled: BTreeSet<NodeId>,
@@ -42,6 +42,7 @@ pub struct Reachable {
 }
 
 impl Reachable {
+    /// Counts the voters that have been connected for at least five seconds, including this member.
     fn settled_voters(&self, membership: &Membership) -> usize {
         membership.voters().filter(|id| *id == self.own || self.settled.contains(id)).count()
     }
@@ -81,7 +82,7 @@ pub fn may_remove(
     if started < quorum(voters) {
         return Err(UnsafeChange::NotEnoughStarted);
     }
-    // A member that is not connected does not help the quorum. The others already work without it.
+    // Removing a disconnected member is safe, because the quorum already works without it.
     if id != reachable.own && !reachable.connected.contains(&id) {
         return Ok(());
     }
@@ -103,7 +104,7 @@ pub fn may_promote(
     strict: bool,
 ) -> Result<(), UnsafeChange> {
     let matched = matched.ok_or(UnsafeChange::Unknown)?;
-    // The learner needs at least 90 percent of the log. This compares whole numbers.
+    // The learner needs at least 90 percent of the log. Cross-multiply to avoid floats.
     let behind = u128::from(matched.0) * 10 < u128::from(last.0) * 9;
     if behind {
         return Err(UnsafeChange::LearnerNotReady);
@@ -116,7 +117,7 @@ pub fn may_promote(
     Ok(())
 }
 
-/// Counts the voters and the started voters, without one of the members.
+/// Returns the numbers of all voters and of started voters, leaving out the member `without`.
 fn count(membership: &Membership, without: Option<NodeId>) -> (usize, usize) {
     let voters = membership.members().filter(|m| !m.learner && Some(m.id) != without);
     voters.fold((0, 0), |(all, started), m| (all + 1, started + usize::from(m.is_started())))

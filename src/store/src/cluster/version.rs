@@ -98,7 +98,8 @@ pub(super) fn downgrade_row(target: Version) -> String {
     serde_json::to_string(&downgrade).expect("the fields are plain")
 }
 
-/// Reads a stored downgrade. etcd also stores that there is none.
+/// Decodes the downgrade row. Returns `None` if it is invalid, and `Some(None)` if it says that no
+/// downgrade is enabled, which etcd stores explicitly.
 pub(super) fn read_downgrade(row: &[u8]) -> Option<Option<Version>> {
     let downgrade: Downgrade = serde_json::from_slice(row).ok()?;
     if downgrade.enabled { downgrade.target.parse().ok().map(Some) } else { Some(None) }

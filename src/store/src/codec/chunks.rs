@@ -47,8 +47,8 @@ pub fn encode_chunk(chunk: Chunk, envelope: &Envelope) -> wire::SnapshotChunk {
     wire::SnapshotChunk { part: Some(part) }
 }
 
-/// Makes the message for the header of a copy that another member asked for. Nobody steps this
-/// message.
+/// Builds the Raft message for the header of a snapshot that a peer has requested outside Raft. It
+/// only carries metadata, and is never stepped into a node.
 pub fn copy_envelope(header: &Header, from: NodeId, to: NodeId) -> Envelope {
     let (position, conf_state) = (header.position, header.conf_state.clone());
     let message = Message::InstallSnapshot { meta: SnapshotMeta { position, conf_state } };

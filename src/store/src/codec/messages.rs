@@ -5,8 +5,8 @@
 //! - Decoding an encoded value returns an equal value.
 //! - Decoding bytes from a peer or a disk never panics. Invalid bytes are an error.
 //!
-//! A membership change with one item is encoded as etcd's `ConfChange`. A change with several items
-//! or none is a `ConfChangeV2`. So tools that read etcd's log can read both.
+//! A membership change is encoded as etcd's `ConfChange`. `ConfChangeV2` is neither written nor
+//! accepted.
 
 use bytes::Bytes;
 use mainstay_proto::internal::append_response::Outcome;
@@ -39,7 +39,7 @@ pub enum CodecError {
 const NORMAL: i32 = raftpb::EntryType::EntryNormal as i32;
 const CONF_CHANGE: i32 = raftpb::EntryType::EntryConfChange as i32;
 
-/// A smaller payload gets an allocation of its own.
+/// A payload below this size is copied out of the receive buffer.
 const COPIED_BYTES: usize = 8 << 10;
 
 /// Encodes the payload of an entry. Returns its type in `raftpb` and its data.
@@ -55,18 +55,18 @@ pub fn encode_payload(payload: &Payload) -> (i32, Bytes) {
 pub fn decode_payload(kind: i32, data: Bytes) -> Result<Payload, CodecError> {
     match kind {
         NORMAL if data.is_empty() => Ok(Payload::Empty),
-        // The log keeps the payload for a long time, and a slice would keep the whole buffer in
-        // which it arrived.
+        // Copy a small payload: the log keeps it for a long time, and a slice would pin the whole
+        // receive buffer.
         NORMAL if data.len() < COPIED_BYTES => Ok(Payload::Command(Bytes::copy_from_slice(&data))),
         NORMAL => Ok(Payload::Command(data)),
         CONF_CHANGE => decode_change(data).map(Payload::ConfChange),
-        // The third type changes several members at once. Neither etcd nor Mainstay writes it.
+        // This includes `EntryConfChangeV2`, which neither etcd nor Mainstay writes.
         _ => Err(CodecError::Unknown("entry type")),
     }
 }
 
-/// The type of [`ConfChangeItem::Replace`], which etcd does not have. The field `id` has the
-/// learner.
+/// The type of [`ConfChangeItem::Replace`], which etcd does not have. `node_id` holds the old
+/// member, and `id` the new learner.
 const REPLACE: i32 = 100;
 
 fn encode_change(change: &ConfChange) -> (i32, Bytes) {
@@ -85,6 +85,8 @@ fn encode_change(change: &ConfChange) -> (i32, Bytes) {
     (CONF_CHANGE, Bytes::from(message.encode_to_vec()))
 }
 
+/// Decodes the change to Raft's configuration. Returns `None` for a member update, which makes
+/// none.
 fn item(change: &raftpb::ConfChange) -> Result<Option<ConfChangeItem>, CodecError> {
     use raftpb::ConfChangeType as Type;
     let (kind, id) = (change.r#type.unwrap_or(0), NodeId(change.node_id.unwrap_or(0)));
@@ -125,7 +127,7 @@ pub fn encode_conf_state(conf: &ConfState) -> raftpb::ConfState {
 /// Decodes a configuration.
 ///
 /// # Errors
-/// If it is in the middle of a change of several members, which only other programs make.
+/// If it is a joint configuration, which only other programs make.
 pub fn decode_conf_state(conf: raftpb::ConfState) -> Result<ConfState, CodecError> {
     if !conf.voters_outgoing.is_empty() || !conf.learners_next.is_empty() {
         return Err(CodecError::Unknown("configuration"));

@@ -1,4 +1,4 @@
-//! The forms in which the core's data is sent and stored.
+//! The wire and disk encodings of Raft's data.
 //!
 //! - [`messages`] converts Raft's data to protobuf and back. The log stores entries in the same
 //!   form.

@@ -1,4 +1,4 @@
-//! Changes of users, roles and the switch of authentication.
+//! Commands that change users and roles, or turn authentication on and off.
 //!
 //! Invariants
 //! - A command never holds a password, only its bcrypt hash. The member that serves the request
@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::KeyRange;
 
-/// A change of users, roles or the switch.
+/// A change of users or roles, or of whether authentication is on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthOp {
     /// Switches authentication on.
@@ -104,7 +104,7 @@ pub enum Access {
     Write,
     /// Both.
     ReadWrite,
-    /// A number that nobody defined. It is stored as given, and permits nothing.
+    /// An unknown enum value. It is stored as given, and permits nothing.
     Unknown(i32),
 }
 

@@ -3,7 +3,7 @@
 //! The log of a member that was taken over from etcd can end in entries that etcd had not applied
 //! yet. Most of them are commands of this program too. This file deals with the others:
 //! - Requests that change nothing, such as a list of users. Mainstay never logs them.
-//! - Requests in the form of etcd's first API. etcd 3.5 still publishes members in this form.
+//! - Requests in the form of etcd's v2 API. etcd 3.5 still publishes members in this form.
 //! - Requests with unknown fields or enum values. etcd logs whatever a client has sent, and ignores
 //!   the unknown fields.
 
@@ -15,8 +15,8 @@ use serde::Deserialize;
 
 use super::{Command, DecodeError, Op, RequestId};
 
-/// The requests that change no data. The remaining time of a lease is among them, because a member
-/// that takes over gives every lease its whole time again.
+/// The etcd requests that an import drops, because they change no data. Lease checkpoints are among
+/// them, because the import resets every lease to its full TTL.
 const WITHOUT_EFFECT: [&str; 8] = [
     "range",
     "lease_checkpoint",
@@ -32,7 +32,7 @@ const WITHOUT_EFFECT: [&str; 8] = [
 /// and raises it when it applies the entry.
 const LEASE_SECONDS_MIN: i64 = 2;
 
-/// A request of etcd's first API.
+/// A request of etcd's v2 API.
 #[derive(Clone, PartialEq, Message)]
 struct OldRequest {
     #[prost(uint64, tag = "1")]
@@ -66,6 +66,8 @@ pub fn from_etcd(stored: &Bytes) -> Result<Bytes, DecodeError> {
             let op = Op::LeaseGrant { id, ttl: LEASE_SECONDS_MIN };
             Ok(Command { op, ..command }.encode())
         }
+        // The request has unknown fields or enum values, which our strict decoder rejects.
+        // Re-encode it in a form that the decoder accepts.
         Ok(command) if Command::decode(stored).is_err() => Ok(command.encode()),
         Ok(_) => Ok(stored.clone()),
         Err(DecodeError::Unknown(name)) if WITHOUT_EFFECT.contains(&name) => Ok(Bytes::new()),
@@ -79,12 +81,14 @@ pub fn from_etcd(stored: &Bytes) -> Result<Bytes, DecodeError> {
     }
 }
 
+/// Converts a v2 request that publishes member attributes or the cluster version. Returns `None`
+/// for a request without effect.
 fn old_op(old: &OldRequest) -> Result<Option<Op>, DecodeError> {
     let unknown = Err(DecodeError::Unknown("a request of etcd's first API"));
     let member = old.path.strip_prefix("/0/members/");
     let member = member.and_then(|rest| rest.strip_suffix("/attributes"));
     match (old.method.as_str(), member) {
-        // These only expired keys of the first API, or read them.
+        // SYNC only expires v2 keys, and QGET only reads them, so both can be dropped.
         ("SYNC" | "QGET", _) => Ok(None),
         ("PUT", Some(member)) => {
             let member = u64::from_str_radix(member, 16).map(NodeId);

@@ -22,10 +22,11 @@ pub trait LongRange: Send + Sync {
     /// Returns a second reader that continues from the same place. Both return the same keys.
     fn fork(&self) -> Box<dyn LongRange>;
 
-    /// Returns the current revision that the result contains.
+    /// Returns the store's revision for the response header.
     fn revision(&self) -> Revision;
 
-    /// Returns the most bytes that the read keeps between its chunks. Only a sorted read keeps any.
+    /// Returns the maximum memory that the reader keeps between chunks. Only a sorted read keeps
+    /// any.
     fn working_bytes(&self) -> usize {
         0
     }
@@ -46,8 +47,8 @@ pub enum RangeChunk {
 }
 
 impl RangeOutcome {
-    /// Reads all chunks of a range with `next`, and joins them. `revision` is the current revision
-    /// that the result contains.
+    /// Reads all chunks of a range with `next`, and joins them. `revision` is the store's revision
+    /// for the response header.
     ///
     /// # Errors
     /// The first error of `next`.
@@ -66,9 +67,9 @@ impl RangeOutcome {
     }
 }
 
-/// Keys that only the response to a write or a transaction needs. They are already determined when
-/// the entry is applied, and nothing in the log depends on them. So only the member that responds
-/// to the client reads them, afterwards.
+/// A deferred read of keys that only the response to a write or a transaction needs. They are
+/// already determined when the entry is applied, and nothing in the log depends on them. So only
+/// the member that responds to the client reads them, afterwards.
 #[derive(Clone)]
 pub struct Later {
     range: Arc<dyn LongRange>,
@@ -88,7 +89,7 @@ pub enum LaterOf {
 }
 
 impl Later {
-    /// Makes it from a range whose keys do not change while this value exists.
+    /// Defers the read of `range`, whose keys must not change while this value exists.
     pub fn new(range: impl LongRange + 'static, of: LaterOf) -> Self {
         Self { range: Arc::new(range), of }
     }

@@ -53,14 +53,15 @@ pub use range::{KeyRange, RangeEnd};
 pub struct RequestId {
     /// The member that proposed. It is 0 in entries that etcd or an early release wrote.
     pub member: NodeId,
-    /// The number of that member's start.
+    /// Distinguishes the restarts of that member.
     pub boot: u64,
     /// Counts the proposals since that start.
     pub sequence: u64,
 }
 
 impl RequestId {
-    /// Makes an id that names no member, as etcd's entries have them. No caller waits for it.
+    /// Makes an id without a proposing member, like those in etcd's entries. No caller waits for
+    /// it.
     pub fn anonymous(number: u64) -> Self {
         Self { member: NodeId(0), boot: 0, sequence: number }
     }
@@ -108,8 +109,8 @@ impl Command {
 /// The proposer of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
-    /// The entry comes from etcd or from an earlier release. It keeps the outcome that it had
-    /// there.
+    /// The entry does not record its proposer, because etcd or an earlier release wrote it. It is
+    /// authorised by the old rules, so that its outcome stays the same.
     Unmarked,
     /// A member, for its own purposes.
     Member,
@@ -150,20 +151,21 @@ pub enum Op {
         id: LeaseId,
     },
     /// Ends leases because their time is over according to the leader of `term`. It takes effect
-    /// only in an entry of that term and only for leases with the same mark. So a leader that was
-    /// paused or replaced cannot end leases.
+    /// only in an entry of that term and only for leases that have not been granted anew since. So
+    /// a leader that was paused or replaced cannot end leases.
     LeaseExpire {
         /// The proposer's term.
         term: Term,
         /// The leases.
         leases: Vec<LeaseMark>,
     },
-    /// Stores the lease time and the remaining time of some leases, so that the next leader does
-    /// not change their ends. It takes effect only in an entry of `term`.
+    /// Stores the lease clock and the remaining time of some leases, so that the next leader keeps
+    /// their deadlines. It takes effect only in an entry of `term`.
     LeaseCheckpoint {
         /// The proposer's term.
         term: Term,
-        /// The lease time in milliseconds. 0 means no change.
+        /// The lease clock in milliseconds. It runs only while there is a leader. 0 means no
+        /// change.
         time_millis: u64,
         /// The leases.
         leases: Vec<LeaseRemaining>,
@@ -204,8 +206,8 @@ pub enum Op {
         /// The id of the data directory. It is a random number from the creation of the directory.
         store_id: u64,
     },
-    /// Names the member whose state all members use, after they were imported from etcd. The first
-    /// such entry counts.
+    /// After an import from etcd, chooses the member whose state all others adopt. Only the first
+    /// such entry takes effect.
     StateOffer {
         /// The member that has this state.
         member: NodeId,
@@ -220,13 +222,13 @@ pub enum Op {
         /// The new level.
         level: FormatLevel,
     },
-    /// Raises, releases or lifts the cluster's fence.
+    /// Sets, updates or removes the fence, which stops all service before a migration back to etcd.
     FenceChange(FenceChange),
     /// Changes users, roles, or whether authentication is on.
     Auth(AuthOp),
 }
 
-/// A lease and its grant. If a lease is revoked and granted again, it has another mark.
+/// Identifies one grant of a lease. If the id is revoked and granted again, `mark` differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseMark {
     /// Its id.

@@ -260,8 +260,8 @@ pub enum Outcome {
     LeaseExpire {
         /// The revision of the store after the keys of the leases were deleted.
         revision: Revision,
-        /// The leases that ended. The others were renewed, revoked or granted again in the
-        /// meantime.
+        /// The leases that ended. A lease is left out if it was revoked or granted anew in the
+        /// meantime, or if the entry's term is not the proposer's.
         revoked: Vec<LeaseId>,
     },
     /// The result of an alarm command.
@@ -271,7 +271,7 @@ pub enum Outcome {
         /// The revision of the store.
         revision: Revision,
     },
-    /// Of an authentication.
+    /// The result of an authentication.
     Authenticated {
         /// The whole token.
         token: Secret,
@@ -358,7 +358,7 @@ pub enum Rejection {
     NoSpace,
     /// The alarm CORRUPT is active.
     Corrupt,
-    /// The cluster is fenced for its return to etcd.
+    /// The cluster has stopped serving, because it is migrating back to etcd.
     Fenced,
     /// A stored row of this member is damaged. The member is stopping, but its peers are not.
     Damaged,
@@ -376,9 +376,9 @@ pub enum Rejection {
     NoPasswordUser,
     /// The change would lock the administrators out, or the range of a permission has no keys.
     InvalidAuthManagement,
-    /// Authentication cannot go on without a user `root`.
+    /// Authentication cannot be enabled without a user `root`.
     RootUserMissing,
-    /// Authentication cannot go on while the user `root` lacks the `root` role.
+    /// Authentication cannot be enabled while the user `root` lacks the `root` role.
     RootRoleMissing,
     /// There is such a user already.
     UserExists,

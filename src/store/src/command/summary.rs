@@ -5,7 +5,7 @@ use super::{
     AuthOp, KeyRange, KeyValue, Op, OpOutcome, Outcome, Put, Range, Txn, TxnOp, TxnOutcome,
 };
 
-/// Writes the parts with a value that is not zero, each followed by a space.
+/// Formats the non-zero fields as `name:value`, each followed by a space.
 fn parts(parts: &[(&str, i64)]) -> String {
     let some = parts.iter().filter(|(_, value)| *value != 0);
     some.map(|(name, value)| format!("{name}:{value} ")).collect()

@@ -32,7 +32,7 @@ pub fn create(
     create_with(disk, paths, new_member, log_options, random, crash_point, empty)
 }
 
-/// The beginning of the name under which a restore keeps the folder `member` that it replaces.
+/// The name prefix under which a restore keeps the `member` folder that it replaces.
 pub const OLD_MEMBER: &str = "member.old.";
 
 /// Names that file systems put into the root of a volume. Members do not use them.
@@ -59,8 +59,8 @@ pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, Boot
 /// Creates a new member from a backup. `fill` builds the store in a directory. The store's position
 /// must be before the first entry. The caller must hold the lock.
 ///
-/// Both directories can be the roots of volumes, so they are not replaced by complete ones in the
-/// end. Instead, a start rejects them until the member is complete.
+/// The data and WAL directories can be mount points, so they cannot be built elsewhere and renamed
+/// into place. Instead, a start rejects them until the member is complete.
 ///
 /// # Errors
 /// If the member could not be created. Its files are removed then.
@@ -83,11 +83,13 @@ pub fn restore<E: From<BootError>>(
         .and_then(|()| Ok(mark_log(disk, paths)?))
         .and_then(|()| Ok(markers::place(disk, paths)?));
     restored.inspect_err(|_| {
-        // If this fails too, a start rejects the rest, and the next restore removes it.
+        // Ignore a failed cleanup: a start rejects the leftovers, and the next restore removes
+        // them.
         let _ = remove_unrestored(disk, paths);
     })
 }
 
+/// Deletes all generations of the store, and leaves an empty directory.
 fn remove_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let stores = &paths.stores;
     let made = disk.remove_dir_all(stores).and_then(|()| disk.create_dir_all(stores));
@@ -156,7 +158,8 @@ fn create_with<E: From<BootError>>(
 pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let data_dir = paths.member.parent().unwrap_or(&paths.member).to_path_buf();
     if disk.exists(&paths.log) {
-        // A log that cannot be listed is not lost.
+        // Report an unreadable directory as an I/O error, so that it is not mistaken for a lost
+        // log.
         disk.list(&paths.log).map_err(io(&paths.log))?;
     }
     match &read_mark(disk, paths)? {

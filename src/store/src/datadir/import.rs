@@ -6,8 +6,8 @@
 //! running member, and leaves its conversion for the real import.
 //!
 //! The member keeps its ids, its term, its vote and its log. So the members of a running cluster
-//! can be replaced one after the other. Mainstay and etcd do not understand each other, and the
-//! side with the majority serves.
+//! can be replaced one after the other. Mainstay and etcd members cannot talk to each other, and
+//! the side with the majority serves.
 
 use std::path::{Path, PathBuf};
 
@@ -36,7 +36,7 @@ pub enum ImportError {
     /// The message says what the operator has to change.
     #[error("{0}")]
     Rejected(String),
-    /// etcd has not finished its work on the files.
+    /// etcd left its files in a state that only etcd can recover from.
     #[error("{0}. {repair}", repair = REPAIR)]
     Unclean(String),
     /// A file is damaged, incomplete or unreadable.
@@ -62,7 +62,7 @@ pub struct Options {
     pub memory: Memory,
     /// The quota of the store, if there is one.
     pub quota_bytes: Option<u64>,
-    /// Whether the operator gives up the keys of the v2 API.
+    /// Whether the operator agrees to discard the keys of the v2 API.
     pub drops_v2_keys: bool,
     /// A setting that turns on a part of the v2 API. Only etcd 3.5 honours it.
     pub v2_setting: Option<String>,
@@ -83,7 +83,7 @@ pub struct Import {
     image: Image,
     member: EtcdMember,
     conversion: Conversion,
-    /// The member's log and etcd's lock. A rehearsal has neither.
+    /// The member's log and etcd's lock. `None` in a rehearsal, where etcd is still running.
     stopped: Option<(EtcdState, Lock)>,
 }
 
@@ -97,7 +97,7 @@ impl Import {
     ) -> Result<Self, ImportError> {
         let path = paths.member.join("snap/db");
         let file = disk.open(&path, OpenMode::Read).map_err(io(&path))?;
-        // etcd takes this lock before it opens its log, and waits for it.
+        // etcd blocks on this lock before it opens its log, so holding it keeps etcd from starting.
         let lock = disk.lock(&path).map_err(|error| match error.kind() {
             std::io::ErrorKind::WouldBlock => {
                 ImportError::Rejected(format!("{} is in use: stop etcd first", path.display()))
@@ -112,7 +112,8 @@ impl Import {
         Ok(Self { stopped, ..Self::new(disk, paths, options, image, member, &source)? })
     }
 
-    /// Begins a rehearsal with a backup of the running member. `nonce` is a random number.
+    /// Begins a rehearsal (a trial import) with a backup of the running member. `nonce` is a random
+    /// number.
     pub fn rehearse(
         disk: &dyn Disk,
         paths: &DataDirPaths,
@@ -125,6 +126,8 @@ impl Import {
         Self::new(disk, paths, options, backup, member, &nonce.to_string())
     }
 
+    /// Opens the conversion in `member/import`. `source` identifies the state of etcd that is
+    /// converted.
     fn new(
         disk: &dyn Disk,
         paths: &DataDirPaths,
@@ -182,7 +185,8 @@ impl Import {
 
     fn try_step(mut self) -> Result<Self, ImportError> {
         self.conversion = self.conversion.step(&self.image, &self.member)?;
-        // A member of a larger cluster may have to receive the store of another one.
+        // A member with peers may have to receive a peer's store, so require space for a second
+        // copy.
         let copy = self.result().filter(|_| self.member.membership.members().count() > 1);
         check_space(&*self.workspace.disk, &self.paths, copy.map_or(0, Storage::used_bytes))?;
         self.result().map_or(Ok(()), |storage| self.check_limits(storage))?;
@@ -194,7 +198,8 @@ impl Import {
         let machine = Machine::open(storage.clone(), MachineOptions::default());
         let reader = machine.map_err(BootError::from)?.reader();
         let (quota, used) = (self.options.quota_bytes.unwrap_or(u64::MAX), storage.quota_bytes());
-        // A store that was full in etcd too must start, so that the operator can delete keys.
+        // Reject only if etcd's database was below the quota. A store that was already full must
+        // start, so that the operator can delete keys.
         if used >= quota && self.source_bytes() < quota {
             return Err(ImportError::Rejected(format!(
                 "the converted store counts as {used} bytes, and the quota is {quota}. Raise \
@@ -214,8 +219,8 @@ impl Import {
         Ok(())
     }
 
-    /// Writes all that is still possible without locking etcd out. The first result of `random`
-    /// becomes the store id.
+    /// Writes the store id and the new log. etcd can still start afterwards. The first result of
+    /// `random` becomes the store id.
     pub fn prepare(&self, log: WalOptions, random: impl FnMut() -> u64) -> Result<(), BootError> {
         let (state, _) = self.stopped.as_ref().expect("a rehearsal takes nothing over");
         super::repair::forget(&*self.workspace.disk, &self.paths)?;
@@ -231,7 +236,8 @@ impl Import {
     }
 }
 
-/// Checks that the store's disk has room for `bytes`, and that either server keeps its reserve.
+/// Checks that the store's disk has room for `bytes`, and that the store's and the log's disks keep
+/// enough space for etcd or Mainstay to run.
 pub fn check_space(disk: &dyn Disk, paths: &DataDirPaths, bytes: u64) -> Result<(), ImportError> {
     for (dir, bytes) in [(&paths.member, bytes), (&paths.log, 0)] {
         // This is enough for two segments of a log and some batches of a store.
@@ -277,7 +283,8 @@ fn check_v2(
 }
 
 /// Tells whether a snapshot of the v2 store has a key of a client. The store is a tree in JSON, and
-/// such keys are below `/1`. Only the members can come before them.
+/// such keys are below `/1`. Only the membership can precede them, so the first MiB of the file is
+/// enough.
 fn has_v2_keys(disk: &dyn Disk, path: PathBuf) -> Result<bool, BootError> {
     const NODE: &[u8] = br#""Path":"/1/"#;
     let mut start = vec![0; 1 << 20];
@@ -285,7 +292,8 @@ fn has_v2_keys(disk: &dyn Disk, path: PathBuf) -> Result<bool, BootError> {
     Ok(start[..len.map_err(io(&path))?].windows(NODE.len()).any(|part| part == NODE))
 }
 
-/// Reads the member and its log, and checks that both know the same members.
+/// Reads the member from etcd's database and log. If the database's membership is unreliable, it is
+/// reconciled with the log's.
 fn read(
     disk: &dyn Disk,
     image: &Image,
@@ -318,14 +326,15 @@ fn read(
     Ok((member, wal))
 }
 
-/// Returns the promises and the unapplied entries of a member whose database ends at `applied`.
+/// Returns the hard state and the unapplied entries of a member whose database ends at `applied`.
 fn state(wal: &EtcdWal, applied: LogPosition) -> Result<EtcdState, ImportError> {
     if wal.snapshot > applied.index {
         let text = format!("the database ends at {applied}, before the snapshot {}", wal.snapshot);
         return Err(ImportError::Unclean(text));
     }
     // etcd applies entries while it still writes them. After a crash, the database can be ahead of
-    // the log, which then has no further entries.
+    // the log, which then has no further entries. So `begin` may be missing, and only a mismatch is
+    // an error.
     if let Some(position) = wal.begin.filter(|position| *position != applied) {
         let text = format!("the log has entry {position} where the database has {applied}");
         return Err(ImportError::Unclean(text));
@@ -348,7 +357,7 @@ fn state(wal: &EtcdWal, applied: LogPosition) -> Result<EtcdState, ImportError> 
     })
 }
 
-/// Converts an entry.
+/// Converts an unapplied etcd entry to a record of our WAL. Membership changes are rejected.
 fn record(entry: &WalEntry) -> Result<WalRecord, ImportError> {
     let position = entry.position;
     let reject = |why: String| ImportError::Unclean(format!("log entry {position} {why}"));

@@ -1,9 +1,10 @@
 //! The name of the log's folder, unless `--wal-dir` chooses it.
 //!
 //! Backup tools and cleaners often exclude folders that are called `log`. But older releases look
-//! only there, and a new member cannot know whether its cluster will have to go back to one. So
-//! each log begins in `member/log`. The running member renames it to `member/raft` when the cluster
-//! has reached [`SELF_HEALING`](crate::cluster::level::SELF_HEALING), which a new one does at once.
+//! only there, and a new member cannot know whether its cluster will have to downgrade to such a
+//! release. So each log begins in `member/log`. The running member renames it to `member/raft` when
+//! the cluster has reached [`SELF_HEALING`](crate::cluster::level::SELF_HEALING), which a new
+//! cluster does at once.
 //!
 //! The old folder then gets a *barrier*: an empty segment of a version that no release reads.
 //! An older release refuses the directory without it too, but claims that the log is lost.
@@ -18,18 +19,21 @@ use crate::wal::{self, Wal};
 pub(super) const OLD: &str = "log";
 pub(super) const NEW: &str = "raft";
 
-/// The name of the barrier. Real segments begin with the number 1.
+/// The name of the dummy segment that keeps older releases from starting. Real segments are
+/// numbered from 1.
 const BARRIER: &str = "0000000000000000.raft";
 
 /// Returns the folder in `member` that has the log, or should have it.
 pub(super) fn find(disk: &dyn Disk, member: &Path) -> PathBuf {
     let (old, new) = (member.join(OLD), member.join(NEW));
-    // NB: A failed lookup must not choose the new name, under which the log would seem lost.
+    // NB: Choose the new folder only after a successful lookup. If an I/O error chose it, the log
+    // would seem lost.
     let is_found = |path: &Path| disk.file_id(path).is_ok();
     if is_found(&new) || is_found(&old.join(BARRIER)) { new } else { old }
 }
 
-/// Gives the open log in `member` its new name, and places the barrier. It skips what is done.
+/// Moves the open log from `member/log` to `member/raft`, and leaves a dummy segment that older
+/// releases reject. It is idempotent.
 ///
 /// # Errors
 /// If the disk returns an error. The log goes on, and the next start finds it under either name.

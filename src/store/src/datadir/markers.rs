@@ -25,8 +25,8 @@ pub(super) fn has_etcd_database(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     disk.exists(&path) && disk.list(&path).is_err()
 }
 
-/// Places the markers that are missing. After an import, etcd's database stays as
-/// `db.before-import`.
+/// Creates the directories `member/snap/db` and `member/wal` if they are missing. After an import,
+/// etcd's database stays as `db.before-import`.
 pub(super) fn place(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let (path, wal) = (database(paths), paths.member.join("wal"));
     let (snap, readme) = (paths.member.join("snap"), path.join("README"));
@@ -50,7 +50,7 @@ pub(super) fn place(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootErr
         file.sync_data()?;
         disk.sync_dir(&path)
     };
-    // A member must be able to start on a full disk. The next start tries again.
+    // Only warn, because a member must be able to start on a full disk. The next start tries again.
     if let Err(error) = write() {
         warn!(%error, path = %path.display(), "could not create the directory that keeps etcd \
             from starting here");

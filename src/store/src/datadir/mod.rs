@@ -60,7 +60,7 @@
 //!
 //! A directory of another cluster shares no URL with the flags, so it looks like a machine that has
 //! moved. The member starts with the identity in the directory and logs a warning. The cluster that
-//! the flags mean rejects this member, because its cluster id differs.
+//! the flags refer to rejects this member, because its cluster id differs.
 //!
 //! If another process uses the directory, the lock makes the start fail. etcd waits for ever in
 //! this case, without a message.
@@ -176,7 +176,8 @@ pub fn exists(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
 }
 
 /// Reads a member from its disk. `seed` is fresh randomness for the core (see [`Restored::seed`]).
-/// With `auto_repair`, it skips damage in the log that the store covers.
+/// With `auto_repair`, it skips damage in the log if the store has already applied the affected
+/// entries.
 pub fn boot(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -222,7 +223,7 @@ pub fn boot(
     }
     if !agrees && loaded != Some(applied) {
         // The store has applied entries that the log does not contain. The log contained them when
-        // they were applied, so it has lost its end, and with it some promises.
+        // they were applied, so it has lost its end, and with it acknowledgements or votes.
         return Err(BootError::LostTail { store: applied, log: last });
     }
     if !agrees {
@@ -265,12 +266,14 @@ pub fn boot(
 /// which the format of its store does not show.
 const FIRST_LEVEL: &str = "level-3";
 
-/// Returns the level at which this member was created, as far as its store does not show it.
+/// Returns the format level recorded at this member's creation. Only `SELF_HEALING` is recorded,
+/// because the store's format shows the lower levels.
 pub fn first_level(disk: &dyn Disk, paths: &DataDirPaths) -> FormatLevel {
     let is_marked = disk.exists(&paths.member.join(FIRST_LEVEL));
     if is_marked { level::SELF_HEALING } else { FormatLevel::FIRST }
 }
 
+/// Creates or removes the marker file that `first_level` reads.
 fn set_first_level(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -292,13 +295,14 @@ fn store_id_path(paths: &DataDirPaths) -> PathBuf {
     paths.member.join(STORE_ID)
 }
 
-/// A string after the store id. It decides whether a directory without a log counts as fresh.
+/// A state tag in the `store-id` file. It decides whether a directory without a log counts as
+/// fresh.
 pub(super) type Mark = [u8; 4];
 
-/// Nothing but this file is sure to exist.
+/// The member is still being created: only the `store-id` file is sure to exist.
 pub(super) const NO_MARK: &Mark = b"---\n";
 
-/// The log exists.
+/// The log has been created, so a missing log means lost data.
 const LOG_MARK: &Mark = b"log\n";
 
 /// A backup is being restored.
@@ -309,8 +313,9 @@ const MARK_OFFSET: u64 = 17;
 /// The offset of the checksum.
 const SUM_OFFSET: usize = 21;
 
-/// Returns the content of the file: the id, a mark, and a checksum of the id. The checksum matters
-/// because a damaged id would make the other members believe that this member has lost its data.
+/// Returns the content of the `store-id` file: the id, a mark, and a checksum of the id. The
+/// checksum matters because a damaged id would make the other members believe that this member has
+/// lost its data.
 fn store_id_text(id: u64, mark: &Mark) -> String {
     let id = format!("{id:016x}\n");
     let mark = std::str::from_utf8(mark).expect("the marks are UTF-8");
@@ -325,7 +330,8 @@ pub(super) fn write_store_id(
 ) -> Result<(), BootError> {
     let path = store_id_path(paths);
     let write = || {
-        // NB: An interrupted attempt may have left a store. So the file must never be empty again.
+        // NB: Overwrite in place, without truncating. An interrupted attempt may have left a store,
+        // and `read_mark` takes a store beside an empty file for a member that has lost its log.
         let how = if disk.exists(&path) { OpenMode::Write } else { OpenMode::Create };
         let file = disk.open(&path, how)?;
         file.write_at(store_id_text(id, mark).as_bytes(), 0)?;
@@ -335,6 +341,7 @@ pub(super) fn write_store_id(
     write().map_err(io(&path))
 }
 
+/// Reads the state tag in the `store-id` file, or infers it if it is missing or damaged.
 fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
     let (path, mut mark) = (store_id_path(paths), Mark::default());
     if disk.exists(&path) {
@@ -344,12 +351,13 @@ fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
     if [NO_MARK, LOG_MARK, RESTORE_MARK].contains(&&mark) {
         return Ok(mark);
     }
-    // The mark is written before any store. So this store is the rest of a member, and nothing may
-    // replace it.
+    // The mark is written before any store is created. So a store without a valid mark is left from
+    // a damaged member. Report `LOG_MARK`, so that no new member overwrites it.
     let has_store = disk.list(&paths.stores).is_ok_and(|names| !names.is_empty());
     Ok(if has_store { *LOG_MARK } else { *NO_MARK })
 }
 
+/// Records in the `store-id` file that the log exists.
 fn mark_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     if read_mark(disk, paths)? == *LOG_MARK {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Opens the log of a member, and skips damage that its store covers ([`Suffix`]).
+//! Opens the log of a member, and skips damage to entries that its store has already applied
+//! ([`Suffix`]).
 
 use mainstay_runtime::Disk;
 use mainstay_types::{ClusterId, LogPosition};

@@ -17,7 +17,8 @@ pub struct Presence {
     disk: Arc<dyn Disk>,
     stores: PathBuf,
     seen: Vec<(PathBuf, FileId)>,
-    /// Only an open file keeps its identity on all file systems. LMDB keeps the store's file open.
+    /// Held open, because some file systems keep a file's id stable only while it is open. LMDB
+    /// does the same for the store's file.
     store_id: Option<Box<dyn DiskFile>>,
 }
 
@@ -32,8 +33,9 @@ impl Presence {
     pub fn check(&mut self) -> Result<(), BootError> {
         let disk = &*self.disk;
         let Ok(current) = generations::peek(disk, &self.stores) else {
-            // A failed read does not show that a file is gone. If it fails again, no switch
-            // explains a lost file.
+            // `CURRENT` is unreadable, which does not prove a loss, so check the files seen last
+            // time. A missing file may be due to a generation switch, so report it only if
+            // `CURRENT` is still unreadable.
             let lost =
                 self.seen.iter().try_for_each(|(path, id)| id.check(disk, path).map_err(io(path)));
             return lost
@@ -67,7 +69,7 @@ impl Presence {
                 Ok(id) => seen.push((path, id)),
                 Err(error) => {
                     // The member may have switched to another generation meanwhile, and deleted
-                    // this one.
+                    // this one. So fail only if `CURRENT` is unchanged.
                     let is_same =
                         generations::peek(disk, &self.stores).is_ok_and(|now| now == current);
                     return if is_same { Err(error) } else { Ok(()) };

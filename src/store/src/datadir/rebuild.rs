@@ -6,7 +6,7 @@
 //! log stays, and with it the ids, the vote and all entries that the member has acknowledged. So
 //! the cluster loses no promise, and the member needs no new id.
 //!
-//! The copy contains only committed entries, so it fits to the log like an installed snapshot:
+//! The copy contains only committed entries, so it fits the log like an installed snapshot:
 //! - If the log contains the last entry of the copy, the member applies the rest of the log.
 //! - Otherwise, the log starts again after the copy ([`boot`](super::boot)).
 //!
@@ -44,7 +44,8 @@ fn request_path(paths: &DataDirPaths) -> PathBuf {
     paths.member.join("rebuild")
 }
 
-/// Leaves the request in the data directory. A running member does not notice it.
+/// Requests a rebuild at the next start, by creating a marker file. A running member does not
+/// notice it.
 ///
 /// # Errors
 /// If there is no member in the directory, or if the disk returns an error.
@@ -57,12 +58,12 @@ pub fn request(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
     disk.sync_dir(&paths.member)
 }
 
-/// Tells whether there is a request.
+/// Tells whether a rebuild has been requested.
 pub fn is_requested(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     disk.exists(&request_path(paths))
 }
 
-/// Removes the request, if there is one.
+/// Removes the rebuild request, if there is one.
 pub fn end_request(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
     if !is_requested(disk, paths) {
         return Ok(());

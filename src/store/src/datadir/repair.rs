@@ -1,8 +1,8 @@
 //! Records the findings about a member's data, and keeps the old data after a repair.
 //!
 //! The file `member/repair` has the [`Record`] in its first sector, and the crash mark after it.
-//! The file exists from the first start and is overwritten in place, so a full disk can take a
-//! finding.
+//! The file exists from the first start and is overwritten in place, so a finding can be recorded
+//! even on a full disk.
 //!
 //! A repair moves the old files into a folder `quarantine` within their own directory, because the
 //! WAL and the store may be on different volumes.
@@ -44,11 +44,12 @@ pub enum Finding {
     Unusable,
     /// The keys differ from those of the majority. The member never uses this store again.
     Diverged,
-    /// The WAL lacks promises that the member has made. It never votes under its id again.
+    /// The WAL has lost votes or acknowledged entries. The member never votes under its id again.
     LostPromises,
     /// The cluster has another directory for this member, and this one holds nothing of value.
     Superseded,
-    /// The same, but this one has writes. It starts again only if a peer knows it after all.
+    /// Like `Superseded`, but this directory has writes. It starts again only if a peer recognizes
+    /// it after all.
     Disowned,
     /// The directory has writes that its cluster lacks. Only an operator can choose a history.
     Forked,
@@ -61,7 +62,7 @@ pub enum Repair {
     Rebuild,
     /// The member starts from nothing, under a new id.
     Rejoin,
-    /// A damaged part of the WAL is dropped, because the store covers it.
+    /// A damaged part of the WAL is dropped, because the store has already applied its entries.
     WalSkip,
     /// A scrub replaces a damaged file while the page cache still has its content.
     Rewrite,
@@ -89,7 +90,7 @@ pub struct Record {
     pub finding: Option<Finding>,
     /// The cause of the finding or of the last repair, for operators.
     pub reason: String,
-    /// The repair after which the member has not served yet.
+    /// The last repair, until the member serves clients again.
     pub unfinished: Option<Repair>,
     /// The number of repairs of each kind.
     pub counts: [u32; 4],
@@ -115,6 +116,8 @@ impl Record {
         let json = Some(json).filter(|json| crc32c::crc32c(json).to_be_bytes() == sum);
         let mut record: Self =
             json.and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
+        // The byte after the record is the crash mark. A crash while the store was already suspect
+        // makes it unusable.
         match record.finding {
             _ if bytes[RECORD_BYTES] != 1 => {}
             None | Some(Finding::Blank) => record.note(Finding::Crashed, "the process has crashed"),
@@ -162,12 +165,13 @@ impl Record {
         reason.clone_into(&mut self.reason);
     }
 
-    /// Tells whether there were three repairs within a day. Then the machine is probably faulty.
+    /// Tells whether there were three repairs within a day. Then the hardware is probably faulty.
     pub fn is_exhausted(&self, now: u64) -> bool {
         self.times.iter().all(|time| is_recent(*time, now))
     }
 }
 
+/// Tells whether `time` is set and within a day of `now`.
 fn is_recent(time: u64, now: u64) -> bool {
     time != 0 && time.abs_diff(now) < 24 * 3600
 }
@@ -216,8 +220,8 @@ pub(super) fn quarantine(
     disk.sync_dir(dir)
 }
 
-/// Deletes the quarantine on each disk that has less than `free_bytes_min` free. Returns whether
-/// any quarantine is left.
+/// Deletes the quarantine on each disk that has at most `free_bytes_min` free. Returns whether any
+/// quarantine is left.
 pub fn release(disk: &dyn Disk, paths: &DataDirPaths, free_bytes_min: u64) -> io::Result<bool> {
     let mut is_left = false;
     // The member may have renamed the folder of its log since the start.

@@ -43,8 +43,9 @@ impl BootError {
     /// Returns what is lost. `None` means that the data may be intact, or that the error message
     /// has the remedy.
     ///
-    /// NB: A loss starts a repair. So a lack of permissions or resources is none, nor is a failed
-    /// write, the data of a newer release, or the directories of two clusters in one command line.
+    /// NB: A loss triggers a repair. So these do not count as losses: missing permissions or
+    /// resources, a failed write, data from a newer release, and flags that combine the directories
+    /// of two clusters.
     pub fn loss(&self) -> Option<Loss> {
         use std::io::ErrorKind::{InvalidData, NotFound};
         match self {
@@ -136,7 +137,8 @@ impl Source {
             .filter(|dir| *dir == path || path.starts_with(dir.join("member")))
             .map(|dir| DataDirPaths::new(disk, dir, wal_dir))
             .find(|paths| disk.exists(&paths.stores));
-        // Locking would create a missing file. Other errors are expected on a read-only volume.
+        // Lock only an existing file, because locking would create it and the source must not
+        // change. Ignore errors other than a held lock: they are expected on a read-only volume.
         let lock = paths.as_ref().map(|paths| paths.member.join("lock"));
         let lock = match lock.filter(|lock| disk.exists(lock)).map(|lock| disk.lock(&lock)) {
             Some(Err(error)) if error.kind() == std::io::ErrorKind::WouldBlock => {
@@ -205,8 +207,8 @@ pub fn has_store(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     find_store(disk, &paths.stores).is_some()
 }
 
-/// Returns the file of the current store. A copy that was made during a switch may lack it. Then
-/// the oldest generation is taken, because a newer one may be incomplete.
+/// Returns the file of the current store. A directory that was copied during a generation switch
+/// may lack that file. Then the oldest generation is taken, because a newer one may be incomplete.
 fn find_store(disk: &dyn Disk, stores: &Path) -> Option<PathBuf> {
     let current = generations::peek(disk, stores).ok().flatten();
     let all = disk.list(stores).unwrap_or_default().into_iter().map(|name| stores.join(name));

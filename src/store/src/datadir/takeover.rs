@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Invariants:
-//! - Before the barrier stands, etcd's files are unchanged and etcd can start on them.
+//! - Until the barrier is in place, etcd's files are unchanged and etcd can start on them.
 //! - Mainstay's log is in its place only after the barrier is durable. A member exists only with
 //!   its log, so Mainstay sends no message before that.
 //! - Each start of Mainstay checks the barrier ([`keep_etcd_out`]). If somebody deleted all files
@@ -63,7 +63,8 @@ pub struct EtcdState {
 pub enum Progress {
     /// The directory has etcd's data, and etcd can still start.
     Pending,
-    /// The barrier stands, and the log is ready. [`finish`] completes the takeover.
+    /// etcd is locked out by the barrier segment, and the new log is ready. [`finish`] completes
+    /// the takeover.
     BarrierStands,
     /// There is nothing to take over. The directory is blank, or has had a member of Mainstay.
     Done,
@@ -85,7 +86,8 @@ pub fn progress(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Progress, BootE
         return Ok(Progress::Done);
     }
     match super::check_fresh(disk, paths) {
-        // An import would replace the remains of this member with older data.
+        // A Mainstay member has run here and lost data. Report `Done`, because an import would
+        // replace what is left with etcd's older data.
         Err(error) if error.loss().is_some() => return Ok(Progress::Done),
         checked => checked?,
     }
@@ -118,7 +120,7 @@ pub(super) fn prepare(
     log_options: WalOptions,
     mut random: impl FnMut() -> u64,
 ) -> Result<(), BootError> {
-    // An interrupted takeover may have left these.
+    // Start with empty directories, because an interrupted takeover may have left files in them.
     for dir in [&paths.stores, &aside(paths)] {
         if disk.exists(dir) {
             disk.remove_dir_all(dir).map_err(io(dir))?;
@@ -151,7 +153,8 @@ pub(super) fn lock_out(
     finish(disk, paths)
 }
 
-/// Puts the log in its place. From then on, the directory belongs to a member of Mainstay.
+/// Moves the prepared log into the log directory. From then on, the directory belongs to a member
+/// of Mainstay.
 ///
 /// # Errors
 /// If the disk returns an error, or if the log is missing.
@@ -163,7 +166,8 @@ pub fn finish(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
         let text = format!("it should hold one segment of the log, and holds {}", segments.len());
         return Err(io(&aside)(std::io::Error::new(std::io::ErrorKind::InvalidData, text)));
     };
-    // After a kill, the barrier may only be in the page cache.
+    // After a kill, the barrier may only be in the page cache. Make it durable before our log
+    // appears.
     disk.sync_dir(&etcd_log(paths)).map_err(io(&etcd_log(paths)))?;
     disk.rename(&aside.join(name), &paths.log.join(name)).map_err(io(&paths.log))?;
     disk.sync_dir(&paths.log).map_err(io(&paths.log))?;
@@ -196,11 +200,13 @@ pub fn keep_etcd_out(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
     }
 }
 
-/// The directory in which the log is prepared. It is on the same file system as the log's place.
+/// The directory in which the log is prepared. It is on the same file system as the log directory,
+/// so a rename can move the log.
 fn aside(paths: &DataDirPaths) -> PathBuf {
     paths.log.join("takeover")
 }
 
+/// Writes a WAL with etcd's hard state and unapplied entries in the staging directory.
 fn write_log(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -208,7 +214,7 @@ fn write_log(
     options: WalOptions,
     salt: u64,
 ) -> Result<(), BootError> {
-    // One segment, because one rename must put the whole log in its place.
+    // Size the segment to hold all entries, so that one atomic rename can install the whole log.
     let bytes: u64 = state.entries.iter().map(|entry| entry.data.len() as u64 + 64).sum();
     let segment_bytes = options.segment_bytes.max(bytes + (1 << 20));
     let options = WalOptions { segment_bytes, ..options };
@@ -226,6 +232,7 @@ fn write_log(
     disk.sync_dir(&paths.log).map_err(io(&paths.log))
 }
 
+/// Returns the names of etcd's WAL segments in `dir`.
 pub(super) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, BootError> {
     if !disk.exists(dir) {
         return Ok(Vec::new());
@@ -252,7 +259,7 @@ fn place(disk: &dyn Disk, dir: &Path, barrier: &Barrier) -> Result<(), BootError
     write_whole(disk, dir, &barrier.name, &barrier.bytes)
 }
 
-/// Writes a file that is durable and complete before it has its name.
+/// Writes a file atomically and durably, through a temporary file and a rename.
 fn write_whole(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), BootError> {
     let (new, path) = (dir.join(format!("{name}.tmp")), dir.join(name));
     let write = || {
@@ -265,19 +272,22 @@ fn write_whole(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<
     write().map_err(io(&path))
 }
 
-/// The file in `member/` with the description of the barrier.
+/// The file in `member/` with a copy of the barrier segment, from which later starts verify or
+/// restore it.
 pub(super) const DESCRIPTION: &str = "taken-over";
 
 fn describe(disk: &dyn Disk, paths: &DataDirPaths, barrier: &Barrier) -> Result<(), BootError> {
     write_whole(disk, &paths.member, DESCRIPTION, description(barrier).as_bytes())
 }
 
+/// Encodes a barrier as three lines: its file name, its content in hex, and a checksum.
 fn description(barrier: &Barrier) -> String {
     let bytes: String = barrier.bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let text = format!("{}\n{bytes}\n", barrier.name);
     format!("{text}{:08x}\n", crc32c::crc32c(text.as_bytes()))
 }
 
+/// Reads the barrier that is recorded in `member/taken-over`, if that file exists.
 fn described(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Option<Barrier>, BootError> {
     let path = paths.member.join(DESCRIPTION);
     if !disk.exists(&path) {
@@ -304,8 +314,9 @@ fn parse(text: &str) -> Option<Barrier> {
 
 /// Returns the hard state with which the member continues.
 ///
-/// etcd writes an entry before the state of its term, and it writes the commit index without a
-/// sync. After a crash, both can be too low. A vote belongs to its term, so a higher term has none.
+/// etcd writes an entry before the hard state with that entry's term, and it writes the commit
+/// index without a sync. After a crash, the term and the commit index can both be too low. A vote
+/// is valid only for its term, so raising the term clears it.
 pub fn hard_state(stored: HardState, applied: LogPosition, last: LogPosition) -> HardState {
     let term = stored.term.max(applied.term).max(last.term);
     HardState {

@@ -1,8 +1,8 @@
 //! HashKV for a file. A member with the same rows returns the same number.
 //!
-//! `mvcc` describes the hash. It depends on the rows that newer rows replace. So this module
-//! remembers each key that was written after the last complete compaction, and the memory depends
-//! on the number of these keys.
+//! `mvcc` describes the hash. Whether a row is hashed depends on whether a newer row replaces it.
+//! So this module remembers each key that was written after the last complete compaction, and the
+//! memory depends on the number of these keys.
 
 use std::collections::BTreeMap;
 
@@ -133,6 +133,7 @@ pub fn hash_rows<E>(
             keeping = add(keeping);
         }
     })?;
-    // If no key exists, etcd hashes all rows.
+    // If no key is live, etcd also hashes the rows at or below `compact` whose keys were written
+    // again later.
     Ok((if alive == 0 { keeping_all } else { keeping }, newest))
 }

@@ -171,8 +171,8 @@ impl Image {
         let first = self.meta_at(0)?;
         let second = match first {
             Some(meta) => self.meta_at(u64::from(meta.page_bytes))?,
-            // The damaged meta page contained the page size. So the other one can be in several
-            // places.
+            // The first meta page is damaged, so the page size is unknown. Look for the second one
+            // at every possible page size.
             None => {
                 let mut found = None;
                 let mut bytes = PAGE_BYTES_MIN;
@@ -209,6 +209,7 @@ impl Image {
         Ok(meta)
     }
 
+    /// Reads the meta page at `offset`. Returns `None` if there is no valid one.
     fn meta_at(&self, offset: u64) -> Result<Option<Meta>, FileError> {
         const BYTES: usize = HEADER_BYTES + META_BYTES;
         if offset + BYTES as u64 > self.body_bytes {
@@ -298,6 +299,8 @@ impl<'i> Walk<'i> {
         Node::new(image, header, offset, bytes, Bytes::from(head))
     }
 
+    /// Reads the node at page `id`. `from` is the file offset of the reference to it, for the
+    /// error.
     fn child(&mut self, id: u64, from: u64) -> Result<Node, FileError> {
         if id < FIRST_PAGE || id >= self.image.meta.pages {
             return Err(self.image.damaged(from, "a page that does not exist"));
@@ -425,11 +428,13 @@ impl<'w, 'i> Rows<'w, 'i> {
         let node = match root {
             Root::Page(page) => {
                 let node = walk.child(page, 0)?;
-                // Only the list of buckets has a page of its own although it is empty.
+                // An empty bucket is always inline, so only the list of buckets can have an empty
+                // root page.
                 if node.count == 0 && !buckets {
                     return Err(image.damaged(node.offset, "a bucket with an empty page"));
                 }
-                // A file with data has buckets. Otherwise, one damaged byte could hide all rows.
+                // Only a new file may have no buckets. Without this check, one damaged byte in the
+                // count could hide all rows.
                 if node.count == 0 && image.meta.pages > NEW_FILE_PAGES {
                     return Err(image.damaged(node.offset + 10, "no buckets, but pages with data"));
                 }

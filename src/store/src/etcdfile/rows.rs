@@ -7,7 +7,7 @@ use super::read::{FileError, Image};
 
 /// All revisions of all keys.
 pub const KEY: &[u8] = b"key";
-/// MetaBucket about the store (see [`MetaBucket`]).
+/// Metadata about the store (see [`MetaBucket`]).
 pub const META: &[u8] = b"meta";
 /// Leases by id.
 pub const LEASE: &[u8] = b"lease";
@@ -36,7 +36,8 @@ pub const CONF_STATE: &[u8] = b"confState";
 pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 /// In [`META`]: the compact revision. etcd writes it when a compaction is requested.
 pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
-/// In [`META`]: the revision of the last complete compaction. All its rows are deleted.
+/// In [`META`]: the revision of the last complete compaction. All rows that it made obsolete are
+/// deleted.
 pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 
 /// The position of a row in the bucket [`KEY`].
@@ -44,7 +45,7 @@ pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 pub struct RowKey {
     /// The revision.
     pub main: Revision,
-    /// The position within the revision.
+    /// The sub-revision.
     pub sub: u32,
     /// Whether the row is a tombstone, which deletes its key.
     pub tombstone: bool,
@@ -99,7 +100,7 @@ impl MetaBucket {
     /// Reads the bucket in a separate walk.
     ///
     /// # Errors
-    /// If the file or a fact is damaged.
+    /// If the file or a value in the bucket is damaged.
     pub fn read(image: &Image) -> Result<Self, FileError> {
         let mut walk = image.walk()?;
         let mut facts = Self::default();
@@ -111,6 +112,8 @@ impl MetaBucket {
         Ok(facts)
     }
 
+    /// Stores one row of the bucket, and ignores unknown keys. Returns `None` if the value is
+    /// invalid.
     fn take(&mut self, key: &[u8], value: &Bytes) -> Option<()> {
         let number = || Some(u64::from_be_bytes(value.as_ref().try_into().ok()?));
         let revision = || Some(RowKey::decode(value)?.main);

@@ -25,7 +25,7 @@ pub struct FileStatus {
     pub version: String,
 }
 
-/// Reads the whole file.
+/// Computes the hash, the revision and the key count by reading the whole file.
 ///
 /// Below the last complete compaction, each key has one row. Above the compact revision, no row is
 /// missing, so the function counts those that create or delete a key. In between, an unfinished
@@ -45,7 +45,7 @@ pub fn status(image: &Image) -> Result<FileStatus, FileError> {
     let (finished, compact) =
         (facts.finished.unwrap_or_default(), facts.compact().unwrap_or_default());
     let mut keys = 0_i64;
-    // Whether each key of the part in between exists at the compact revision.
+    // For each key written between `finished` and `compact`: whether it exists at `compact`.
     let mut between = BTreeMap::new();
     for name in walk.names() {
         status.hash = crc32c::crc32c_append(status.hash, &name);
@@ -68,6 +68,7 @@ pub fn status(image: &Image) -> Result<FileStatus, FileError> {
         }
     }
     keys += between.values().copied().map(i64::from).sum::<i64>();
+    // A key in `between` may also have been counted for a row below `finished`. Undo that.
     if finished < compact {
         keys -= puts_below(image, finished, |key| between.contains_key(key))?;
     }
@@ -75,7 +76,7 @@ pub fn status(image: &Image) -> Result<FileStatus, FileError> {
     Ok(status)
 }
 
-/// Counts the rows below a revision that put one of certain keys.
+/// Counts the puts below revision `end` whose key satisfies `counts`.
 fn puts_below(
     image: &Image,
     end: Revision,
@@ -104,7 +105,8 @@ pub fn key_row(
     let damaged = || image.damaged(offset, "an unreadable revision of a key");
     let row = RowKey::decode(key).ok_or_else(damaged)?;
     let kv = KeyValue::decode(value).map_err(|_| damaged())?;
-    // NB: With `--bump-revision`, etcd's tool adds an empty row.
+    // NB: `etcdutl snapshot restore --bump-revision` adds an empty row, which is exempt from the
+    // checks for a put.
     let is_put = !row.tombstone && kv != KeyValue::default();
     if is_put && (kv.mod_revision != row.main.0 || kv.version < 1) {
         return Err(damaged());

@@ -9,8 +9,8 @@
 //! [`Layout`]. [`Writer::write`] starts with the meta pages for this layout and then produces the
 //! content. It reports an error if the rows were different.
 //!
-//! The layout depends only on the *room* of each value, which may exceed its length. So the first
-//! pass needs no values.
+//! The layout depends only on the space reserved for each value (its *room*), which may exceed its
+//! length. So the first pass needs no values.
 
 use std::collections::BTreeMap;
 
@@ -23,10 +23,10 @@ use super::page::{
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 
 /// Each key counts as at least this long. That is the length of a tombstone's key, so the first
-/// pass need not know tombstones.
+/// pass need not know which rows are tombstones.
 const KEY_ROOM_MIN: usize = 18;
 
-/// A leaf gets further pages until at most one part in this many is unused.
+/// A leaf grows by overflow pages until at most `1 / UNUSED_SHARE` of it is unused.
 const UNUSED_SHARE: usize = 8;
 
 /// The number of the transaction in the first meta page. The second meta page has the previous
@@ -109,7 +109,7 @@ impl Writer {
     /// Returns the bytes that are finished, and removes them from the writer.
     pub fn take(&mut self) -> Vec<u8> {
         let Some(bytes) = &mut self.out.bytes else { return Vec::new() };
-        // The next piece is probably as long.
+        // Preallocate for the next chunk, which will probably have a similar size.
         let next = Vec::with_capacity(bytes.len() + bytes.len() / 4);
         std::mem::replace(bytes, next)
     }
@@ -170,6 +170,7 @@ impl Out {
     }
 }
 
+/// Returns the bytes that the layout reserves for a key.
 fn key_room(key: &[u8]) -> usize {
     key.len().max(KEY_ROOM_MIN)
 }
@@ -195,6 +196,7 @@ impl Tree {
         assert!(!key.is_empty() && key.len() <= KEY_BYTES_MAX, "a key of {} bytes", key.len());
         let (bytes, more) = (self.leaf.bytes(), ELEMENT_BYTES + key_room(key) + room);
         let whole = bytes.next_multiple_of(PAGE_BYTES);
+        // End the leaf if the row would need another page, unless that wastes too much space.
         if bytes + more > whole && whole - bytes <= whole / UNUSED_SHARE {
             self.end_leaf(out);
         }
@@ -274,8 +276,8 @@ fn branch_bytes(children: &[Child]) -> usize {
 #[derive(Default)]
 struct Node {
     first: Vec<u8>,
-    /// The elements, each with the position where its bytes begin. The final records depend on the
-    /// number of elements.
+    /// The elements, each with its offset in `content`. They are encoded last, because the stored
+    /// offsets depend on the number of elements.
     elements: Vec<(Element, usize)>,
     content: Vec<u8>,
     /// The bytes that are reserved for the content.

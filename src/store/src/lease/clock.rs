@@ -6,7 +6,8 @@
 //! when this member has applied the first entry of its own term, because everything that earlier
 //! leaders began is decided then. It stops when this member learns that it does not lead any more.
 //!
-//! A lease is in one of these states:
+//! A *report* is a checkpoint that stores a lease's deadline in the table, and a *reset* is one
+//! that clears it again. A lease is in one of these states:
 //!
 //! ```text
 //!            renew                       deadline passes, poll
@@ -18,16 +19,16 @@
 //! Invariants
 //! - A lease in state *ending* is not renewed, and neither is one whose renewal arrived after its
 //!   deadline.
-//! - A lease does not end while a renewal waits that arrived in time.
-//! - A lease is not renewed if the table contains an end for it, or may soon contain one.
-//!   Otherwise, a new leader would use this end and end the lease too early.
-//! - The report queue contains each lease exactly once that is not ending and has no end in the
-//!   table.
-//! - While the table contains any end, the lease time is stored again at least once in
+//! - A lease does not expire while a renewal that arrived in time is waiting.
+//! - A lease is not renewed if the table contains a deadline for it, or may soon contain one.
+//!   Otherwise, a new leader would use that deadline and expire the lease too early.
+//! - A lease that is not ending and has no deadline in the table is in the report queue exactly
+//!   once.
+//! - While the table contains any deadline, the lease time is stored at least once per
 //!   [`Clock::tick`].
-//! - A lease has at most one pending expiry and at most one pending reset. No end is proposed after
-//!   a pending reset.
-//! - The expiry queue contains each lease exactly once that is not ending. Its time there is the
+//! - A lease has at most one pending expiry and at most one pending reset. No deadline is proposed
+//!   after a pending reset.
+//! - A lease that is not ending is in the expiry queue exactly once. Its time there is the
 //!   deadline, or later if an expiry had no effect and has to be repeated.
 //!
 //! Cost: about 150 bytes per lease, and O(log leases) per operation. A lease without operations
@@ -48,8 +49,8 @@ pub struct ClockOptions {
     pub expiries_per_poll_max: usize,
     /// The maximum number of leases in one checkpoint entry.
     pub checkpoint_leases_max: usize,
-    /// The end of a lease is stored when half of its TTL has passed without a renewal, and after
-    /// this time at the latest.
+    /// A lease's deadline is checkpointed when half of its TTL has passed without a renewal, and
+    /// after this time at the latest.
     pub report_after_max: Duration,
     /// The lease time is stored at most this often, even for leases with a short TTL.
     pub tick_min: Duration,
@@ -75,13 +76,13 @@ impl Default for ClockOptions {
 /// A proposal for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proposal {
-    /// Ends a lease. Each entry ends only one lease, because each end has its own revision.
+    /// Expires a lease. Each entry has only one lease, so that each expiry gets its own revision.
     Expire {
         /// The leader's term.
         term: Term,
         /// The lease.
         id: LeaseId,
-        /// The mark of the grant that should end.
+        /// The log index of the grant, so that a later lease with the same id is not affected.
         mark: Index,
     },
     /// Stores the lease time and the remaining time of these leases in milliseconds. 0 means that
@@ -91,7 +92,7 @@ pub enum Proposal {
         term: Term,
         /// Lease time, in milliseconds.
         time_millis: u64,
-        /// For each lease: its id, the mark of its grant, and the remaining time.
+        /// For each lease: its id, the log index of its grant, and the remaining time.
         leases: Vec<(LeaseId, Index, u64)>,
     },
 }
@@ -106,8 +107,8 @@ pub enum Renewal {
     },
     /// There is no such lease. The client gets TTL 0.
     Gone,
-    /// Not decided yet, because an entry about the lease comes first. Poll, and ask again after the
-    /// next [`Change`] or checkpoint of this lease.
+    /// Not decided yet, because an expiry or a checkpoint of the lease must be committed first.
+    /// Poll, and ask again after the next [`Change`] or checkpoint of this lease.
     Wait,
     /// This member does not lead.
     NotLeader,
@@ -130,15 +131,16 @@ struct Timer {
     /// lease under this time.
     due: Duration,
     state: State,
-    /// Whether the table contains its end.
+    /// Whether the deadline is checkpointed in the replicated table.
     reported: bool,
-    /// When to store its end. The report queue contains the lease under this time.
+    /// When to checkpoint the deadline. `Clock::reports` contains the lease under this time.
     report_at: Duration,
-    /// The number of pending checkpoints with its end.
+    /// The number of checkpoints in flight that contain the deadline.
     reporting: u32,
     /// Whether a renewal that arrived in time has no response yet.
     awaited: bool,
-    /// Whether a renewal waits for a reset, which is either needed or pending.
+    /// The state of the checkpoint that must clear the stored deadline before a renewal can
+    /// succeed.
     reset: Reset,
 }
 
@@ -149,18 +151,18 @@ enum Reset {
     InFlight,
 }
 
-/// The clock. See the documentation of the module.
+/// The leader's timers for all leases. See the documentation of the module.
 #[derive(Debug)]
 pub struct Clock {
     options: ClockOptions,
     /// The term in which this member leads, if it leads.
     term: Option<Term>,
-    /// The time and the lease time at the start of the clock.
+    /// The caller's `now` and the stored lease time when this member began to lead.
     started: (Duration, Duration),
     /// When the lease time was last proposed.
     ticked: Duration,
     timers: BTreeMap<LeaseId, Timer>,
-    /// The leases whose end is in the table, ordered by TTL.
+    /// The leases with a checkpointed deadline, ordered by TTL.
     reported: BTreeSet<(Duration, LeaseId)>,
     expiries: BTreeSet<(Duration, LeaseId)>,
     reports: BTreeSet<(Duration, LeaseId)>,
@@ -217,7 +219,7 @@ impl Clock {
             Change::Revoked(id) => {
                 self.remove(*id);
             }
-            // The clock has known it since the commit, see `checkpointed`.
+            // `checkpointed` has already handled this when the entry was committed.
             Change::Checkpointed(..) => {}
             Change::Spared(id) => self.revive(*id, now),
         }
@@ -231,8 +233,8 @@ impl Clock {
         match proposal {
             Proposal::Expire { id, .. } => self.revive(*id, now),
             Proposal::Checkpoint { leases, .. } => {
-                // NB: A rejected lease time is not proposed again here. It has to wait for its next
-                // time.
+                // NB: Only the state of each lease is rolled back. The lease time is not retried,
+                // because the next checkpoint carries it anyway.
                 for (id, _, millis) in leases {
                     let Some(timer) = self.timers.get_mut(id) else { continue };
                     if *millis == 0 {
@@ -267,6 +269,8 @@ impl Clock {
             return Renewal::Wait;
         }
         timer.awaited = true;
+        // A stored or proposed deadline must be cleared first. Otherwise, a new leader would use it
+        // and expire the renewed lease too early.
         if timer.reported || timer.reporting > 0 || timer.reset != Reset::No {
             if timer.reset == Reset::No {
                 timer.reset = Reset::Wanted;
@@ -289,13 +293,14 @@ impl Clock {
         Renewal::Renewed { ttl }
     }
 
-    /// Returns the remaining time of a lease. It is zero if its time is over but its end is not
-    /// applied yet.
+    /// Returns the remaining time of a lease. It is zero if the deadline has passed but the expiry
+    /// is not applied yet.
     pub fn remaining(&self, id: LeaseId, now: Duration) -> Option<Duration> {
         self.timers.get(&id).map(|timer| timer.deadline.saturating_sub(now))
     }
 
-    /// Returns the end of each lease whose id is greater than `after`, or of all leases, by id.
+    /// Returns the deadline of each lease whose id is greater than `after`, or of all leases, by
+    /// id.
     /// Returns nothing if this member does not lead.
     pub fn deadlines(&self, after: Option<LeaseId>) -> impl Iterator<Item = (Duration, LeaseId)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -315,8 +320,8 @@ impl Clock {
         moments.into_iter().flatten().min()
     }
 
-    /// Returns how old the stored lease time may become. This is an eighth of the shortest TTL of
-    /// all leases that depend on it, within limits.
+    /// Returns the interval at which the lease time is checkpointed: an eighth of the shortest TTL
+    /// among the leases with a stored deadline, clamped. Returns `None` if there is no such lease.
     pub fn tick(&self) -> Option<Duration> {
         let (shortest, _) = self.reported.first()?;
         Some((*shortest / 8).clamp(self.options.tick_min, self.options.tick_max))
@@ -336,7 +341,7 @@ impl Clock {
     /// Returns what should be proposed now. The clock then treats it as pending.
     pub fn poll(&mut self, now: Duration) -> Vec<Proposal> {
         let Some(term) = self.term else { return Vec::new() };
-        // Resets come first, because a client waits for each of them.
+        // First clear the stored deadlines of leases being renewed, because clients wait for that.
         let mut proposals = self.due_resets(term, now);
         let most = mainstay_runtime::buggify!(
             "lease_ends_one_by_one",
@@ -370,8 +375,9 @@ impl Clock {
         proposals
     }
 
-    /// Returns checkpoints of everything that has changed. Propose them right before leadership is
-    /// transferred, so that the new leader continues exactly.
+    /// Returns checkpoints for the lease time and for the deadlines that are not stored yet.
+    /// Propose them right before leadership is transferred, so that the new leader does not extend
+    /// the leases.
     pub fn hand_over(&mut self, now: Duration) -> Vec<Proposal> {
         let Some(term) = self.term else { return Vec::new() };
         let mut leases = Vec::new();
@@ -380,7 +386,7 @@ impl Clock {
             if timer.state == State::Ending || timer.awaited {
                 continue;
             }
-            // If the end is in the table, the lease time is enough.
+            // This deadline is already stored, so the new leader needs only the current lease time.
             if timer.reported {
                 continue;
             }
@@ -429,6 +435,7 @@ impl Clock {
         assert_eq!(known, self.reported.len(), "the reported leases have unknown ones");
     }
 
+    /// Starts or replaces the timer of a lease, with the remaining time according to the table.
     fn start(&mut self, id: LeaseId, lease: &Lease, now: Duration) {
         self.remove(id);
         let ttl = seconds(lease.granted_seconds);
@@ -467,8 +474,8 @@ impl Clock {
         }
     }
 
-    /// Handles an expiry without effect. The lease is alive. If its time is still over, the expiry
-    /// is repeated a little later.
+    /// Returns a lease to `Alive` after its proposed expiry had no effect. If its deadline has
+    /// passed, the expiry is retried a little later.
     fn revive(&mut self, id: LeaseId, now: Duration) {
         let Some(timer) = self.timers.get_mut(&id) else { return };
         if timer.state == State::Alive {
@@ -482,8 +489,8 @@ impl Clock {
         }
     }
 
-    /// Handles a part of this clock's checkpoint as soon as it is committed. Its effect is certain
-    /// then, so no renewal has to wait until the entries before it are applied.
+    /// Handles one lease of a checkpoint that this clock proposed, as soon as it is committed. Its
+    /// effect is certain then, so no renewal has to wait until the entries before it are applied.
     pub fn checkpointed(&mut self, (id, mark, millis): (LeaseId, Index, u64), now: Duration) {
         let Some(timer) = self.timers.get_mut(&id).filter(|timer| timer.mark == mark) else {
             return;
@@ -493,7 +500,8 @@ impl Clock {
         if timer.reported {
             timer.reporting = timer.reporting.saturating_sub(1);
         } else {
-            // This is a reset. All ends were proposed before it, so no end is pending any more.
+            // `millis == 0` clears the stored deadline. All checkpoints with a deadline were
+            // proposed before this one, so none is in flight any more.
             timer.reporting = 0;
             if timer.reset == Reset::InFlight {
                 timer.reset = Reset::No;
@@ -510,6 +518,8 @@ impl Clock {
         }
     }
 
+    /// Returns the checkpoints that clear stored deadlines for waiting renewals, and marks them as
+    /// in flight.
     fn due_resets(&mut self, term: Term, now: Duration) -> Vec<Proposal> {
         let resets: Vec<_> = std::mem::take(&mut self.resets)
             .into_iter()
@@ -524,6 +534,8 @@ impl Clock {
         proposals
     }
 
+    /// Returns the leases whose deadline should be checkpointed now, each with the log index of its
+    /// grant and its remaining milliseconds.
     fn due_reports(&mut self, now: Duration) -> Vec<(LeaseId, Index, u64)> {
         let mut leases = Vec::new();
         while let Some(&(at, id)) = self.reports.first() {
@@ -532,12 +544,12 @@ impl Clock {
             }
             self.reports.pop_first();
             let timer = self.timers.get_mut(&id).expect("a queued lease has a timer");
-            // If this report has no effect, it is repeated at this time.
+            // Schedule a retry, in case this checkpoint is skipped or has no effect.
             timer.report_at = report_at(now, timer.ttl, &self.options);
             self.reports.insert((timer.report_at, id));
             let rest = timer.deadline.saturating_sub(now);
-            // NB: Propose no end while a renewal waits for a reset. Otherwise, the renewal could
-            // find a new end after the reset and would have to wait again and again.
+            // NB: Checkpoint no deadline while a renewal waits for the stored one to be cleared.
+            // Otherwise, the renewal could find a new deadline each time and starve.
             if !timer.awaited
                 && timer.reporting == 0
                 && let Some(millis) = remainder(rest, timer.ttl)
@@ -582,9 +594,9 @@ impl Proposal {
     }
 }
 
-/// Returns when to store the end of a lease that was granted or renewed now. This is after half of
-/// the TTL, so that a lease is never stored if its owner renews it after each third. Times are
-/// rounded up, so that similar leases share an entry.
+/// Returns when to checkpoint the deadline of a lease that was granted or renewed now: after half
+/// of the TTL, capped at `report_after_max`. So a short lease that is renewed after each third of
+/// its TTL needs no checkpoint. The time is rounded up, so that similar leases share an entry.
 fn report_at(now: Duration, ttl: Duration, options: &ClockOptions) -> Duration {
     let at = now + (ttl / 2).min(options.report_after_max);
     let step = (ttl / 32).clamp(Duration::from_millis(100), Duration::from_secs(10));
@@ -595,7 +607,7 @@ fn report_at(now: Duration, ttl: Duration, options: &ClockOptions) -> Duration {
 
 /// Returns the remaining time for a checkpoint in milliseconds. It is rounded up, because it may
 /// make a lease longer but never shorter. Returns `None` if no time or the whole TTL is left,
-/// because both numbers would mean a reset.
+/// because the table treats both values as a request to clear the stored deadline.
 fn remainder(rest: Duration, ttl: Duration) -> Option<u64> {
     let millis = u64::try_from(rest.as_nanos().div_ceil(1_000_000)).ok()?;
     (millis > 0 && u128::from(millis) < ttl.as_millis()).then_some(millis)

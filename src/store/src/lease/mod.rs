@@ -23,24 +23,24 @@
 //!
 //! *Lease time* is the time that leaders have counted. It stops while there is no leader. The table
 //! contains the lease time when it was last stored. For some leases, it also contains the lease
-//! time at which they end. The others were renewed recently and have no end in the table. A new
-//! leader gives them their whole TTL.
+//! time at which they expire, their checkpointed *deadline*. The others were renewed recently and
+//! have no deadline in the table. A new leader gives them their whole TTL.
 //!
-//! - **Never shorter than promised.** A renewal is confirmed only if no end of the lease is
+//! - **Never shorter than promised.** A renewal is confirmed only if no expiry of the lease is
 //!   pending, and only if a new leader would grant at least the same time. So if the table contains
-//!   an end for the lease, this end is removed first. All rounding makes leases longer: the lease
-//!   time in the table is rounded down and is never ahead, and the remaining time is rounded up. A
-//!   new leader continues to count from the stored lease time.
-//! - **Longer only by a known delay.** The end of a lease is stored when half of its TTL has passed
+//!   a deadline for the lease, that deadline is removed first. All rounding makes leases longer:
+//!   the lease time in the table is rounded down and is never ahead, and the remaining time is
+//!   rounded up. A new leader continues to count from the stored lease time.
+//! - **Longer only by a known delay.** A lease's deadline is stored when half of its TTL has passed
 //!   without a renewal, and after a minute at the latest. So an owner that renews after each third
 //!   of its TTL causes no log entries. From then on, the stored lease time is enough to compute the
 //!   remaining time of *all* these leases. It is stored again after an eighth of their shortest
 //!   TTL, but at least every 30 seconds and at most once per second. The delay is therefore:
-//!   - for a lease whose end is stored: at most an eighth of its TTL, but between one second and
-//!     half a minute;
+//!   - for a lease whose deadline is stored: at most an eighth of its TTL, but between one second
+//!     and half a minute;
 //!   - for a lease that was granted or renewed recently: the time since then, at most half of its
-//!     TTL and at most a minute. In addition, ends are rounded up by a thirty-second of the TTL (at
-//!     most ten seconds), so that similar leases share an entry;
+//!     TTL and at most a minute. In addition, the time of the checkpoint is rounded up by up to
+//!     1/32 of the TTL (at most ten seconds), so that similar leases share an entry;
 //!   - nothing if leadership is transferred in an orderly way ([`Clock::hand_over`]).
 //! - **Few log entries.** Ten thousand leases without renewals cause one small entry every half
 //!   minute. Leases with a TTL of up to two minutes cause none if they are renewed after each third
@@ -52,8 +52,8 @@
 //!   proposals get another term.
 //! - **A renewal counts when it arrives.** If it reaches the leader in time, the lease does not end
 //!   before it is confirmed.
-//! - If the time of a lease is over but its end is not committed yet, a renewal is neither granted
-//!   nor rejected. It waits for the outcome.
+//! - If a lease is past its deadline but its expiry is not committed yet, a renewal is neither
+//!   granted nor rejected. It waits for the outcome.
 //!
 //! The delay for leases in use cannot be shorter without more log entries. If a renewal is
 //! confirmed without an entry, every later leader has to assume that such a renewal happened.

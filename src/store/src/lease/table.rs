@@ -7,8 +7,8 @@
 //!   new grant.
 //! - Lease time never goes back. It is never ahead of the leader's clock. So the remaining time
 //!   that is computed from it is never too short.
-//! - The stored end of a lease is after the lease time at which it was stored. The difference is
-//!   less than the TTL.
+//! - The stored deadline of a lease is after the lease time at which it was stored. The difference
+//!   is less than the TTL.
 //! - The data in memory and the stored rows are equal at every applied index, because each change
 //!   is also written.
 
@@ -53,7 +53,8 @@ pub enum Change {
     Revoked(LeaseId),
     /// Its remaining time was stored.
     Checkpointed(LeaseId, Lease),
-    /// An expiry had no effect, because it belonged to another term or another grant.
+    /// An expiry had no effect. It belonged to another term or another grant, or the cluster is
+    /// fenced or has the CORRUPT alarm.
     Spared(LeaseId),
 }
 
@@ -182,8 +183,8 @@ impl Leases {
         stored(id, None)
     }
 
-    /// Tells whether the entry at `position` may end a lease. The expiry was proposed in `term` for
-    /// the grant `mark`.
+    /// Tells whether the entry at `position` may expire a lease. The expiry was proposed in `term`,
+    /// for the lease that was granted at the log index `mark`.
     pub fn may_expire(&self, position: LogPosition, term: Term, id: LeaseId, mark: Index) -> bool {
         position.term == term && self.by_id.get(&id).is_some_and(|lease| lease.mark == mark)
     }
@@ -250,7 +251,7 @@ impl Leases {
 ///
 /// `lives` contains each lease in the order of the ids, with its [`Lease::life`]. `deadlines` comes
 /// from the leader's [`Clock`](super::Clock). Other members have no clock, so they use the stored
-/// ends. They treat a lease without a stored end as just renewed.
+/// deadlines. They treat a lease without a stored deadline as just renewed.
 pub fn by_remaining(
     lives: &[(LeaseId, Duration)],
     mut deadlines: Vec<(Duration, LeaseId)>,
@@ -272,8 +273,9 @@ pub(super) fn seconds(n: i64) -> Duration {
 /// The key of the row with the lease time in milliseconds. It has id 0, which is no lease.
 const TIME_ROW: &[u8] = &[0; 8];
 
-/// Makes the row of a lease. It contains the id, the TTL in seconds, the mark, and the lease time
-/// of the end in milliseconds (0 if it is not stored). Each number has 8 bytes.
+/// Returns the write that stores a lease under its id, or deletes it for `None`. The value has
+/// three 8-byte numbers: the TTL in seconds, the log index of the grant, and the deadline in
+/// milliseconds of lease time (0 if it is not stored).
 fn stored(id: LeaseId, lease: Option<&Lease>) -> Write {
     let value = lease.map(|lease| {
         let mut value = BytesMut::with_capacity(24);

@@ -18,7 +18,7 @@ use crate::lease::{self, Change, GrantError};
 use crate::mvcc::{Corruption, Defer, Finished, LeaseChange, Store, Writer};
 use crate::storage::{Damage, Write};
 
-/// The least work that applying an entry takes in a simulation.
+/// The base cost of applying one entry, in the simulator's units of work.
 const ENTRY_WORK: usize = 50;
 
 impl Machine {
@@ -50,7 +50,7 @@ impl Machine {
     /// or until they have written about a megabyte. Returns how many were applied. This number
     /// differs between members, but the effect of an entry never depends on it. It also stops
     /// before an entry that this program does not understand, which [`Machine::try_apply`] then
-    /// reports. After damage, it returns no results at all, and that call reports the damage.
+    /// reports. After damage, it returns no results at all, and `try_apply` reports the damage.
     ///
     /// # Panics
     /// As [`Machine::try_apply`].
@@ -59,14 +59,16 @@ impl Machine {
         (applied, done)
     }
 
-    /// Returns the bytes of memory for applying the next entry. It passes all keys that the entry
-    /// deletes. A command without permission needs nothing.
+    /// Estimates the memory for applying the next entry, by scanning all keys that it deletes.
+    /// Returns 0 for an unauthorised command.
     pub fn memory_bytes(&self, payload: &Payload) -> usize {
         let (Payload::Command(bytes), reader) = (payload, self.reader()) else { return 0 };
         let is_permitted = |it: &Command| Rules::of(self).authorise(&reader.store(), it).is_ok();
         Command::decode(bytes).ok().filter(is_permitted).map_or(0, |it| reader.memory_bytes(&it.op))
     }
 
+    /// Applies entries until one fails or, if `short` is set, until a limit of `apply_inline` is
+    /// reached. Returns the results, the number of consumed entries, and the error, if any.
     fn apply_while(
         &mut self,
         entries: &[Entry],
@@ -143,17 +145,18 @@ fn weight(changes: &Changes) -> usize {
     events.iter().map(of).sum()
 }
 
-/// An entry is short if it needs at most this many keys.
+/// An entry that visits more keys than this is too slow to be applied inline.
 const SHORT_KEYS: u64 = 1000;
 
-/// The maximum number of deferred deletions at a time. Each one keeps old data of the store.
+/// The maximum number of deferred deletions at a time. Each one pins an old view of the store.
 const LAZY_DELETES_MAX: usize = 4;
 
-/// The deletion of a range looks through at most this many keys with leases before it is deferred.
+/// A lazy deletion first scans all leased keys of the store. With more than this, ranges are
+/// deleted eagerly.
 const LEASED_KEYS_MAX: usize = 20_000;
 
-/// Decides whether the work for each key of a deletion is deferred. If so, it returns the leases of
-/// these keys.
+/// Decides whether a range is deleted lazily, which needs at least about `least` keys. If so, it
+/// returns the changes that detach these keys from their leases.
 fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec<LeaseChange>> {
     let may = matches!(delete.range, KeyRange::Span { .. })
         && !delete.prev_kv
@@ -162,7 +165,8 @@ fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec
     if may { or_halt(store, leased_keys(store, &delete.range, LEASED_KEYS_MAX)) } else { None }
 }
 
-/// Returns the result of a read. After damage, it halts the store, so the result has no effect.
+/// Unwraps the result of a read. On damage, it halts the store and returns a default value, which
+/// is harmless because a halted store commits nothing.
 fn or_halt<T: Default>(store: &Store, read: Result<T, Damage>) -> T {
     read.map_err(|damage| store.halt(damage)).unwrap_or_default()
 }
@@ -199,7 +203,7 @@ impl Rules {
         }
     }
 
-    /// Checks that the user may do that at this point of the log.
+    /// Checks that the sender may run the command at this point of the log.
     fn authorise(&self, store: &Store, command: &Command) -> Result<(), Rejection> {
         let (auth, op) = (&self.auth, &command.op);
         if !auth.is_enabled() {
@@ -215,14 +219,14 @@ impl Rules {
     }
 }
 
-/// The application of entries, one after the other.
+/// The working state while one batch of entries is applied.
 struct Step<'m> {
     machine: &'m mut Machine,
     store: &'m Store,
     defer: Defer<'m>,
     /// The rules after the last commit. No entry of a group changes them.
     rules: Rules,
-    /// The previous entries, if they are not committed yet.
+    /// The writer with the changes of earlier entries that are not committed to the store yet.
     group: Option<Writer<'m>>,
     /// The bytes of keys and values in the outcomes so far.
     read_bytes: usize,
@@ -247,7 +251,7 @@ impl Step<'_> {
             Payload::ConfChange(change) => {
                 let read = match conf::read(change) {
                     Ok(read) => Ok(read),
-                    // A client can ask to change member 0.
+                    // A client can send member id 0, so that is a rejection and not a fatal error.
                     Err(ChangeError::NoId) => Err(Rejection::MemberNotFound),
                     Err(error) => return Err(error.to_string()),
                 };
@@ -280,7 +284,7 @@ impl Step<'_> {
         Ok(true)
     }
 
-    /// Applies the empty entry of a new leader.
+    /// Applies the empty entry of a new leader, and records the term boundary (`terms.rs`).
     fn begin_term(&mut self) {
         let before = self.machine.applied;
         let is_recorded = before.term < self.position.term
@@ -293,6 +297,7 @@ impl Step<'_> {
         self.store.halted().is_some()
     }
 
+    /// Tells whether an operation may be too slow to be applied inline.
     fn may_take_long(&self, op: &Op) -> bool {
         let keys = match op {
             Op::DeleteRange(delete) => self.store.estimate_keys(&delete.range),
@@ -302,9 +307,10 @@ impl Step<'_> {
             Op::LeaseExpire { leases, .. } => {
                 leases.iter().map(|l| lease_keys_up_to(self.store, l.id, SHORT_KEYS)).sum()
             }
-            // An authentication changes no user.
+            // `Authenticate` is cheap, because it changes no user.
             Op::Auth(AuthOp::Authenticate { .. }) => 0,
-            // It copies all users, and may compute the permissions of all of them.
+            // Other auth operations always count as slow. They copy all users, and may recompute
+            // all their permissions.
             Op::Auth(_) => u64::MAX,
             Op::FenceChange(_) => self.machine.shared.read().leases.len() as u64,
             _ => 0,
@@ -322,6 +328,8 @@ impl Step<'_> {
         }
     }
 
+    /// Checks permissions and alarms, and then executes a command. `joins` says whether it may
+    /// share a commit with its neighbours.
     fn command(&mut self, command: &Command, joins: bool) -> Outcome {
         if let Err(rejection) = self.rules.authorise(self.store, command) {
             self.commit_tables(Vec::new());
@@ -401,7 +409,8 @@ impl Step<'_> {
         }
     }
 
-    /// Returns a rejection if an alarm or the fence prevents this operation.
+    /// Returns a rejection if an alarm forbids this operation, or if the cluster is fenced for its
+    /// return to etcd.
     fn gate(&self, op: &Op) -> Option<Rejection> {
         let Rules { corrupt, full, is_fenced, .. } = self.rules;
         match op {
@@ -425,6 +434,8 @@ impl Step<'_> {
         }
     }
 
+    /// Applies an entry that `gate` has rejected. For an expiry, it tells the lease clock that the
+    /// leases still exist, so that the clock can retry.
     fn reject_gated(&mut self, op: &Op, rejection: Rejection) -> Outcome {
         if let Op::LeaseExpire { leases, .. } = op {
             self.out.leases.extend(leases.iter().map(|mark| Change::Spared(mark.id)));
@@ -433,8 +444,8 @@ impl Step<'_> {
         self.rejected(rejection)
     }
 
-    /// Writes the changes of the entry to keys. If the entry `joins` the group, its commit may wait
-    /// for later entries.
+    /// Runs `write` on the MVCC writer for the current entry. If `joins` is set, the commit may be
+    /// postponed and shared with later entries.
     fn write_keys(
         &mut self,
         id: RequestId,
@@ -542,6 +553,7 @@ impl Step<'_> {
         Outcome::LeaseRevoke { revision: self.store.revision() }
     }
 
+    /// Revokes expired leases, unless the proposal is from another term or for an earlier grant.
     fn expire(&mut self, term: Term, marks: &[LeaseMark]) -> Outcome {
         let mut ended = Vec::new();
         let state = self.machine.shared.read();
@@ -582,6 +594,7 @@ impl Step<'_> {
         });
     }
 
+    /// Stores the leader's lease time, and the remaining time of the listed leases.
     fn checkpoint(&mut self, term: Term, time_millis: u64, leases: &[LeaseRemaining]) -> Outcome {
         let mut writes = Vec::new();
         let mut state = self.machine.shared.write();
@@ -664,13 +677,15 @@ impl Step<'_> {
         self.done()
     }
 
+    /// Sets or lifts the fence that stops service for a return to etcd, as a compare-and-swap.
     fn change_fence(&mut self, change: &FenceChange) -> Outcome {
         let (mut writes, mut state) = (Vec::new(), self.machine.shared.write());
         if state.membership.fence() == change.expected && change.new != change.expected {
             Arc::make_mut(&mut state.membership).set_fence(change.new, &mut writes);
             self.out.membership_changed = true;
             if change.new.is_none() {
-                // Nobody could renew meanwhile. The new marks also void the expiries under way.
+                // No lease could be renewed while the cluster was fenced, so grant them all again.
+                // That also invalidates the expiries in flight, which refer to the old grants.
                 self.out.leases.extend(state.leases.grant_again(self.position.index, &mut writes));
             }
         }
@@ -687,8 +702,8 @@ impl Step<'_> {
             AuthOp::Authenticate { user, token } => {
                 auth.authenticate(index, user, token, &mut changes)
             }
-            // Readers need the lock, and the change of a role may concern thousands of users. So
-            // this changes a copy.
+            // Change a copy outside the lock, because a role change may affect thousands of users
+            // and would block readers.
             op => Arc::make_mut(&mut auth).apply(index, op, &mut writes, &mut changes),
         };
         if !writes.is_empty() {
@@ -711,6 +726,8 @@ impl Step<'_> {
         outcome
     }
 
+    /// Applies a membership entry, and reports the result to Raft and to the waiting caller. `read`
+    /// is the decoded and authorised change, or the reason for its rejection.
     fn change_members(&mut self, change: &ConfChange, read: Result<cluster::Change, Rejection>) {
         let mut writes = Vec::new();
         let result = read.and_then(|read| self.try_change_members(change, &read, &mut writes));
@@ -725,6 +742,7 @@ impl Step<'_> {
         self.out.conf.push((self.position.index, result.map(|()| change.clone())));
     }
 
+    /// Updates the membership and the Raft configuration, but only if both accept the change.
     fn try_change_members(
         &mut self,
         change: &ConfChange,
@@ -746,7 +764,8 @@ impl Step<'_> {
         }
         state.membership = Arc::new(membership);
         if let cluster::Change::Replace { old, .. } = read {
-            // These alarms describe a directory that is gone, and no member would clear them.
+            // Clear the replaced member's alarms. They concern a data directory that is gone, and
+            // no member would ever clear them.
             for alarm in state.alarms.list(0).into_iter().filter(|alarm| alarm.member == old.0) {
                 state.alarms.deactivate(alarm, writes);
                 self.out.alarms_changed = true;
@@ -781,7 +800,7 @@ fn has_put(txn: &Txn) -> bool {
     })
 }
 
-/// The leader's clock makes proposals about leases, and the log contains operations.
+/// Converts a proposal of the lease clock into an operation for the log.
 impl From<lease::Proposal> for Op {
     fn from(proposal: lease::Proposal) -> Self {
         match proposal {

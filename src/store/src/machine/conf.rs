@@ -43,9 +43,9 @@ fn encode(change: &Change, request: Option<RequestId>, client: Option<&Principal
 }
 
 /// Makes the first entries of the log for every member of a new cluster. There is one entry for
-/// each first member, beginning with index 1, in term 1. All members make the same entries, because
-/// they have the same flags. The entries count as committed. Also returns the cluster's id and the
-/// resulting configuration.
+/// each initial member, beginning with index 1, in term 1. All members make the same entries,
+/// because they have the same flags. The entries count as committed. Also returns the cluster's id
+/// and the resulting configuration.
 ///
 /// # Errors
 /// If two members have the same id. The error names one of them (see [`membership::bootstrap`]).
@@ -92,8 +92,8 @@ fn stored(request: RequestId) -> Value {
 pub(super) fn request(change: &ConfChange) -> Option<RequestId> {
     let context: Value = serde_json::from_slice(&change.context).ok()?;
     let request = context.get(REQUEST)?;
-    // NB: Early releases wrote one number, which two members could share. No caller waits for it
-    // any more.
+    // NB: Early releases stored the id as a single number, which was not unique across members. No
+    // caller waits for such an entry any more, so treat it as anonymous.
     if let Some(number) = request.as_u64() {
         return Some(RequestId::anonymous(number));
     }
@@ -124,6 +124,7 @@ pub(super) fn rejection(error: MembershipError, change: &Change) -> Rejection {
     }
 }
 
+/// Returns the change to Raft's configuration, or `None` for an update, which leaves it unchanged.
 fn item(change: &Change) -> Option<ConfChangeItem> {
     let id = change.id();
     match change.kind() {

@@ -76,8 +76,8 @@ use crate::{auth, lease};
 /// The options of the machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MachineOptions {
-    /// The id of the cluster. It comes from the first configuration or from members that were
-    /// asked. 0 means to use the stored id.
+    /// The expected id of the cluster, from the initial configuration or as reported by existing
+    /// members. 0 means to use the stored id.
     pub cluster_id: ClusterId,
 }
 
@@ -142,16 +142,16 @@ pub struct Machine {
     applied: LogPosition,
     /// Whether the next entry has to store the id of the cluster.
     name_due: bool,
-    /// The work for each key of a deletion is deferred if there are about this many. This affects
-    /// no outcome.
+    /// A range with at least about this many keys is deleted lazily. This affects no outcome.
     lazy_delete_keys_min: u64,
-    /// The member and the start whose clients wait for outcomes here.
+    /// This member's id and boot number. Only requests whose id has both have a client waiting
+    /// here.
     responds_to: Option<(NodeId, u64)>,
     /// The machine stops before an entry that raises the cluster above this level.
     supported_level: FormatLevel,
 }
 
-/// With fewer keys, an ordinary deletion takes only some milliseconds.
+/// The threshold for lazy deletion. With fewer keys, an ordinary one takes only a few milliseconds.
 const LAZY_DELETE_KEYS_MIN: u64 = 4000;
 
 /// The results of several entries, in the order of the entries.
@@ -174,7 +174,7 @@ pub struct Applied {
     pub leases: Vec<lease::Change>,
     /// The changes of users, for their tokens and watchers.
     pub auth: Vec<auth::Change>,
-    /// The imported members that ask for the state of the cluster.
+    /// The members imported from etcd that have asked for a copy of the cluster's state.
     pub states_wanted: Vec<NodeId>,
     /// Whether the members, their addresses, or the cluster's version or level have changed.
     pub membership_changed: bool,
@@ -193,7 +193,7 @@ pub enum Changes {
     LazyDeleted(LazyDeleted),
 }
 
-/// A number of equal commands that were applied one after the other.
+/// The count of consecutively applied commands with the same `kind` and `ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandCount {
     /// The kind of the commands.
@@ -253,8 +253,9 @@ impl Machine {
         Ok(level::check("store", level::of_store(&self.storage()), supported)?)
     }
 
-    /// Names the start of this member. Only the outcomes of its own proposals contain keys, because
-    /// nobody waits here for those of other members or for replayed ones.
+    /// Sets this member's id and boot number. Only the outcomes of proposals with both contain
+    /// key-value pairs, because no client waits here for other members' entries or for replayed
+    /// ones.
     pub fn respond_to(&mut self, member: NodeId, boot: u64) {
         self.responds_to = Some((member, boot));
     }
@@ -269,11 +270,12 @@ impl Machine {
         self.shared.read().conf_state.clone()
     }
 
-    /// Returns the member of etcd whose database the state comes from, as long as the cluster has
-    /// not chosen a state. The caller must not apply entries before that.
+    /// Returns the etcd member from whose database this state was imported, until the cluster has
+    /// chosen which imported state all members adopt. The caller must not apply entries before
+    /// that.
     ///
-    /// NB: Members that read different positions of etcd's state must not apply the entries in
-    /// between themselves, because etcd may have applied them in another way.
+    /// NB: Members may have imported at different log positions. They must not close that gap by
+    /// applying the entries themselves, because etcd may have applied them differently.
     pub fn imported_from(&self) -> Option<NodeId> {
         self.shared.read().imported
     }

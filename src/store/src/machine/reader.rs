@@ -33,7 +33,7 @@ pub struct LeaseInfo {
     pub id: LeaseId,
     /// The seconds it was granted for.
     pub granted_seconds: i64,
-    /// The lease time at which it ends, if the table contains it.
+    /// Its checkpointed deadline, in lease time (see the `lease` module), if it has one.
     pub until: Option<Duration>,
     /// The index of the entry that granted it.
     pub mark: Index,
@@ -137,17 +137,18 @@ impl Reader {
         lease_keys(&self.store(), id)
     }
 
-    /// Tells whether the end of a lease would need more memory than `bytes_max`. It may pass all
-    /// keys of the lease.
+    /// Tells whether revoking a lease would need more memory than `bytes_max`. It may scan all keys
+    /// of the lease.
     pub fn is_lease_heavier(&self, id: LeaseId, bytes_max: usize) -> bool {
         self.lease_end_bytes(id, bytes_max) > bytes_max
     }
 
+    /// Estimates the memory for deleting the keys of a lease. It stops counting above `most`.
     fn lease_end_bytes(&self, id: LeaseId, most: usize) -> usize {
         self.weigh_lease(id, most, |len| Cost::deleted_key_bytes(len, true))
     }
 
-    /// Returns the memory for applying a command now. It passes all keys that the command deletes.
+    /// Estimates the memory for applying a command now, by scanning all keys that it deletes.
     pub(super) fn memory_bytes(&self, op: &Op) -> usize {
         let lease = |id| self.lease_end_bytes(id, usize::MAX);
         match op {
@@ -157,17 +158,18 @@ impl Reader {
         }
     }
 
-    /// Adds up the keys of a lease, until the sum exceeds `most`. `weight` gets about the length of
-    /// each key.
+    /// Sums `weight` over the keys of a lease, and stops once the sum exceeds `most`. `weight` is
+    /// called with the approximate length of each key.
     pub fn weigh_lease(&self, id: LeaseId, most: usize, weight: fn(usize) -> usize) -> usize {
         let (store, (from, to)) = (self.store(), lease::keys::rows(id));
         let (mut sum, mut after) = (0, None::<Vec<u8>>);
         loop {
-            // A view keeps old pages in use, so each one reads only some keys.
+            // Open a new view for each batch, because an open view keeps LMDB from reusing old
+            // pages.
             let (view, start) = (store.storage().view(), after.take());
             let start = start.as_deref().map_or(as_slice(&from), Bound::Excluded);
             for entry in view.try_scan(Table::LeaseKeys, start, as_slice(&to)).take(1000) {
-                // Whoever reads the keys will meet the damage again.
+                // An estimate can ignore damage. The operation that reads the keys will report it.
                 let Ok((row, _)) = entry else { return sum };
                 sum += weight(row.len());
                 if sum > most {
@@ -219,8 +221,8 @@ pub(super) fn lease_keys_up_to(store: &Store, id: LeaseId, most: u64) -> u64 {
     (0..=most).zip(rows).count() as u64
 }
 
-/// Returns the changes of leases when a range of keys is deleted. Returns `None` if more than
-/// `most` keys have a lease.
+/// Returns the changes that detach all keys of a range from their leases. Returns `None` if more
+/// than `most` keys in the whole store have a lease.
 pub(super) fn leased_keys(
     store: &Store,
     range: &KeyRange,

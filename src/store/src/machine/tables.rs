@@ -21,8 +21,8 @@ use crate::storage::{Damage, Storage, Table, View, Write};
 /// In table `Cluster`: Raft's configuration, in etcd's JSON form.
 pub(super) const ROW_CONF_STATE: &[u8] = b"confState";
 
-/// In table `Cluster`: the member of etcd that the state comes from, until the cluster has chosen a
-/// state.
+/// In table `Cluster`: the id of the etcd member from which this state was imported. It is removed
+/// when the cluster has chosen which imported state all members adopt.
 const ROW_IMPORTED: &[u8] = b"imported";
 
 /// In table `Cluster`: marks an imported state that has only the members.
@@ -99,8 +99,9 @@ impl State {
         let is_placeholder = view.try_get(Table::Cluster, ROW_PLACEHOLDER)?.is_some();
         drop(view);
         level::check("cluster", membership.level(), FormatLevel::NEWEST)?;
-        // The store may come from a snapshot, or a crash may have come between the entry and the
-        // store's first commit at this level.
+        // Raise the store's format level to the cluster's. It can lag if the store comes from a
+        // snapshot, or after a crash between the entry that raised the level and the first commit
+        // at it.
         level::raise_store(store.storage(), membership.level());
         let (membership, auth) = (Arc::new(membership), Arc::new(auth));
         Ok(Self {
@@ -116,8 +117,8 @@ impl State {
         })
     }
 
-    /// Compares the stored id of the cluster with the expected one. Returns whether the id still
-    /// has to be stored.
+    /// Checks the stored cluster id against `asked`, and adopts `asked` if none is stored. Returns
+    /// whether the id still has to be written.
     pub(crate) fn name(&mut self, asked: ClusterId) -> Result<bool, MachineError> {
         let stored = self.membership.cluster_id();
         if asked.0 == 0 || stored == asked {

@@ -1,5 +1,5 @@
-//! Remembers where the recent terms began, so that a state can be compared with a log whose entries
-//! its own member has trimmed.
+//! Records where the recent terms began. This lets a member check a received state against its own
+//! log, even if the sender has trimmed those entries.
 //!
 //! Terms never decrease along one history. So two committed positions belong to different histories
 //! if the one with the higher term does not have the higher index. That is only possible after a

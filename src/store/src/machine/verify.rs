@@ -10,8 +10,8 @@
 //! | the index | the rows and the counts (`mvcc/verify.rs`) |
 //! | the keys of the leases | the index, and their digest |
 //!
-//! A finding makes the member replace its store. So each rule here holds in every view of every
-//! intact store, whichever release or import has written it.
+//! A failed check makes the member replace its store. So each rule here must hold in every view of
+//! every intact store, whichever release or import has written it.
 
 use std::ops::Bound;
 
@@ -27,13 +27,14 @@ use crate::storage::{Damage, Table};
 /// One step verifies about this many rows or keys. Each of them may need a read from the disk.
 const STEP_ROWS: usize = 256;
 
-/// A start verifies all of a store up to this size without compression.
+/// At startup, a store up to this uncompressed size is verified completely.
 const WHOLE_BYTES_MAX: u64 = 8 << 20;
 
-/// In a larger store, it verifies the index for about this many of the newest rows.
+/// At startup, the index is checked against about this many of the newest rows, in a store of any
+/// size.
 const NEWEST_ROWS: usize = 1000;
 
-/// Up to this number, the keys of the leases count as a small table.
+/// The digest of table `LeaseKeys` is routinely verified only up to this many rows.
 const LEASE_KEYS_MAX: u64 = 50_000;
 
 /// A verification of the whole store in steps. It holds no view and no guard between them.
@@ -42,11 +43,11 @@ pub struct Verification {
     stage: Stage,
     /// Later rows are left out, so that the verification ends.
     upto: Revision,
-    /// Whether the digest has confirmed the keys of the leases after one seemed to be missing.
+    /// Whether the digest of `LeaseKeys` has already been verified because a key was missing there.
     has_confirmed_leases: bool,
 }
 
-/// The next work, and where it continues.
+/// The current phase of a verification, with the position at which it resumes.
 enum Stage {
     Trees,
     Digests(&'static [Table]),
@@ -65,11 +66,11 @@ impl Verification {
     }
 
     /// Does the next step, and returns whether the verification is complete. It may wait for the
-    /// disk. The longest steps read what a start reads: the branch pages, or one small table.
+    /// disk. The longest steps read LMDB's branch pages or one small table, as startup does.
     ///
     /// # Errors
-    /// If the store is damaged. The storage then has the finding too. If readers would not notice
-    /// the damage by themselves, the storage is poisoned, because it could give wrong results.
+    /// If the store is damaged. The damage is also recorded in the storage. If readers would not
+    /// notice it by themselves, the storage is poisoned, because it could give wrong results.
     pub fn step(&mut self) -> Result<bool, Damage> {
         let store = self.reader.store();
         self.advance(&store, STEP_ROWS).map_err(|found| {
@@ -87,6 +88,7 @@ impl Verification {
         })
     }
 
+    /// Runs the current stage for about `rows_max` rows. Returns whether all stages are done.
     pub(super) fn advance(&mut self, store: &Store, rows_max: usize) -> Result<bool, Corruption> {
         let storage = store.storage();
         self.stage = match &self.stage {
@@ -102,7 +104,8 @@ impl Verification {
             Stage::LeaseKeys(after) => {
                 lease_keys(store, after, rows_max)?.map_or(Stage::Rows(None), Stage::LeaseKeys)
             }
-            // The state that replaces an imported one may have a lower revision.
+            // Skip the rows if the revision went back, as it can when a snapshot replaces an
+            // imported state.
             Stage::Rows(_) if store.revision() < self.upto => Stage::Keys(Bytes::new()),
             Stage::Rows(last) => match verify::rows(store, *last, self.upto, rows_max)? {
                 None => Stage::Keys(Bytes::new()),
@@ -115,7 +118,9 @@ impl Verification {
                     is_missing |= view.try_get(Table::LeaseKeys, &row)?.is_none();
                     Ok(())
                 })?;
-                // A key from etcd may name a lease that has never listed it, so the digest decides.
+                // A key imported from etcd may refer to a lease that does not exist, and then has
+                // no row in `LeaseKeys`. So a missing row is damage only if the table's digest is
+                // wrong.
                 if is_missing && !self.has_confirmed_leases {
                     storage.verify_digest(Table::LeaseKeys, u64::MAX)?;
                     self.has_confirmed_leases = true;
@@ -128,7 +133,7 @@ impl Verification {
     }
 }
 
-/// Verifies what a member can afford to verify before it serves. Opening the storage has verified
+/// Runs the checks that are cheap enough for startup. Opening the storage has already verified
 /// the trees and [`Table::SMALL`].
 ///
 /// A row that cannot be read is only recorded, because every reader notices that by itself.
@@ -140,6 +145,7 @@ pub(crate) fn at_start(reader: &Reader) -> Result<(), Damage> {
     at_start_within(reader, WHOLE_BYTES_MAX)
 }
 
+/// Like `at_start`, with the size limit for a complete verification as a parameter.
 pub(super) fn at_start_within(reader: &Reader, whole_bytes_max: u64) -> Result<(), Damage> {
     let store = reader.store();
     for table in [Table::Counts, Table::Leases, Table::LeaseKeys] {
@@ -160,8 +166,9 @@ pub(super) fn at_start_within(reader: &Reader, whole_bytes_max: u64) -> Result<(
     Ok(())
 }
 
-/// Tells whether the first damage in a store is a wrong checksum in its index. The rows can replace
-/// such an index. They cannot settle a contradiction, because they may be its stale side.
+/// Tells whether the first damage in a store is a wrong checksum in its index, which can then be
+/// rebuilt from the rows. A mismatch between index and rows does not qualify, because the rows may
+/// be the stale side.
 pub(crate) fn is_index_unreadable(reader: &Reader) -> bool {
     let mut verification = Verification::new(reader);
     while matches!(verification.stage, Stage::Trees | Stage::Digests(_) | Stage::Counts(_)) {
@@ -177,7 +184,8 @@ fn check_digest(store: &Store, table: Table) -> Result<(), Damage> {
     store.storage().verify_digest(table, rows_max)
 }
 
-/// Verifies that the next keys of the leases exist with that lease. Returns the last row, if any.
+/// Verifies for the next rows of `LeaseKeys` that each key exists and has that lease. Returns the
+/// last row, if any.
 fn lease_keys(store: &Store, after: &[u8], rows_max: usize) -> Result<Option<Bytes>, Corruption> {
     let (view, mut last) = (store.storage().view(), None);
     let rows = view.try_scan(Table::LeaseKeys, Bound::Excluded(after), Bound::Unbounded);

@@ -11,7 +11,8 @@
 //! - Other numbers are LEB128 varints. A row id is the main number followed by the sub number.
 //! - The protobuf part of a row is byte for byte what etcd stores: the fields are in the order of
 //!   their tags, and zeros are left out. HashKV and the backup file depend on this.
-//! - *Anchors* are shortcuts to old revisions. See [`Chain`].
+//! - *Anchors* are the rows of a key that serve as skip-list nodes. See [`Chain`].
+//! - A *fence* is the lower bound of a bucket of keys (see `counts`).
 //!
 //! All input comes from a file, so nothing is trusted. A decoder returns `None` for everything that
 //! the encoder cannot have written.
@@ -21,14 +22,14 @@ use mainstay_types::{LeaseId, Revision};
 
 use crate::command::{KeyValue, RowId};
 
-/// The number of rows between two anchors of the same level, counted in anchors of the level below.
+/// The fan-out of the skip list in `Chain`: every 16th node of a level is also on the next level.
 const FAN: u64 = 16;
 
-/// The maximum number of levels. It is enough for 16^15 updates of one key.
+/// The maximum number of skip-list levels. It is enough for 16^15 updates of one key.
 const LEVELS: usize = 15;
 
-/// The least that precedes the protobuf part of a row: the checksum, the flags, the depth and the
-/// number of anchors.
+/// The minimum size of the header before the protobuf part of a row: the checksum, the flags, the
+/// depth and the number of anchors.
 pub(super) const ROW_HEADER_BYTES_MIN: usize = 7;
 
 const TOMBSTONE: u8 = 1;
@@ -55,7 +56,7 @@ pub(super) fn parse_row_key(key: &[u8]) -> Option<RowId> {
     Some(RowId::new(Revision(main), u32::from_be_bytes(sub.try_into().ok()?)))
 }
 
-/// The position of a row in the chain of its key, with shortcuts to older rows.
+/// The position of a row among the rows of its key, with skip-list links to older rows.
 ///
 /// The rows of a key are a list from the newest to the oldest. `depth` counts them, beginning with
 /// 0 for the oldest. A row whose depth is a multiple of 16 is an anchor of level 1, a multiple of
@@ -71,11 +72,12 @@ pub(super) struct Chain {
     pub anchors: Anchors,
 }
 
-/// Row ids by level. Most keys have no anchors, so the list is usually not allocated.
+/// Skip-list links to rows of the same key, one per level (see `Chain`). Most keys have none, so
+/// the list is usually not allocated.
 pub(super) type Anchors = Vec<RowId>;
 
-/// Returns the number of levels on which a row of this depth is an anchor. The first row of a key
-/// is no anchor.
+/// Returns the number of skip-list levels that include a row of this depth (see `Chain`). It is 0
+/// for the first row of a key.
 pub(super) fn levels_of(depth: u64) -> usize {
     if depth == 0 {
         return 0;
@@ -94,7 +96,7 @@ pub(super) fn levels_of(depth: u64) -> usize {
 pub(super) struct KeyState {
     /// Its newest row.
     pub id: RowId,
-    /// Whether that row deleted the key. Then the three next numbers are 0.
+    /// Whether that row deleted the key. If so, `create`, `version` and `lease` are 0.
     pub tombstone: bool,
     /// The revision that created the key. A new put after a delete creates the key again.
     pub create: Revision,
@@ -102,7 +104,7 @@ pub(super) struct KeyState {
     pub version: i64,
     /// The lease that the key is attached to.
     pub lease: LeaseId,
-    /// The number of older rows and the newest anchors.
+    /// The number of older rows, and a link to the newest row on each skip-list level.
     pub chain: Chain,
 }
 
@@ -123,7 +125,7 @@ impl KeyState {
         (Chain { depth, anchors: before }, Chain { depth, anchors: newest })
     }
 
-    /// Encodes the state with the help of `buf`.
+    /// Encodes the state, using the empty `buf` as scratch space.
     pub(super) fn encode(&self, key: &[u8], buf: &mut BytesMut) -> Bytes {
         debug_assert!(buf.is_empty());
         buf.extend_from_slice(&[0; 4]);
@@ -159,7 +161,7 @@ pub(super) struct Row<'a> {
     pub tombstone: bool,
     /// The previous row of the key. It may be gone if it is older than the last compaction.
     pub prev: Option<RowId>,
-    /// The number of older rows and the previous anchors.
+    /// The number of older rows of the key, and skip-list links to some of them.
     pub chain: Chain,
     /// etcd's `KeyValue` message.
     pub body: &'a [u8],
@@ -203,8 +205,8 @@ pub fn user_key(stored: &[u8]) -> Option<&[u8]> {
 }
 
 /// Encodes a row. `kv` is what etcd would store, which is only the key for a tombstone. Returns the
-/// stored value and the places of key and value in it, so that the caller does not have to copy
-/// them.
+/// encoded row and the byte ranges of key and value in it, so that the caller can slice them
+/// without a copy.
 pub(super) fn encode_row(
     id: RowId,
     tombstone: bool,
@@ -249,7 +251,7 @@ pub(super) fn encode_next_row(
     (row, fields, state)
 }
 
-/// The places of key and value in a stored row.
+/// The byte ranges of the key and the value in a stored row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Fields {
     /// The key's bytes.
@@ -276,6 +278,7 @@ fn put_key_value(buf: &mut BytesMut, kv: &KeyValue) -> Fields {
     fields
 }
 
+/// Appends a length-delimited protobuf field, and returns the range of its payload in `buf`.
 fn put_bytes_field(buf: &mut BytesMut, tag: u8, bytes: &[u8]) -> std::ops::Range<usize> {
     buf.extend_from_slice(&[tag]);
     put_u64(buf, u64::try_from(bytes.len()).expect("lengths fit"));
@@ -369,13 +372,14 @@ pub(super) fn decode_fact<'a>(key: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> 
     strip_checksum(key, stored)
 }
 
-/// Writes the checksum and takes the value out of the buffer.
+/// Writes the checksum into the first four bytes of `buf`, and takes the finished value out of it.
 fn add_checksum(key: &[u8], buf: &mut BytesMut) -> Bytes {
     let crc = crc32c::crc32c_append(crc32c::crc32c(key), &buf[4..]);
     buf[..4].copy_from_slice(&crc.to_le_bytes());
     buf.split().freeze()
 }
 
+/// Verifies the leading checksum and returns the bytes after it, or `None` on a mismatch.
 fn strip_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
     let (crc, rest) = stored.split_first_chunk::<4>()?;
     let computed = crc32c::crc32c_append(crc32c::crc32c(key), rest);
@@ -439,6 +443,7 @@ fn put_u64(buf: &mut BytesMut, mut number: u64) {
     buf.extend_from_slice(&[number.to_le_bytes()[0]]);
 }
 
+/// Consumes a LEB128 varint. Returns `None` if it is truncated, too large or not minimal.
 #[inline]
 fn take_u64(rest: &mut &[u8]) -> Option<u64> {
     let mut number = 0u64;
@@ -450,7 +455,7 @@ fn take_u64(rest: &mut &[u8]) -> Option<u64> {
         }
         number |= part << shift;
         if byte & 0x80 == 0 {
-            // The encoder never writes more bytes than needed.
+            // Reject a trailing zero byte, because the encoder always writes the shortest form.
             return (byte != 0 || shift == 0).then_some(number);
         }
     }

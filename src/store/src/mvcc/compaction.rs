@@ -11,7 +11,7 @@
 //!    row that it replaces, which is deleted. A tombstone is deleted too, together with its entry
 //!    in `Keys`, unless the key was written again. So the work depends on the number of rows
 //!    between the two compactions, not on the size of the store.
-//! 3. *Repack*: in a packed store, write the blocks anew that have lost many rows.
+//! 3. *Repack*: in a packed store, rewrite the blocks that have lost many rows.
 //!
 //! Invariants
 //! - Only durable compactions are carried out physically. The compaction is read from LMDB itself,
@@ -23,8 +23,8 @@
 //!   compactions are durable. Then nobody can ask for its hash any more, not even after a crash.
 //! - Each row is read before a later row causes its deletion, so the row that it replaces is never
 //!   forgotten.
-//! - While a [`CompactionGuard`] exists, no step begins to delete. Its views wait for a step that
-//!   has begun before.
+//! - While a [`CompactionGuard`] exists, no deletion step starts. Before the guard opens a view, it
+//!   waits for a step that is already running.
 //! - While a [`Reading`] exists, the rows of its revision stay.
 //!   While a [`HistoryGuard`] exists, all rows from its revision on stay.
 
@@ -62,7 +62,7 @@ const HASHES_MAX: usize = 10;
 /// A step ends when it has copied this many bytes of deleted keys.
 const KEY_BYTES_MAX: usize = 1 << 20;
 
-/// A step in a packed store reads this many times the rows.
+/// In a packed store, the row limit of a step is multiplied by this factor.
 const PACKED_STEPS: usize = 16;
 
 /// The result of a step.
@@ -72,8 +72,7 @@ pub enum CompactionProgress {
     Idle,
     /// There is more to do.
     More,
-    /// There is more to do when there is no [`CompactionGuard`] any more, and no read at an older
-    /// revision.
+    /// Work remains, but it is blocked by a [`CompactionGuard`] or by a read at an older revision.
     Paused,
 }
 
@@ -81,13 +80,13 @@ pub enum CompactionProgress {
 /// only for a limited time.
 pub struct CompactionGuard {
     inner: Arc<Inner>,
-    /// The last step that began to delete before this guard.
+    /// The transaction of the last deletion step that started before this guard was created.
     deletion: TxnOutcome,
 }
 
 impl CompactionGuard {
-    /// Opens a view. All such views have the same old rows. The first call may wait for the store's
-    /// worker.
+    /// Opens a view. All views of one guard contain the same compacted rows. The first call may
+    /// block until the storage worker has finished a running deletion step.
     ///
     /// NB: Copy rows only from these views. Otherwise, the copy could have a key's value without
     /// its tombstone. A hash needs no such view, because it leaves out the compacted rows itself.
@@ -147,14 +146,15 @@ pub(super) struct PhysicalCompaction {
     /// The newest compaction of which some rows may be deleted. The history is complete from this
     /// revision on.
     deleting: Option<Revision>,
-    /// The last step that has deleted rows, or still does.
+    /// The transaction of the latest deletion step, which may still be running.
     deletion: TxnOutcome,
     finished_compaction: Option<Revision>,
     /// The unfinished compactions, oldest first, each with the previous one.
     pending: VecDeque<(Revision, Option<Revision>)>,
     hashes: BTreeMap<Revision, HashKv>,
     work: Option<Work>,
-    /// Whether dead keys were removed, so that there may be buckets to merge.
+    /// Whether a compaction has finished, so that `counts` should search for small buckets to
+    /// merge.
     sweep: bool,
     /// The number of rows that were removed since the last call of [`Store::take_removed`].
     removed: u64,
@@ -162,6 +162,7 @@ pub(super) struct PhysicalCompaction {
     removed_now: u64,
 }
 
+/// The phase of the current compaction, with the position at which it resumes.
 #[derive(Debug)]
 enum Work {
     Hash(Box<Rows>),
@@ -238,6 +239,8 @@ impl PhysicalCompaction {
             .filter(|other| !self.hashes.contains_key(other))
             .chain(self.hashes.keys())
             .filter(|other| newer(other));
+        // Pending compactions count as if they were finished, so that the result does not depend on
+        // this member's progress.
         if newer.count() >= HASHES_MAX {
             return None;
         }
@@ -275,7 +278,8 @@ pub(super) fn pending_fact(key: &[u8]) -> Result<Option<Revision>, Corruption> {
 impl Store {
     /// Prevents the deletion of compacted rows until the result is dropped.
     pub fn hold_compaction(&self) -> CompactionGuard {
-        // NB: With the lock, each step either sees the hold or is the guard's deletion.
+        // NB: The lock orders this against `step_delete`. A deletion step either sees `holds` and
+        // pauses, or has already set `deletion`, which the guard waits for.
         let physical_compaction = self.inner.physical_compaction();
         self.inner.holds.fetch_add(1, Ordering::AcqRel);
         CompactionGuard {
@@ -293,14 +297,14 @@ impl Store {
     /// Keeps the history from a revision on until the result is dropped. Returns `None` if some of
     /// it may be deleted already.
     pub fn guard_history(&self, from: Revision) -> Option<HistoryGuard> {
-        // NB: The lock keeps the deletion from beginning between the check and the reading.
+        // NB: The lock keeps a deletion step from starting after the check, but before the
+        // `Reading` is registered.
         let physical_compaction = self.inner.physical_compaction();
         (physical_compaction.deleting <= Some(from))
             .then(|| HistoryGuard { _reading: self.reading(from) })
     }
 
-    /// Returns the hashes of the latest compactions, as far as they are computed. The newest one
-    /// comes first.
+    /// Returns the hashes of the latest compactions that have been computed so far, newest first.
     pub fn compaction_hashes(&self) -> Vec<HashKv> {
         self.inner.physical_compaction().hashes.values().rev().copied().collect()
     }
@@ -310,8 +314,8 @@ impl Store {
         !self.inner.physical_compaction().pending.is_empty()
     }
 
-    /// Returns the last compaction whose rows are all removed. A client that asked for a physical
-    /// compaction waits for it, but not for the readers of these rows.
+    /// Returns the last compaction whose rows are all removed. A request for a physical compaction
+    /// waits for this revision, unless readers are blocking the removal.
     pub fn finished_compaction(&self) -> Option<Revision> {
         self.inner.physical_compaction().finished_compaction
     }
@@ -322,6 +326,7 @@ impl Store {
         target.is_some_and(|target| self.is_held(target))
     }
 
+    /// Tells whether a guard, or a read below `target`, blocks the deletions of that compaction.
     fn is_held(&self, target: Revision) -> bool {
         let is_read = self.inner.readings().first_key_value().is_some_and(|(at, _)| *at < target);
         is_read || self.inner.holds.load(Ordering::Acquire) > 0
@@ -342,12 +347,12 @@ impl Store {
         txn: &mut WriteTxn<'_>,
         rows_max: usize,
     ) -> Result<CompactionProgress, Corruption> {
-        // A step whose transaction has failed leaves the state in memory ahead of the file.
+        // Do not continue after damage. An earlier step's transaction may have failed, which leaves
+        // the progress in memory ahead of the file.
         if let Some(damage) = self.storage().damage() {
             return Err(damage.clone().into());
         }
-        // NB: Take this lock before the lock of the compaction state, in the same order as a
-        // commit.
+        // NB: Lock `published` before the compaction state. `Store::commit` uses that order too.
         let present = Present::of(&self.inner.published());
         let (target, previous, work) = {
             let mut physical_compaction = self.inner.physical_compaction();
@@ -359,9 +364,9 @@ impl Store {
             }
             let work = physical_compaction.work.take().filter(|_| !buggify!("compaction_restarts"));
             let work = work.unwrap_or_else(|| {
-                // NB: Only count durable compactions. Otherwise, a crash could undo the latest
-                // compaction. This one would then need a hash again, although half of its rows are
-                // deleted.
+                // Skip the hash if `HASHES_MAX` later compactions would evict it anyway.
+                // NB: They must be durable. Otherwise, a crash could undo the latest one, and
+                // `target` would need a hash again after half of its rows are deleted.
                 let later = physical_compaction.pending.get(HASHES_MAX);
                 let forgotten = later.is_some_and(|(later, _)| is_durable(txn, *later));
                 if forgotten || physical_compaction.hashes.contains_key(&target) {
@@ -374,7 +379,8 @@ impl Store {
             });
             (target, previous, work)
         };
-        // A step in a packed store changes few pages, and nearly the same ones whatever its size.
+        // In a packed store, a large step dirties nearly the same few pages as a small one, so use
+        // larger steps.
         let rows_max = rows_max.saturating_mul(if txn.is_packed() { PACKED_STEPS } else { 1 });
         let stepped = match work {
             Work::Hash(rows) => self.step_hash(txn, rows, previous, rows_max),
@@ -386,6 +392,7 @@ impl Store {
         })
     }
 
+    /// Hashes the next rows. After the last one, stores the hash and moves on to the delete phase.
     fn step_hash(
         &self,
         txn: &mut WriteTxn<'_>,
@@ -419,6 +426,8 @@ impl Store {
         Ok(CompactionProgress::More)
     }
 
+    /// Scans about `rows_max` rows from `next` on. Deletes the rows that they replace, and
+    /// tombstones, if these are below `target`. At the end of the scan, starts the repack phase.
     fn step_delete(
         &self,
         txn: &mut WriteTxn<'_>,
@@ -456,12 +465,14 @@ impl Store {
                 key_bytes += body.key.len();
             }
             next = RowId::new(id.main, id.sub + 1);
+            // Reaching the limit on key bytes ends the step, just like the limit on rows.
             seen = if key_bytes < KEY_BYTES_MAX { seen + step_weight(&stored) } else { rows_max };
             if seen >= rows_max {
                 break;
             }
         }
-        // Some of these rows are gone already, because two rows can name the same one.
+        // A tombstone can be listed twice, for itself and as a later row's `prev`. So count only
+        // the removals that find a row.
         rows.sort_unstable();
         let removed =
             rows.iter().filter(|row| txn.remove(Table::Rows, &codec::row_key(**row))).count()
@@ -488,6 +499,8 @@ impl Store {
         Ok(self.step_repack(txn, target, &RowKey::default()))
     }
 
+    /// Rewrites the next blocks that have lost many rows. After the last one, records the
+    /// compaction at `target` as finished.
     fn step_repack(
         &self,
         txn: &mut WriteTxn<'_>,
@@ -537,7 +550,7 @@ pub(super) fn compaction_write(revision: Revision, previous: Option<Revision>) -
     Write::put(Table::Meta, key, value)
 }
 
-/// Notes the last compaction whose rows are all gone, in a store that was compacted elsewhere.
+/// Returns the write that marks a compaction as physically complete, for an imported store.
 pub(super) fn finished_compaction_write(revision: Revision) -> Write {
     Write::put(
         Table::Meta,
@@ -556,12 +569,14 @@ fn meta_key(prefix: &[u8], revision: Revision) -> Vec<u8> {
     [prefix, &revision.to_be_bytes()].concat()
 }
 
+/// Parses the revision that follows `prefix` in a key made by `meta_key`.
 fn suffix(prefix: &[u8], key: &[u8]) -> Result<Revision, Corruption> {
     let number = key.strip_prefix(prefix).and_then(|rest| rest.try_into().ok());
     let number = number.map(u64::from_be_bytes).and_then(|number| i64::try_from(number).ok());
     number.map(Revision).ok_or(Corruption::Meta("compaction"))
 }
 
+/// Encodes a compaction record for `Meta`: a revision (−1 for `None`) and an optional hash.
 fn value(key: &[u8], revision: Option<Revision>, hash: Option<u32>) -> Bytes {
     let revision = revision.map_or(-1, |revision| revision.0);
     let hash = hash.map(u32::to_be_bytes);
@@ -569,6 +584,7 @@ fn value(key: &[u8], revision: Option<Revision>, hash: Option<u32>) -> Bytes {
     codec::encode_fact(key, &parts.concat())
 }
 
+/// Decodes a compaction record of `Meta` into its revision and its hash.
 fn parse(key: &[u8], stored: &[u8]) -> Result<(Option<Revision>, Option<u32>), Corruption> {
     let damaged = || Corruption::Meta("compaction");
     let fact = codec::decode_fact(key, stored).ok_or_else(damaged)?;

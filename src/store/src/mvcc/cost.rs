@@ -1,9 +1,10 @@
 //! Finds what applying a command will cost, before it is proposed.
 //!
 //! A small command can delete a million keys, or copy a large value many times. Every member has to
-//! apply a committed entry, so only the proposing member can reject such a command. Averages say
-//! nothing, because a client can choose the longest keys. So a [`CostWalk`] passes the keys of both
-//! branches. The state may change before the entry is applied, so the result is no guarantee.
+//! apply a committed entry, so only the proposing member can reject such a command. Average sizes
+//! are useless here, because a client can pick the longest keys. So a [`CostWalk`] visits the
+//! actual keys, in both branches of a transaction. The state may change before the entry is
+//! applied, so the result is only an estimate.
 
 use std::cmp::Reverse;
 
@@ -11,13 +12,14 @@ use super::Store;
 use super::read_view::{Direction, Flow, bounds_after};
 use crate::command::{CompareTarget, KeyRange, Op, Put, Txn, TxnOp};
 
-/// The memory for deleting one key, without its name: row, state, event and dirty pages.
+/// The memory for deleting one key, excluding the key's bytes: row, state, event and dirty pages.
 const DELETED_KEY_BYTES: usize = 416;
-/// The memory holds about this many copies of a deleted key's name, and of a copied value.
+/// About this many copies of a deleted key, or of a value reused by `ignore_value`, are in memory.
 const COPIES: usize = 3;
-/// A longer key has a row of its own in the index, which can leave most of a dirty page empty.
+/// A key longer than this gets its own row in the index, which can leave most of a dirty page
+/// empty.
 const PACKED_KEY_BYTES_MAX: usize = 480;
-/// Passing a key takes about as long as reading this many bytes.
+/// Visiting a key takes about as long as reading this many bytes.
 const PASSED_KEY_BYTES: usize = 256;
 /// A command may read this many bytes, or the whole store twice if that is more.
 const READ_BYTES_MAX: usize = 256 << 20;
@@ -30,13 +32,13 @@ const STEP_BYTES: usize = 2 << 20;
 pub struct Cost {
     /// The memory that it needs until its changes are durable.
     pub memory_bytes: usize,
-    /// The keys, tombstones and values that it passes. All later writes wait for that.
+    /// The bytes of keys, tombstones and values that the command scans while later writes wait.
     pub read_bytes: usize,
 }
 
 impl Cost {
-    /// Returns the memory for deleting a key whose name has this length. A key with a lease also
-    /// has a row in the table of that lease's keys.
+    /// Returns the memory for deleting a key of `len` bytes. A key with a lease costs more, because
+    /// it also has a row in the table of that lease's keys.
     pub fn deleted_key_bytes(len: usize, has_lease: bool) -> usize {
         let pages = if len > PACKED_KEY_BYTES_MAX {
             (COPIES * len).min(crate::storage::map_size::machine_page_bytes())
@@ -55,7 +57,7 @@ impl Cost {
     }
 }
 
-/// The thing that a command does with each key of a range.
+/// What a command does with each key of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
     CompareState,
@@ -64,12 +66,12 @@ enum Action {
     Delete,
 }
 
-/// A walk over the ranges of a command. It holds no view between its steps.
+/// Computes the cost of a command by scanning its key ranges. It holds no view between its steps.
 #[derive(Debug, Default)]
 pub struct CostWalk {
     /// The ranges that are left. The last one is next, and it has the lowest start.
     ranges: Vec<(KeyRange, Action)>,
-    /// The last key that the walk has passed in that range.
+    /// The last visited key of the current range. The next step resumes after it.
     after: Option<Vec<u8>>,
     /// The highest deleted key so far. Deletions may overlap, but each key is deleted only once.
     deleted: Vec<u8>,
@@ -77,7 +79,7 @@ pub struct CostWalk {
 }
 
 impl CostWalk {
-    /// Prepares the walk for a command. For most commands, it is done at once.
+    /// Prepares the walk for a command. Most commands have nothing to scan, so it is already done.
     pub fn of(op: &Op) -> Self {
         let mut walk = Self::default();
         match op {
@@ -90,7 +92,8 @@ impl CostWalk {
         walk
     }
 
-    /// Prepares the walk for a transaction without writes, unless it cannot read too much.
+    /// Prepares the walk for the compares of a read-only transaction. With at most two ranges, the
+    /// walk is empty, because a command may always read the whole store twice.
     pub fn of_compares(txn: &Txn) -> Self {
         let mut walk = Self::default();
         walk.add_txn(txn);
@@ -155,6 +158,8 @@ impl CostWalk {
         self.cost
     }
 
+    /// Scans about `bytes` more, and adds to the cost. Unless `may_wait` is set, it stops before a
+    /// range that has a deferred deletion.
     fn step(&mut self, store: &Store, bytes: usize, may_wait: bool) {
         let Self { ranges, after, deleted, cost } = self;
         let end = cost.read_bytes + bytes;
@@ -190,7 +195,8 @@ impl CostWalk {
                 *after = pauses.then(|| key.to_vec());
                 Ok(if pauses { Flow::Stop } else { Flow::Go })
             });
-            // Running the command will report any damage.
+            // Move on if the range is finished or damaged. Running the command will report the
+            // damage.
             if walked.is_err() || after.is_none() {
                 *after = None;
                 ranges.pop();

@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use super::read_view::{Corruption, Direction};
 
-/// Some consecutive buckets in the order of a walk.
+/// The expected key counts of consecutive buckets, in the order in which a walk visits them.
 #[derive(Debug, Default)]
 pub(super) struct CountCheck {
     /// The start of each bucket in the direction of the walk, and the end of the last bucket,
@@ -52,7 +52,7 @@ impl<'l> Audit<'l> {
         }
     }
 
-    /// Handles the next key of the walk.
+    /// Counts the next key of the walk, after verifying each bucket that the walk has just left.
     #[inline]
     pub(super) fn see(&mut self, key: &[u8], lives: bool) -> Result<(), Corruption> {
         let Some(count_check) = self.count_check else { return Ok(()) };
@@ -65,7 +65,7 @@ impl<'l> Audit<'l> {
         Ok(())
     }
 
-    /// Handles the end of the walk.
+    /// Verifies the remaining buckets when the walk has reached the end of its range.
     pub(super) fn end(&mut self) -> Result<(), Corruption> {
         let Some(count_check) = self.count_check else { return Ok(()) };
         while self.at <= count_check.lives.len() {
@@ -74,6 +74,7 @@ impl<'l> Audit<'l> {
         Ok(())
     }
 
+    /// Crosses the next bucket boundary, and verifies the key count of the bucket that ends there.
     fn pass(&mut self, count_check: &CountCheck) -> Result<(), Corruption> {
         if let Some(stretch) = self.at.checked_sub(1)
             && let Some(counted) = count_check.lives.get(stretch)

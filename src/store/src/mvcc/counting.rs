@@ -44,16 +44,17 @@ impl Counting {
 #[derive(Clone, Debug)]
 pub(super) enum Count {
     Done(u64),
-    /// Reads the rows that are too old for [`Since`].
+    /// Reads from `Rows` the changes that are too old to be in [`Since`].
     Rows(Rows),
     /// Walks over the keys.
     Walk(Box<(Range, Scan)>),
 }
 
-/// The rows above one revision up to another one.
+/// A scan that counts the keys created and deleted in the revisions above `after`, up to `last`.
 #[derive(Clone, Debug)]
 pub(super) struct Rows {
-    /// The current count, and how many more keys there are now according to the changes so far.
+    /// The current number of keys in the range. Subtracting `gained`, the creations minus the
+    /// deletions found so far, gives the count at the older revision.
     now: u64,
     gained: i64,
     after: Revision,
@@ -62,6 +63,7 @@ pub(super) struct Rows {
     gap_check: GapCheck,
 }
 
+/// Returns the key count before a net gain of `gained` keys.
 fn before(now: u64, gained: i64) -> u64 {
     now.checked_add_signed(-gained).expect("a range never had fewer than no keys")
 }
@@ -74,6 +76,8 @@ impl Count {
         if since.after <= at {
             return Self::Done(before(now, gained));
         }
+        // If the range has fewer keys than there are revisions to read, walking the keys is
+        // cheaper.
         if buggify!("read_counts_by_walking") || now < since.after.0.abs_diff(at.0) {
             return Self::walk(range, ALL_ROWS);
         }
@@ -87,7 +91,8 @@ impl Count {
         })
     }
 
-    /// Starts to count with a walk, which sees this many rows of its revision.
+    /// Starts to count by walking the keys. `rows` limits the visible sub-revisions, as in
+    /// `ReadView`.
     pub(super) fn walk(range: &KeyRange, rows: u32) -> Self {
         let request = Range { keys_only: true, ..Range::newest(range.clone()) };
         let scan = Scan::counting(&request, rows);

@@ -21,9 +21,9 @@ pub struct EtcdRow<'a> {
     /// The revision, and a mark if the row is a tombstone.
     key: [u8; 18],
     tombstone: bool,
-    /// The message.
+    /// The encoded `KeyValue` message.
     pub value: &'a [u8],
-    /// A limit for the length of the message that follows from the size of the stored row alone.
+    /// An upper bound for the length of `value`, computed from the size of the stored row alone.
     pub room: usize,
 }
 
@@ -43,7 +43,7 @@ impl<'a> EtcdRow<'a> {
         Ok(Self { key: etcd_row_key(id, tombstone), tombstone, value, room: room(stored.len()) })
     }
 
-    /// Returns a row that has the room of a stored row of this size, but no content.
+    /// Returns an empty placeholder with the same `room` as a stored row of `stored_bytes` bytes.
     ///
     /// # Errors
     /// If the key is damaged.
@@ -53,7 +53,7 @@ impl<'a> EtcdRow<'a> {
         Ok(Self { key: etcd_row_key(id, false), tombstone: false, value: &[], room })
     }
 
-    /// Returns the row without a key of a store that has one
+    /// Returns the empty marker row that etcd's `--bump-revision` adds
     /// ([`StoredFacts::keyless`](super::StoredFacts::keyless)).
     pub fn keyless(revision: Revision) -> Self {
         let key = etcd_row_key(RowId::new(revision, 0), false);
@@ -116,7 +116,7 @@ impl RowImporter {
     /// Adds a row. `before` is the current entry of its key in table `Keys`.
     ///
     /// # Errors
-    /// If the row, or its place, is impossible.
+    /// If the row is malformed, or cannot follow the previous row of its key.
     pub fn import(
         &mut self,
         id: RowId,
@@ -133,14 +133,14 @@ impl RowImporter {
         check(id, tombstone, &kv, before.as_ref(), self.compact)?;
         let (row, _, state) =
             codec::encode_next_row(id, before.as_ref(), tombstone, &kv, &mut self.buffer);
-        // HashKV covers these bytes. So a row with another encoding is rejected.
+        // HashKV covers the encoded bytes, so reject a row that does not re-encode identically.
         if Row::decode_unchecked(&row).is_none_or(|row| row.body != &value[..]) {
             return Err(EtcdRowError::Form);
         }
         let key = Bytes::copy_from_slice(&kv.key);
         let entry = state.encode(&key, &mut self.buffer);
         let mut writes = Vec::with_capacity(3);
-        // Remove the same rows as `physical_compaction`.
+        // Finish etcd's last compaction: drop the rows that `compaction.rs` would delete.
         let prev = before.as_ref().map(|state| state.id);
         if let Some(prev) = prev.filter(|prev| id.main <= self.compact && prev.main < self.compact)
         {
@@ -177,7 +177,7 @@ fn check(
     let alive = before.filter(|state| !state.tombstone);
     if tombstone {
         let bare = KeyValue { key: kv.key.clone(), ..KeyValue::default() };
-        // Compaction may have removed the row before the tombstone.
+        // A tombstone must follow a live row, unless compaction may have removed that row.
         return match alive {
             _ if *kv != bare => Err(EtcdRowError::Form),
             None if id.main > compact => Err(EtcdRowError::Order),
@@ -195,7 +195,7 @@ fn check(
 }
 
 /// Returns the rows of table `Meta` for a store whose last compaction is complete. `keyless` is the
-/// revision of the row without a key, if there is one.
+/// revision of the marker row from `--bump-revision`, if there is one.
 pub fn facts(
     revision: Revision,
     compact: Option<Revision>,

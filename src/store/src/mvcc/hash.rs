@@ -43,7 +43,7 @@ use super::store::{Inner, Published, Store};
 use crate::command::{Rejection, RowId};
 use crate::storage::Table;
 
-/// The result to HashKV.
+/// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     /// The hash.
@@ -115,8 +115,8 @@ impl Store {
     /// Looks for the remembered hash of a compaction. Also returns the number of keys at the same
     /// moment.
     ///
-    /// NB: Without the lock, a compaction could come in between that is newer than the counted
-    /// keys.
+    /// NB: Both are read under the `published` lock. Otherwise, the compaction could be newer than
+    /// the revision at which the keys were counted.
     fn remembered(&self, revision: i64) -> (Present, Option<Remembered>) {
         let published = self.inner.published();
         (Present::of(&published), self.inner.physical_compaction().compaction_hash(revision))
@@ -136,6 +136,7 @@ impl Store {
         }
     }
 
+    /// Validates `revision` and starts to hash the rows, ignoring the hashes of compactions.
     fn plain_hash_job(&self, revision: i64, hold: CompactionGuard) -> Result<HashJob, Rejection> {
         let published = self.inner.published();
         let (current, compact) = (published.revision, published.compact);
@@ -165,7 +166,7 @@ impl Store {
     }
 }
 
-/// The number of existing keys, to verify the rows.
+/// The current revision and its key count. A hash scan checks the count to detect missing rows.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Present {
     revision: Revision,
@@ -225,13 +226,14 @@ impl HashJob {
     }
 }
 
-/// Returns as how many rows a stored row counts in a step. So large values do not make a step long.
+/// Returns how much a row counts towards a step's row limit. Large rows count as several, so that
+/// steps stay short.
 pub(super) fn step_weight(stored: &[u8]) -> usize {
     1 + stored.len() / (8 << 10)
 }
 
-/// The scan of the rows. The first pass finds out which rows were replaced by later ones. The
-/// second pass computes the hash.
+/// The two-pass scan behind a hash. The first pass (`learning`) finds out which rows were replaced
+/// by later ones. The second pass computes the hash.
 #[derive(Debug)]
 pub(super) struct Rows {
     compact: Option<Revision>,
@@ -252,11 +254,12 @@ pub(super) struct Rows {
     alive: i64,
     /// The number of keys created after `revision`, minus the number of deleted ones.
     gained: i64,
-    /// Whether the rows to keep include one that is not the row of an existing key: a tombstone at
-    /// the revision of the compaction, or the row without a key.
+    /// Whether etcd's set of rows to keep (see the module docs) has a row besides those of live
+    /// keys: a tombstone at the revision of the compaction, or the marker row from
+    /// `--bump-revision`.
     keeps_other: bool,
-    /// The hash without the replaced rows, and the hash with them. The latter counts if there are
-    /// no rows to keep, which is known only at the end.
+    /// The hash without the `superseded` rows. `keeping_all` includes them, and is the result if
+    /// etcd's set of rows to keep turns out to be empty.
     keeping: u32,
     keeping_all: u32,
 }
@@ -289,8 +292,10 @@ impl Rows {
         }
     }
 
+    /// Returns the result of a complete scan.
     pub(super) fn hash(&self) -> HashKv {
         assert!(!self.learning, "the hash of {} is not complete", self.revision);
+        // etcd treats an empty set of rows to keep as "keep all".
         let keeps = self.alive != 0 || self.keeps_other;
         HashKv {
             hash: if keeps { self.keeping } else { self.keeping_all },
@@ -302,11 +307,10 @@ impl Rows {
     /// Continues the scan. Tells whether it is complete.
     pub(super) fn step(&mut self, inner: &Inner, rows_max: usize) -> Result<bool, Corruption> {
         let entered = inner.enter();
-        // Rows below `finished_compaction` only replace rows that are already removed. But rows of
-        // the revision `finished_compaction` itself may replace each other and still exist. NB:
-        // Read `finished_compaction` from the view, not from the compaction's state. Physical
-        // compaction is ahead of the view by its uncommitted transaction, so rows that are still in
-        // the view would count as removed.
+        // The first pass starts at the last finished compaction. Older rows only replace rows that
+        // are already removed, but rows of that revision itself may replace each other.
+        // NB: Read that revision from the view. The compaction state in memory can be ahead by an
+        // uncommitted transaction, so rows that are still in the view would count as removed.
         let start = match self.next {
             Some(next) => next,
             None if self.learning => {
@@ -360,6 +364,8 @@ impl Rows {
         Ok(false)
     }
 
+    /// First pass: records the row that `row` replaces, if that is at or below the compact
+    /// revision.
     fn learn(&mut self, id: RowId, row: &codec::Row<'_>) {
         let Some(prev) = row.prev else { return };
         let compact = self.compact.expect("without a compaction there is nothing to learn");
@@ -370,6 +376,7 @@ impl Rows {
         }
     }
 
+    /// Second pass: adds a row to the key count and the hashes, unless compaction discards it.
     fn feed(&mut self, id: RowId, row: &codec::Row<'_>) -> Result<(), Corruption> {
         let mut keep = true;
         if self.compact.is_some_and(|compact| id.main <= compact) {
@@ -386,7 +393,8 @@ impl Rows {
         Ok(())
     }
 
-    /// Adds the row without a key, if its place is between two positions of the scan.
+    /// Hashes the marker row from `--bump-revision` if its id is in `from..to`. That row is not in
+    /// table `Rows`, so the scan never finds it.
     fn pass_keyless(&mut self, inner: &Inner, from: RowId, to: Option<RowId>) {
         let Some(id) = inner.keyless.map(|revision| RowId::new(revision, 0)) else { return };
         if !self.learning && from <= id && to.is_none_or(|to| id < to) {
@@ -395,11 +403,13 @@ impl Rows {
         }
     }
 
+    /// Adds a row in etcd's encoding to `keeping_all`, and also to `keeping` if `keep` is set.
     fn add(&mut self, id: RowId, tombstone: bool, body: &[u8], keep: bool) {
         let key = etcd_row_key(id, tombstone);
         let key = if tombstone { &key[..] } else { &key[..17] };
         let add = |crc| crc32c::crc32c_append(crc32c::crc32c_append(crc, key), body);
-        // Both hashes are equal until the first row is left out.
+        // Both hashes are equal until the first row is left out, so one CRC computation serves
+        // both.
         let same = self.keeping == self.keeping_all;
         self.keeping_all = add(self.keeping_all);
         if keep {

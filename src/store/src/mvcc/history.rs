@@ -29,7 +29,7 @@ use crate::storage::{Data, Table};
 pub struct Budget {
     /// The maximum number of revisions.
     pub revisions: usize,
-    /// No further revision begins after this many bytes of keys and values.
+    /// After this many bytes of keys and values, the batch ends at the next revision boundary.
     pub bytes: usize,
 }
 
@@ -39,8 +39,8 @@ impl Default for Budget {
     }
 }
 
-/// No further revision begins after this many events, because an event needs much more memory than
-/// a short key.
+/// After this many events, a batch ends at the next revision boundary. The byte limit is not
+/// enough, because an event needs much more memory than a short key.
 const EVENTS_MAX: usize = 4096;
 
 /// A part of the history.
@@ -72,7 +72,7 @@ impl Store {
     }
 
     /// Like [`Store::history`], but it also reads compacted revisions as long as all their rows
-    /// exist. It passes on each event at once, and returns the start of the next batch.
+    /// exist. It calls `each` for every event, and returns the start of the next batch.
     ///
     /// # Errors
     /// As [`Store::history`].
@@ -86,7 +86,9 @@ impl Store {
         self.read_history(from, budget, guard.is_some(), each).map(|(next, _)| next)
     }
 
-    /// Returns the start of the next batch, and the revision of the store.
+    /// Calls `each` for every event of one batch. `is_guarded` says that a guard keeps the rows
+    /// from `from` on, even compacted ones. Returns the start of the next batch, and the store's
+    /// revision.
     fn read_history(
         &self,
         from: Revision,
@@ -159,6 +161,7 @@ impl Store {
     }
 }
 
+/// Follows the `prev` links from an event to its key's state before the event's revision.
 fn previous_in(
     read_view: &ReadView<'_, '_>,
     event: &Event,
@@ -204,8 +207,8 @@ fn next_event(
     Ok((id, event))
 }
 
-/// Checks the place of a row that follows `last`. Above the compact revision, revisions have no
-/// gap, and the sub numbers of their rows begin with 0 and have no gap.
+/// Checks that no row is missing between `last` and `id`, in a scan that began at `start`. Gaps are
+/// allowed only up to `solid`, the compact revision.
 pub(super) fn check_place(
     id: RowId,
     last: Option<RowId>,

@@ -26,7 +26,7 @@ pub fn row_id(key: &[u8]) -> Result<RowId, Corruption> {
     codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))
 }
 
-/// A row from outside, with a valid checksum. It keeps only the fields that the index needs.
+/// A received row with a valid checksum. It keeps only the fields that the index needs.
 #[derive(Debug)]
 pub struct ImportedRow {
     id: RowId,
@@ -39,7 +39,7 @@ pub struct ImportedRow {
     lease: LeaseId,
 }
 
-/// The index data of a key after a row of it.
+/// The result of indexing a row: its key's new index entry, and the change of the key's lease.
 #[derive(Debug)]
 pub struct Indexed {
     /// The new value of the key in table `Keys`.
@@ -88,7 +88,7 @@ impl ImportedRow {
         self.prev
     }
 
-    /// Returns the key's lease if `entry` names this row as the newest one, and otherwise `None`.
+    /// Returns the key's lease if the index entry `entry` points to this row, and otherwise `None`.
     pub(crate) fn lease_if_newest(&self, entry: &[u8]) -> Result<Option<LeaseId>, Corruption> {
         let state = KeyState::decode(&self.key, entry).ok_or(Corruption::Row(self.id))?;
         Ok((state.id == self.id).then_some(state.lease))
@@ -121,6 +121,8 @@ impl ImportedRow {
         Ok(Indexed { entry, lease_before, lease: state.lease })
     }
 
+    /// Returns the skip-list links for the key's index entry, continuing those of `before` if
+    /// possible.
     fn chain(&self, before: Option<&KeyState>) -> Chain {
         let depth = self.depth;
         let follows = before.filter(|state| {
@@ -169,6 +171,8 @@ impl CountsBuilder {
         self.write()
     }
 
+    /// Returns the write for the current bucket's count. Tables allow no empty key, so the first
+    /// fence is stored as `"\0"`.
     fn write(&self) -> Write {
         let fence =
             if self.fence.is_empty() { Bytes::from_static(&[0]) } else { self.fence.clone() };

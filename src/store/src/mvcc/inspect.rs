@@ -66,7 +66,7 @@ pub struct StoredKey {
     pub key: Bytes,
     /// Its newest row.
     pub id: RowId,
-    /// Whether that row deleted the key. Then the three next numbers are 0.
+    /// Whether that row deleted the key. If so, `create`, `version` and `lease` are 0.
     pub tombstone: bool,
     /// The revision that created the key.
     pub create: Revision,
@@ -128,7 +128,7 @@ pub struct StoredFacts {
 }
 
 impl StoredFacts {
-    /// Reads a row of table `Meta`. It ignores rows with other values.
+    /// Sets the field that a row of table `Meta` stores. Unrelated rows are ignored.
     ///
     /// # Errors
     /// If the row belongs to one of these values but cannot be decoded.

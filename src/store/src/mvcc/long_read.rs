@@ -11,14 +11,14 @@ use super::sorting::Order;
 use super::store::Store;
 use crate::command::{KeyRange, KeyValue, LongRange, Range, RangeChunk, Rejection};
 
-/// In a transaction, a range with more keys than this is read later.
+/// In a transaction, a range with more keys than this is postponed as a `LongRead`.
 const LONG_KEYS: u64 = 1000;
 
-/// A transaction reads about this many bytes of its response at once. The rest is read later, while
-/// the client takes it.
+/// A transaction reads about this many bytes of its response inline. The rest is read from the
+/// store later, while the response is sent.
 const INLINE_BYTES: usize = 256 << 10;
 
-/// The bytes that one transaction may still read at once.
+/// The bytes of its response that a transaction may still read inline.
 #[derive(Clone, Copy)]
 pub(super) struct Allowance(usize);
 
@@ -80,13 +80,13 @@ impl LongRead {
         }
     }
 
-    /// Lets the read see only the first rows of its revision. Its [`Reading`] must keep the
-    /// revision before.
+    /// Restricts the read to the sub-revisions of `at` that are below `rows`. Its [`Reading`] must
+    /// then protect the previous revision from compaction.
     pub(super) fn within(self, rows: u32) -> Self {
         Self { rows, ..self }
     }
 
-    /// Continues after a first batch.
+    /// Makes the read resume after a first batch that the caller has already read.
     pub(super) fn begun(self, begun: Begun) -> Self {
         Self { begun: Some(begun), ..self }
     }
@@ -128,9 +128,8 @@ impl LongRange for LongRead {
 }
 
 impl Store {
-    /// Returns how much a read keeps in memory to sort its result (`sorting.rs`). Like the caches,
-    /// it follows the free memory. So only a range that is large for the member needs several
-    /// walks.
+    /// Returns the memory limit for sorting the result of a read (`sorting.rs`). Like the caches,
+    /// it scales with the free memory. A result that exceeds it needs several walks over the range.
     pub(super) fn sorting_bytes(&self, request: &Range) -> usize {
         if Order::of(request).is_none() {
             return 0;
@@ -140,7 +139,8 @@ impl Store {
         buggify!("read_sorts_few_keys", 1000, bytes)
     }
 
-    /// Tells whether a range of a transaction should be read later, because that takes long.
+    /// Tells whether a range of a transaction visits so many keys that it should become a
+    /// `LongRead`.
     pub(super) fn is_long(&self, request: &Range) -> bool {
         let keys = buggify!("range_is_read_later", 0, LONG_KEYS);
         matches!(request.range, KeyRange::Span { .. })

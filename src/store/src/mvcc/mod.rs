@@ -4,7 +4,7 @@
 //! revision has a main number, which counts the entries that changed something, and a sub number,
 //! which counts the changes of one entry. Rows never change, and a delete writes a *tombstone* row.
 //! A read at a revision sees the newest row of each key up to that revision. A compaction at a
-//! revision gives up all rows that only older reads can see.
+//! revision discards all rows that only older reads can see.
 //!
 //! **What is stored** (`codec` has the encodings):
 //!
@@ -42,9 +42,9 @@
 //!   the revision.
 //! - A read sees one revision. It is rejected if this revision is compacted, even if that happens
 //!   during the read.
-//! - Some data differs between members: which compacted rows are already removed, where the fences
-//!   of the counts are, and how chains are linked. This data never affects a result, a hash or a
-//!   revision.
+//! - Some data differs between members: which compacted rows are already removed, how `counts`
+//!   divides the key space into buckets, and how chains are linked. This data never affects a
+//!   result, a hash or a revision.
 //! - Every row and every entry of the index has a checksum, which also covers its key. A wrong
 //!   checksum is [`Corruption`]. The read fails, and nothing is served from the damaged data.
 //! - Missing data is damage too. Above the compact revision, each revision must have rows. The

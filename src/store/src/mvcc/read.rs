@@ -22,6 +22,7 @@ use super::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 use super::store::{Published, Store};
 use crate::command::{KeyRange, KeyValue, Range, RangeChunk, RangeOutcome, Rejection};
 
+/// Returns the maximum number of keys that one batch visits.
 fn keys_in_view() -> usize {
     buggify!("read_takes_one_key", 1, BATCH_KEYS)
 }
@@ -33,7 +34,8 @@ const CHUNK_BATCHES: usize = 8;
 /// The maximum number of keys of a sorted result in one chunk.
 const SORTED_KEYS: usize = 4096;
 
-/// How often a read of the newest revision starts again.
+/// The maximum number of attempts for a read of the newest revision that compactions keep
+/// overtaking.
 const RETRIES: usize = 16;
 
 /// Why a read stops early.
@@ -112,7 +114,7 @@ impl Store {
         Ok(scan.step(request, &read_view, keys_in_view(), bytes_max)?)
     }
 
-    /// Takes the next keys of the result. A sorted result reads them now.
+    /// Returns the next key-value pairs of the result. For a sorted result, this reads their rows.
     fn next_keys(
         &self,
         request: &Range,
@@ -147,7 +149,8 @@ impl Store {
         }
     }
 
-    /// Turns a stop into a rejection, and tells whether another attempt makes sense.
+    /// Turns a stop into a rejection. Only a compacted read of the `newest` revision may be
+    /// retried.
     pub(super) fn stopped(&self, stop: Stop, newest: bool) -> Retry {
         match stop {
             Stop::Compacted(compact) if newest => Retry::Again(Rejection::Compacted(compact)),
@@ -193,7 +196,8 @@ impl Store {
             if begun.is_short(at) {
                 return self.complete(request, begun, at, current).map(Read::Done).map_err(stopped);
             }
-            // NB: Check the revision again under the lock. Otherwise, its rows may already be gone.
+            // NB: `begin` released the lock, so a compaction may have passed `at`. Check again, and
+            // register the `Reading` under the same lock.
             let published = self.inner.published();
             OnCompaction::Ends.check(at, published.compact).map_err(stopped)?;
             let reading = self.reading(at);
@@ -216,7 +220,8 @@ impl Store {
         self.complete(request, begun, at, current)
     }
 
-    /// Reads the first batch, and counts the keys as far as this is possible at the same moment.
+    /// Reads the first batch. If the walk will not yield the total count, it also gets the range's
+    /// current count from `counts`, in the same view.
     pub(super) fn begin(
         &self,
         request: &Range,
@@ -226,7 +231,8 @@ impl Store {
     ) -> Result<Begun, Stop> {
         let current = published.revision;
         assert!(at <= current, "a read at {at} begins before its revision exists: {current}");
-        // The counts know only whole revisions.
+        // A limited or count-only read gets its total from `counts`. That does not work in the
+        // middle of a transaction, because the counts reflect only whole revisions.
         let counts = (scan.is_limited() || request.count_only) && scan.rows == ALL_ROWS;
         let mut counting = match &request.range {
             KeyRange::Span { start, end } if counts && !request.range.is_empty() => {
@@ -244,6 +250,7 @@ impl Store {
             scan.step(request, &read_view, keys_in_view(), BATCH_BYTES)?;
             scan.read_ahead(request, &read_view)?;
         }
+        // A walk that has covered the whole range has already counted it.
         if scan.done && !scan.full() {
             counting = None;
         }
@@ -284,8 +291,8 @@ pub(super) struct Begun {
 }
 
 impl Begun {
-    /// Reads on for a few milliseconds. All reads advance with this method. Some pause after it,
-    /// and others do not.
+    /// Continues the read for a few milliseconds. A `LongRead` pauses between calls, while
+    /// `Store::complete` calls this in a loop.
     pub(super) fn next_chunk(
         &mut self,
         store: &Store,
@@ -347,7 +354,8 @@ pub enum Read {
 pub(super) enum Retry {
     Again(Rejection),
     Never(Rejection),
-    /// A non-blocking read has met a deferred deletion.
+    /// A non-blocking read has hit a deferred deletion. It must be repeated on a thread that may
+    /// block.
     Elsewhere,
 }
 
@@ -359,7 +367,7 @@ pub(super) enum ReadMode {
 }
 
 impl ReadMode {
-    /// Ends a non-blocking read whose keys are deferred.
+    /// Fails a non-blocking read whose keys overlap a deferred deletion.
     ///
     /// NB: Call this under the lock with which the read takes its view. Otherwise, a deletion can
     /// come in between.
@@ -397,10 +405,10 @@ pub(super) fn read_at(
     }
 }
 
-/// Whether a compaction may go beyond the revision of a read while the read lasts.
+/// What happens to a running read when a compaction passes its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnCompaction {
-    /// The read must end then, because its rows may be gone.
+    /// The read fails, because its rows may be gone.
     Ends,
     /// The rows stay, because the read has a [`Reading`](super::compaction::Reading).
     Harmless,

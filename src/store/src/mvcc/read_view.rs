@@ -63,10 +63,10 @@ pub enum Corruption {
         /// The expected number of keys.
         counted: u64,
     },
-    /// A value about the whole store is damaged.
+    /// A record in `Meta`, or other store-wide data, is damaged.
     #[error("the store's {0} is damaged")]
     Meta(&'static str),
-    /// The keys of a lease are not those that name it.
+    /// A lease's list of keys disagrees with the lease ids that are stored with the keys.
     #[error("the store's list of the keys of lease {0} is wrong")]
     LeaseKeys(LeaseId),
     /// The storage below has found damage.
@@ -90,8 +90,8 @@ pub(super) struct Pending {
     pub keys: BTreeMap<Bytes, PendingKey>,
     /// The new rows by sub-revision.
     pub rows: Vec<(RowId, Bytes)>,
-    /// The key of the last lookup in the view, and its state there. Most transactions compare a key
-    /// and then write it.
+    /// Caches the last key that was looked up in the view, with its state. Most transactions
+    /// compare a key and then write it.
     last_read: RefCell<Option<(Vec<u8>, Option<KeyState>)>>,
 }
 
@@ -168,7 +168,7 @@ pub(super) enum Direction {
 }
 
 impl<'v> Found<'v> {
-    /// Makes it from the data of the index.
+    /// Creates a `Found` from an index entry, without loading the row.
     pub(super) fn in_index(id: RowId, create: Revision, version: i64, lease: LeaseId) -> Self {
         Self { id, create, version, lease, row: None }
     }
@@ -206,8 +206,8 @@ impl<'v> ReadView<'v, '_> {
             return Ok((!state.tombstone).then(|| Found::in_index(id, create, version, lease)));
         }
         let beyond = |id: &&RowId| **id >= end;
-        // The oldest anchor that is still newer than the revision. The list is ordered from the
-        // newest to the oldest.
+        // Skip-list search: jump to the oldest anchor that is still too new to be visible. Anchors
+        // are ordered from newest to oldest, hence `rev`.
         let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
         let (next, data) = loop {
             let data = self.row_data(here)?.ok_or(Corruption::MissingRow(here))?;
@@ -234,9 +234,9 @@ impl<'v> ReadView<'v, '_> {
         Ok(Some(Found { id: next, create, version, lease, row: Some(data) }))
     }
 
-    /// Decides whether a missing row is damage. The row was the newest one of its key at a readable
-    /// revision. Compaction only removes such a row if it is a tombstone. `lived` tells whether the
-    /// next row of the key says that the key existed, so that this row was no tombstone.
+    /// Checks that compaction explains a missing row, which was its key's newest at a readable
+    /// revision. Compaction only removes such a row if it is a tombstone. `lived` is true if the
+    /// key's next row proves that the missing row was not a tombstone.
     pub(super) fn compacted_away(&self, id: RowId, lived: bool) -> Result<(), Corruption> {
         match self.compact {
             Some(compact) if id.main <= compact && !lived => Ok(()),
@@ -334,9 +334,9 @@ impl<'v> ReadView<'v, '_> {
         Ok(())
     }
 
-    /// Walks the keys of a range that exist at the read view's revision. It passes at most
-    /// `keys_max` keys, including those that do not exist. If there may be more, it returns the
-    /// last one of them.
+    /// Visits the keys of a range that exist at the read view's revision. It scans at most
+    /// `keys_max` index entries, including those of keys that do not exist. If it reaches that
+    /// limit, it returns the last scanned key, to be passed as `after` next time.
     pub(super) fn walk_living(
         &self,
         range: &KeyRange,
@@ -391,7 +391,7 @@ impl<'v> ReadView<'v, '_> {
 }
 
 /// Copies keys and values out of LMDB's map, with one allocation for many of them. Bytes from the
-/// overlay are shared instead.
+/// memtables are shared instead.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Copier {
     buf: BytesMut,
@@ -431,7 +431,7 @@ impl Copier {
 
 /// Checks the order of rows during a scan. Above the last compaction, each revision must have rows,
 /// and within a revision, no earlier row may be missing. If the last rows of a revision are
-/// missing, this check does not notice it. The index does.
+/// missing, only a comparison with the index can reveal that.
 #[derive(Clone, Copy, Debug)]
 pub struct GapCheck {
     /// Up to this revision, rows may be missing.
@@ -443,7 +443,7 @@ impl GapCheck {
     /// Creates the check for a scan that begins at or below `solid`, or right above it. All rows
     /// above `solid` must exist.
     pub fn above(solid: Revision) -> Self {
-        // The first revision is that of an empty store.
+        // Revision 1 is the empty store and has no rows, so expect rows from revision 2 on.
         Self { solid: solid.max(Revision(1)), last: None }
     }
 

@@ -183,13 +183,14 @@ impl Recent {
 }
 
 impl Since {
-    /// Returns how many more keys the range has now.
+    /// Returns the net number of keys that the range has gained since the revision `after`.
     pub(super) fn gained(&self, range: &KeyRange) -> i64 {
         let frozen = self.blocks.iter().map(|block| sum(block, self.after, range));
         self.counted + frozen.sum::<i64>()
     }
 }
 
+/// Returns the creations minus the deletions in `range` above the revision `after`.
 fn sum(changes: &[Change], after: Revision, range: &KeyRange) -> i64 {
     changes
         .iter()

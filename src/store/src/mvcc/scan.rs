@@ -32,7 +32,7 @@ pub(super) struct Scan {
     discard: bool,
     /// The keys of the result that were read and not taken yet.
     kvs: Vec<KeyValue>,
-    /// The keys so far, if the result has another order.
+    /// The candidates for the result so far, if it is sorted by a field other than the key.
     selection: Option<Box<Selection>>,
     copier: Copier,
     /// The last key that was visited.
@@ -50,8 +50,8 @@ fn is_filtered(request: &Range) -> bool {
 }
 
 impl Scan {
-    /// Starts a walk. If the result has another order than the keys, about `sorting_bytes` of it
-    /// stay in memory at a time.
+    /// Starts a walk. If the result is sorted by a field other than the key, about `sorting_bytes`
+    /// of it stay in memory at a time.
     pub(super) fn new(request: &Range, sorting_bytes: usize) -> Self {
         let filtered = is_filtered(request);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
@@ -84,7 +84,7 @@ impl Scan {
         Self { rows, discard: true, want: usize::MAX, ..Self::new(request, 0) }
     }
 
-    /// Tells whether the walk may pass more than this number of keys, if the range has them.
+    /// Tells whether the request's limit and filters let the walk visit more than `keys` keys.
     pub(super) fn may_pass(&self, keys: u64) -> bool {
         self.filtered || u64::try_from(self.want).map_or(true, |want| want > keys.saturating_add(1))
     }
@@ -110,7 +110,7 @@ impl Scan {
         self.selection.as_ref().is_some_and(|it| it.is_partial() || it.has_next())
     }
 
-    /// Returns the numbers of keys that the next batch must find.
+    /// Returns the bucket counts against which the next batch is verified.
     pub(super) fn count_check(&self, request: &Range, counts: &Counts) -> CountCheck {
         if matches!(request.range, KeyRange::One(_)) || request.range.is_empty() {
             return CountCheck::default();
@@ -120,7 +120,7 @@ impl Scan {
         counts.count_check(from, to, self.direction, BATCH_KEYS.min(left))
     }
 
-    /// Reads the next keys in a read view. It passes at most `keys_max` keys, and stops after about
+    /// Reads the next keys in a read view. It visits at most `keys_max` keys, and stops after about
     /// `bytes_max` bytes.
     pub(super) fn step(
         &mut self,
@@ -159,8 +159,8 @@ impl Scan {
         Ok(())
     }
 
-    /// Adds a key to the result. If the result has another order than the walk, its row is read
-    /// later.
+    /// Adds a key to the result. If the result needs sorting, this records only the sort key and
+    /// the row id, and the row is read later.
     fn keep<'v>(
         &mut self,
         request: &Range,
@@ -195,23 +195,24 @@ impl Scan {
         Ok(())
     }
 
-    /// Tells whether the result has another order than the walk, so that its rows are read later.
+    /// Tells whether the result is sorted by a field other than the key. Its rows are then read
+    /// after the walk.
     pub(super) fn is_sorted(&self) -> bool {
         self.selection.is_some()
     }
 
-    /// Takes the keys that were read, if the result has the order of the walk.
+    /// Takes the key-value pairs that were read so far, for a result in key order.
     pub(super) fn take(&mut self, request: &Range) -> Vec<KeyValue> {
         let mut kvs = std::mem::take(&mut self.kvs);
         if self.has_more(request) {
-            // The last key only shows that there are more.
+            // Drop the extra key past the limit, which was read only to set `more`.
             kvs.pop();
         }
         kvs
     }
 
     /// Reads the next keys of a [sorted](Self::is_sorted) result, at most `keys_max`. It stops
-    /// after about `bytes_max` bytes. There are none before the walk is done.
+    /// after about `bytes_max` bytes. It returns no keys until the walk is done.
     pub(super) fn read_sorted(
         &mut self,
         request: &Range,
@@ -240,8 +241,8 @@ impl Scan {
         Ok(kvs)
     }
 
-    /// Reads the first rows of a [sorted](Self::is_sorted) result in advance. Only they show
-    /// whether it is small.
+    /// Prefetches the first rows of a [sorted](Self::is_sorted) result, so that the caller can tell
+    /// whether the whole result fits in one batch.
     pub(super) fn read_ahead(
         &mut self,
         request: &Range,
@@ -253,7 +254,7 @@ impl Scan {
         Ok(())
     }
 
-    /// Returns the weight of the keys that were read and not taken yet.
+    /// Returns the approximate memory of the key-value pairs that were read and not taken yet.
     pub(super) fn unread_bytes(&self) -> usize {
         KeyValue::weight(&self.kvs)
     }
@@ -269,6 +270,7 @@ impl Scan {
     }
 }
 
+/// Tells whether a key passes the request's filters on mod and create revisions.
 fn passes(request: &Range, found: &Found<'_>) -> bool {
     let (modified, created) = (found.id.main.0, found.create.0);
     (request.min_mod == 0 || modified >= request.min_mod)

@@ -1,11 +1,11 @@
-//! Sorts the keys of a read by another field than the key, in limited memory.
+//! Sorts the result of a read by a field other than the key, in limited memory.
 //!
-//! A walk finds the keys of a range in their own order. A [`Selection`] keeps an [`Entry`] for each
-//! of those that come first in the requested order. It has the field, but not the whole row. The
-//! row is read when the result needs it. A request with a limit needs no more than that.
+//! A walk visits a range in key order. A [`Selection`] keeps an [`Entry`] for each of the keys that
+//! come first in the requested order. An entry has only the sort field and the row id, and the row
+//! is read when the result needs it. So a request with a limit is a top-k selection.
 //!
 //! Without a limit, the entries may need more memory than there is for them. Then the read walks
-//! the range several times. Each *round* gives out the next part of the result, after the last key
+//! the range several times. Each *round* produces the next part of the result, after the last key
 //! of the round before. So a sorted list of any length costs time, but not more memory.
 //!
 //! Invariants
@@ -26,15 +26,15 @@ pub(super) struct Order {
     descending: bool,
 }
 
-/// The data that determines the place of a key in the result.
+/// The sort key of one key-value pair.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place<'v> {
-    /// The field. For a value, these are its first bytes as a number, which settles most
+    /// The sort field. When sorting by value, this is its first eight bytes, which decide most
     /// comparisons.
     number: i64,
-    /// The value, if it is the field.
+    /// The value when sorting by value, and otherwise empty.
     value: &'v [u8],
-    /// The place in the walk.
+    /// The position in the walk, which breaks ties.
     nth: usize,
 }
 
@@ -52,7 +52,7 @@ impl Entry {
         Place { number: self.number, value: &self.value, nth: self.nth }
     }
 
-    /// Returns the memory that it needs.
+    /// Returns the memory that the entry needs.
     fn bytes(&self) -> usize {
         size_of::<Self>() + self.value.len().next_multiple_of(16)
     }
@@ -71,16 +71,17 @@ impl Order {
         self.target == SortTarget::Value
     }
 
-    /// Returns the most memory that a [`Selection`] needs for the first `limit` of so many keys.
+    /// Returns the peak memory of a [`Selection`] that picks the first `limit` out of `keys` keys.
     pub(super) fn working_bytes(self, keys: usize, limit: usize, bytes_max: usize) -> usize {
         if self.needs_values() {
-            // A few values come on top: the newest one, and the two that delimit a round.
+            // The entries take up to `2 * bytes_max`. The rest allows for three more values: the
+            // newest entry, and the bounds `after` and `upto`.
             return 3 * bytes_max;
         }
         keys.min(entries_max(limit)).saturating_mul(size_of::<Entry>()).min(2 * bytes_max)
     }
 
-    /// Returns the place of the `nth` key of the walk. The value is only necessary if the order
+    /// Returns the sort key for the `nth` key of the walk. The value is only necessary if the order
     /// [needs it](Order::needs_values).
     pub(super) fn place<'v>(self, nth: usize, found: &Found<'_>, value: &'v [u8]) -> Place<'v> {
         let number = match self.target {
@@ -92,7 +93,7 @@ impl Order {
                 let mut first = [0; 8];
                 let len = value.len().min(8);
                 first[..len].copy_from_slice(&value[..len]);
-                // This keeps the order of the bytes, because the highest bit becomes the sign.
+                // Flip the top bit, so that the signed numbers compare like the unsigned bytes.
                 (u64::from_be_bytes(first) ^ (1 << 63)).cast_signed()
             }
         };
@@ -110,7 +111,7 @@ impl Order {
     }
 }
 
-/// Returns the number of entries at which a selection of `wanted` keys drops the others.
+/// Returns how many entries a selection collects before it prunes them to the first `wanted`.
 fn entries_max(wanted: usize) -> usize {
     wanted.saturating_mul(2).saturating_add(64)
 }
@@ -124,8 +125,7 @@ pub(super) struct Selection {
     order: Order,
     /// How many more keys the result can have.
     left: usize,
-    /// How many bytes of entries stay in memory after the others were dropped. Twice as much is
-    /// possible before that.
+    /// The approximate size of the entries after pruning. They may grow to twice that in between.
     bytes_max: usize,
     kept: Vec<Entry>,
     bytes: usize,
@@ -133,7 +133,8 @@ pub(super) struct Selection {
     next: IntoIter<RowId>,
     /// The last key that was sorted. This round only takes later ones.
     after: Option<Entry>,
-    /// Keys were dropped in this round, and the kept ones are those up to this one.
+    /// The last entry that survived pruning in this round, if any. Keys that sort after it are
+    /// skipped.
     upto: Option<Entry>,
     /// Whether the result needs some of the dropped keys.
     is_partial: bool,
@@ -170,7 +171,7 @@ impl Selection {
         !self.next.as_slice().is_empty() || self.left.min(self.kept.len()) > 0
     }
 
-    /// Sees the next key of the walk.
+    /// Adds the next key of the walk as a candidate, unless it is outside the bounds of this round.
     pub(super) fn see(&mut self, place: Place<'_>, id: RowId) {
         let compare = |entry: &Entry| self.order.compare(&place, &entry.place());
         if self.after.as_ref().is_some_and(|after| compare(after).is_le())
@@ -211,6 +212,7 @@ impl Selection {
         self.next.next()
     }
 
+    /// Moves the first `PORTION` entries in the requested order from `kept` to `next`, sorted.
     fn sort_next(&mut self) {
         let count = PORTION.min(self.left).min(self.kept.len());
         if count == 0 {

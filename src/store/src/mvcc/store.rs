@@ -35,7 +35,7 @@ pub(super) const META_COMPACT: &[u8] = b"mvcc/compact";
 ///
 /// With `--bump-revision`, etcd's tool adds a row without key and value at the new revision. No
 /// read finds the row, and no compaction removes it, but HashKV and backups contain it. So it is
-/// not in table `Rows`, and this fact stands for it.
+/// not in table `Rows`, and only its revision is recorded here.
 pub(super) const META_KEYLESS: &[u8] = b"mvcc/keyless";
 
 /// The revision of an empty store.
@@ -72,7 +72,8 @@ pub(super) struct Inner {
     revision: AtomicI64,
     compact: AtomicI64,
     pub physical_compaction: Mutex<PhysicalCompaction>,
-    /// The revision of the row without a key, which is compacted and never changes.
+    /// The revision of the marker row from `--bump-revision` (see `META_KEYLESS`). It is at or
+    /// below the compact revision, and never changes.
     pub keyless: Option<Revision>,
     /// The number of existing [`CompactionGuard`](super::CompactionGuard) values.
     pub holds: AtomicUsize,
@@ -97,7 +98,7 @@ pub(super) struct Published {
 pub struct Publish {
     /// The first entry of the change set.
     first: LogPosition,
-    /// The revision before it.
+    /// The revision before that entry.
     base: Revision,
     pub(super) revision: Option<Revision>,
     pub(super) compact: Option<(Revision, Option<Revision>)>,
@@ -107,7 +108,7 @@ pub struct Publish {
 }
 
 impl Publish {
-    /// Makes it without changes, for a change set that begins with the entry `first` at the
+    /// Creates an empty `Publish` for a change set that begins with the entry `first` at the
     /// revision `base`.
     pub(super) fn new(first: LogPosition, base: Revision) -> Self {
         Self { first, base, ..Self::default() }
@@ -231,7 +232,7 @@ impl Store {
         self.inner.published().counts.total()
     }
 
-    /// Estimates how many keys a read of a range passes, without reading any of them. This includes
+    /// Estimates how many keys a read of a range visits, without reading any of them. This includes
     /// deleted keys that no compaction has removed.
     pub fn estimate_keys(&self, range: &KeyRange) -> u64 {
         match range {
@@ -243,7 +244,7 @@ impl Store {
         }
     }
 
-    /// Estimates how many keys a transaction passes, whichever branch runs.
+    /// Estimates how many keys a transaction visits. Both branches are counted.
     pub fn estimate_txn_keys(&self, txn: &Txn) -> u64 {
         let compared: u64 =
             txn.compares.iter().map(|compare| self.estimate_keys(&compare.range)).sum();
@@ -256,8 +257,8 @@ impl Store {
         compared + ops.sum::<u64>()
     }
 
-    /// Tells whether a read of a range would first have to complete a deletion. This may take
-    /// seconds, so a thread on which others depend must leave it to another one.
+    /// Tells whether a read of a range would first have to complete a deferred deletion. That may
+    /// take seconds, so a latency-sensitive thread must hand such a read to a worker.
     #[inline]
     pub fn is_deferred(&self, range: &KeyRange) -> bool {
         if self.inner.storage.unfinished() == 0 || range.is_empty() {
@@ -267,7 +268,7 @@ impl Store {
         self.inner.storage.is_deferred(Table::Keys, from, to)
     }
 
-    /// Tells the same about a transaction.
+    /// Tells whether any compare or operation of a transaction overlaps a deferred deletion.
     #[inline]
     pub fn is_txn_deferred(&self, txn: &Txn) -> bool {
         self.inner.storage.unfinished() > 0
@@ -280,7 +281,7 @@ impl Store {
                 }))
     }
 
-    /// Returns the first damage, if this module has found it.
+    /// Returns the first recorded damage, if it is an MVCC `Corruption`.
     #[cfg(test)]
     pub(crate) fn damage(&self) -> Option<&Corruption> {
         self.inner.storage.damage()?.downcast_ref()
@@ -384,7 +385,7 @@ impl Store {
         self.inner.enter()
     }
 
-    /// Stores the damage and returns the rejection for it.
+    /// Records the damage and returns the rejection for it.
     pub(crate) fn damaged(&self, damage: Corruption) -> Rejection {
         self.inner.damaged(damage)
     }
@@ -407,7 +408,7 @@ impl Inner {
         self.enter_with(self.published())
     }
 
-    /// Takes a view that belongs to the same moment as an existing guard.
+    /// Opens a view that matches the locked `published` state, and releases the lock.
     pub(super) fn enter_with(&self, published: RwLockReadGuard<'_, Published>) -> Entered<'_> {
         let view = self.storage.view();
         Entered { view, revision: published.revision, compact: published.compact }

@@ -39,16 +39,16 @@ pub(super) struct Path {
     pub nested: Vec<Path>,
 }
 
-/// Gives the state before a transaction to its compares.
+/// A source of read views of the state before a transaction, for evaluating its compares.
 pub(super) trait ReadViews {
     /// Returns a read view of the current state.
     fn read_view(&self) -> ReadView<'_, '_>;
-    /// Replaces the view by a new one of the same state. This comes after each batch of keys,
-    /// because a view keeps old pages in use.
+    /// Reopens the view on the same state. Called after each batch of keys, because an open view
+    /// keeps LMDB from reusing old pages.
     fn rest(&mut self);
 }
 
-/// Decides the whole path.
+/// Evaluates the compares of a transaction, and of the nested ones in the chosen branch.
 pub(super) fn decide(read_views: &mut dyn ReadViews, txn: &Txn) -> Result<Path, Corruption> {
     let (mut succeeded, mut compared) = (true, 0);
     for compare in &txn.compares {
@@ -143,6 +143,7 @@ fn holds(read_views: &mut dyn ReadViews, compare: &Compare) -> Result<bool, Corr
     Ok(relates(compare.result, number(compare, &Properties::default())))
 }
 
+/// Evaluates a compare for one existing key.
 fn holds_for(
     read_view: &ReadView<'_, '_>,
     compare: &Compare,
@@ -175,6 +176,8 @@ struct Properties {
     lease: i64,
 }
 
+/// Compares the targeted numeric field of a key with the operand. As in etcd, an operand of the
+/// wrong kind counts as 0.
 fn number(compare: &Compare, key: &Properties) -> Ordering {
     let operand = |fits: Option<i64>| fits.unwrap_or(0);
     match compare.target {
@@ -198,6 +201,7 @@ fn number(compare: &Compare, key: &Properties) -> Ordering {
     }
 }
 
+/// Tells whether `ordering` satisfies the operator of a compare.
 fn relates(result: CompareResult, ordering: Ordering) -> bool {
     match result {
         CompareResult::Equal => ordering.is_eq(),
@@ -236,8 +240,8 @@ impl Store {
             let published = self.inner.published();
             mode.permits(|| self.is_txn_deferred(txn))?;
             let (current, compact) = (published.revision, published.compact);
-            // The compares of single keys need only one view. Others begin under the lock, so that
-            // no compaction can come before them.
+            // A compare over a range may need several views, so protect its revision from
+            // compaction while the lock is still held. Compares of single keys use only one view.
             let reading = (!txn.has_only_single_keys()).then(|| self.reading(current));
             let entered = self.inner.enter_with(published);
             let mut before = StateBefore { store: self, entered: Some(entered), at: current };
@@ -303,7 +307,8 @@ impl Store {
             return Ok(later(long_read(self.reading(at))));
         }
         mode.permits(|| self.is_deferred(&request.range))?;
-        // A span of few keys may still have large values. Only its first batch shows that.
+        // Even a span of few keys becomes a long read if its first batch finds large values. So
+        // protect its revision from compaction now, before `begin` releases the lock.
         let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));
         let stopped = |stop| self.stopped(stop, newest);
         let scan = Scan::new(request, self.sorting_bytes(request));

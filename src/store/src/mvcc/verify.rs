@@ -1,8 +1,8 @@
 //! Compares the rows, the index and the counts with each other. This reveals a stale page, whose
 //! checksums are valid.
 //!
-//! Each step judges one view, and only a position carries over to the next step. So writes,
-//! compactions and even another store may come in between, and a step holds back none of them.
+//! Each step checks one view, and only a position carries over to the next step. So writes,
+//! compactions and even a replacement of the store may happen between steps.
 //!
 //! A row that cannot be read is always [`Corruption::Row`].
 
@@ -50,7 +50,7 @@ pub(crate) fn rows(
     Ok(None)
 }
 
-/// Verifies that the index knows about `rows_max` of the newest rows.
+/// Verifies that the newest rows, roughly `rows_max` of them, are reflected in the index.
 pub(crate) fn newest_rows(store: &Store, rows_max: usize) -> Result<(), Corruption> {
     let (entered, mut id, mut seen) = (store.enter(), RowId::default(), 0);
     for entry in entered.view.try_scan_rev(Table::Rows, Bound::Unbounded, Bound::Unbounded) {
@@ -65,14 +65,15 @@ pub(crate) fn newest_rows(store: &Store, rows_max: usize) -> Result<(), Corrupti
     Ok(())
 }
 
-/// Verifies that the index names this row or a newer one.
+/// Verifies that the index entry of the row's key points to this row or a newer one.
 fn check_row(entered: &Entered<'_>, id: RowId, stored: &[u8]) -> Result<(), Corruption> {
     let row = decode_row(id, stored)?;
     let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
     if state_of(&entered.view, body.key)?.is_none_or(|state| state.id < id) {
         return Err(Corruption::Index(id));
     }
-    // No gap shows that the last rows of a revision are missing.
+    // Rows that are missing at the end of a revision leave no gap in the ids. So check that `prev`
+    // exists if it could be such a row.
     match row.prev.filter(|prev| prev.sub > 0 && Some(prev.main) > entered.compact) {
         Some(prev) => row_of(&entered.view, prev).map(drop),
         None => Ok(()),
@@ -91,7 +92,8 @@ pub(crate) fn keys(
     for entry in view.try_scan(Table::Keys, Bound::Excluded(after), Bound::Unbounded) {
         let (key, stored) = entry?;
         let KeyState { id, tombstone, create, version, lease, .. } = decode_state(&key, &stored)?;
-        // A view may see the commit that removes a tombstone, and still the older change buffer.
+        // Do not look up the row of a compacted tombstone. A view may combine the LMDB commit that
+        // removed the row with an older change buffer that still has the index entry.
         if tombstone && Some(id.main) <= compact {
             seen += 1;
         } else {
@@ -114,8 +116,8 @@ pub(crate) fn keys(
     Ok(None)
 }
 
-/// Counts the keys of whole buckets from a fence on, until it has passed about `keys_max`. Returns
-/// the next fence.
+/// Verifies the stored counts of whole buckets against the index, from the key `from` on, for about
+/// `keys_max` keys. Returns the start of the next bucket, if there is one.
 pub(crate) fn counts(
     store: &Store,
     from: &[u8],

@@ -47,7 +47,7 @@ use crate::storage::{ChangeSet, Table, View, Write};
 /// About the mean size of a row's key and of a key's encoded state, in bytes.
 const INDEX_BYTES: usize = 24;
 
-/// The question about leases that the store asks.
+/// Lets a write check that a lease exists.
 pub trait LeaseLookup {
     /// Tells whether the lease exists.
     fn lease_exists(&self, id: LeaseId) -> bool;
@@ -89,7 +89,8 @@ pub struct Finished {
     pub publish: Publish,
 }
 
-/// Returns the leases of a deletion's keys if the work for each key is to be deferred.
+/// Decides whether a range is deleted lazily (`write/lazy_delete.rs`). If so, it returns the
+/// changes that detach the range's keys from their leases.
 pub type Defer<'s> = &'s dyn Fn(&DeleteRange) -> Option<Vec<LeaseChange>>;
 
 /// The write transaction of one entry or group.
@@ -108,7 +109,8 @@ pub struct Writer<'s> {
     lease_changes: Vec<LeaseChange>,
     compaction: Option<(Revision, Option<Revision>)>,
     lazy_delete: Option<LazyDelete>,
-    /// `None` if no client of this member waits for the outcome of the entry.
+    /// How much of the response may still be read inline. `None` if no client of this member waits
+    /// for the outcome of the entry.
     allowance: Option<Allowance>,
     buf: BytesMut,
 }
@@ -334,7 +336,8 @@ impl Writer<'_> {
     fn counted(&mut self) -> Result<(Vec<counts::Change>, recent::Changes), Corruption> {
         let many = self.pending.keys.len() > BATCH_KEYS;
         if many {
-            // Counting many keys takes a while, and others may need a view.
+            // Counting many keys takes a while and needs no view, so release the view until it is
+            // done.
             self.view = None;
         }
         let keys = &self.pending.keys;
@@ -349,8 +352,8 @@ impl Writer<'_> {
             published.counts.start_sweep();
         }
         let mut changes = published.counts.changes(deltas())?;
-        // The maintenance of the buckets reads their keys, and nobody should wait for a deferred
-        // deletion.
+        // Skip splits and merges while a deferred deletion is unfinished. They read keys, so they
+        // might have to wait for it.
         if self.store.storage().unfinished() > 0 {
             return Ok((changes, recent));
         }
@@ -406,13 +409,14 @@ impl Writer<'_> {
     /// Drops the view and opens a new one. Both show the same state, because only this writer
     /// changes it.
     ///
-    /// An entry that reads many keys calls this after each batch of them, because a view keeps old
-    /// pages in use.
+    /// An entry that reads many keys calls this after each batch of them, because an open view
+    /// keeps LMDB from reusing old pages.
     fn rest(&mut self) {
         self.view = None;
         self.view = Some(self.store.storage().view());
     }
 
+    /// Turns a failure into the entry's outcome. Damage also halts the store.
     fn rejected(&self, failure: Failure) -> Outcome {
         match failure {
             Failure::Rejected(rejection) => Outcome::Rejected(rejection, self.revision()),
@@ -478,6 +482,7 @@ impl Writer<'_> {
         }
     }
 
+    /// Evaluates the compares, validates all operations of the chosen branches, and then runs them.
     fn do_txn(&mut self, txn: &Txn, leases: &dyn LeaseLookup) -> Result<TxnOutcome, Failure> {
         let path = decide(self, txn)?;
         let read_view = self.read_view();
@@ -490,6 +495,8 @@ impl Writer<'_> {
         self.run(txn, &path, leases, None)
     }
 
+    /// Runs the branch that `path` has chosen. `outer` has the remaining operations of the
+    /// enclosing transactions.
     fn run(
         &mut self,
         txn: &Txn,
@@ -529,6 +536,7 @@ impl Writer<'_> {
         let (key, state) = self.change(old.as_ref(), tombstone, kv)?;
         match self.pending.keys.entry(key) {
             Entry::Occupied(mut known) => {
+                // If an earlier entry of the group wrote this key, save its state for `undo_entry`.
                 if known.get().state.id.main <= self.base {
                     self.group.replaced.push((known.key().clone(), known.get().clone()));
                 }
@@ -610,7 +618,7 @@ impl Rest<'_> {
         self.ops.is_empty() && self.outer.is_none_or(Rest::is_empty)
     }
 
-    /// Tells whether any of them may change a key of a range.
+    /// Tells whether any remaining operation may change a key in `range`.
     fn changes(&self, range: &KeyRange) -> bool {
         self.ops.iter().any(|op| may_change(op, range))
             || self.outer.is_some_and(|outer| outer.changes(range))

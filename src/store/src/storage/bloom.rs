@@ -1,11 +1,12 @@
 //! A Bloom filter with one hash. It saves most lookups of keys that are absent.
 
-/// See the module docs. The default filter has no room, and contains nothing.
+/// See the module docs. The default filter has zero capacity.
 #[derive(Default)]
 pub(super) struct BloomFilter(Vec<u64>);
 
 impl BloomFilter {
-    /// Returns an empty filter with at least half of this size, and at least one word.
+    /// Returns an empty filter whose size is `bytes_max` rounded down to a power of two, but at
+    /// least one word.
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self(vec![0; 1 << (bytes_max / size_of::<u64>()).max(1).ilog2()])
     }
@@ -19,14 +20,14 @@ impl BloomFilter {
         crc32c::crc32c(key)
     }
 
-    /// Returns the word and the bit of a hash.
+    /// Returns the word index and the bit mask for a hash.
     #[inline]
     fn bit(&self, hash: u32) -> (usize, u64) {
         ((hash >> 6) as usize & self.0.len().wrapping_sub(1), 1 << (hash & 63))
     }
 
     /// # Panics
-    /// If the filter has no room.
+    /// If the filter has zero capacity.
     #[inline]
     pub(crate) fn insert(&mut self, hash: u32) {
         let (word, bit) = self.bit(hash);

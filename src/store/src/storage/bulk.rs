@@ -2,16 +2,18 @@
 //! compacted.
 //!
 //! The data goes to a separate directory in transactions of limited size. Until the load is
-//! finished, the store contains a mark, and opening it returns [`StorageError::Incomplete`]. The
-//! last transaction removes the mark and writes the applied position.
+//! finished, the store contains a marker (`META_LOADING`), and opening it returns
+//! [`StorageError::Incomplete`]. The last transaction removes the marker and writes the applied
+//! position.
 //!
 //! LMDB syncs only the last transaction, which covers all earlier ones. Nobody opens an unfinished
 //! store after a crash, so it may be damaged then. The disk writes the pages of each transaction
-//! while the next one is prepared. A busy log on the same disk would wait for them: 9 to 18 ms
-//! instead of 2 to 5 ms. So a load beside such a log writes them in small steps.
+//! while the next one is prepared. That would slow the syncs of a WAL on the same disk from 2–5 ms
+//! to 9–18 ms. So a load that shares its disk with an active WAL writes the pages in small steps.
 //!
 //! A load that must survive a restart makes *checkpoints*. From the first one on, each transaction
-//! is synced, and the caller decides where it ends. The mark then says how far the load has come.
+//! is synced, and the caller decides where it ends. The marker then records how far the load has
+//! come.
 
 use std::path::Path;
 
@@ -37,12 +39,13 @@ pub struct BulkLoader {
     batch_bytes_max: usize,
     /// See [`StorageOptions::dirty_bytes_max`].
     dirty_bytes_max: usize,
-    /// Whether even the last transaction is left to the kernel.
+    /// Whether even the last transaction skips its sync.
     unsynced: bool,
-    /// Whether clients wait for a log on the same disk.
+    /// Whether an active WAL shares the disk. Writeback then goes in small steps, so that it does
+    /// not delay clients.
     pub(super) is_beside_log: bool,
-    /// The keys that were added to [`Table::Keys`]. Most rows are the first of their key, and this
-    /// saves their lookups.
+    /// A filter of the keys added to [`Table::Keys`]. Most rows are the first version of their key,
+    /// and the filter avoids an LMDB lookup for those.
     seen: Option<BloomFilter>,
     /// Whether an earlier loader has added keys, which `seen` lacks.
     is_resumed: bool,
@@ -65,8 +68,9 @@ impl BulkLoader {
         Ok(Self::new(storage, dirty_bytes_max, unsynced))
     }
 
-    /// Opens an unfinished store, and returns its last checkpoint too. The caller must know that
-    /// there was one, because the file may be damaged otherwise.
+    /// Reopens an unfinished store, and also returns the value of its last checkpoint. Call it only
+    /// if a checkpoint is known to exist: before the first, nothing is synced, so the file may be
+    /// damaged.
     pub fn resume(dir: &Path, options: StorageOptions) -> Result<(Self, Bytes), StorageError> {
         let StorageOptions { unsynced, dirty_bytes_max, .. } = options;
         let storage = Storage::open_with(dir, options, true)?;
@@ -105,8 +109,9 @@ impl BulkLoader {
         self.has_checkpoints && (self.is_full() || (adds_plain_rows && !self.blocks.is_empty()))
     }
 
-    /// Makes a last checkpoint, if there were any. Full batches are written again afterwards, so it
-    /// must be harmless to repeat the later writes.
+    /// Makes a final checkpoint, if this load uses checkpoints. Afterwards, full batches are
+    /// written automatically again. A resumed load repeats those writes, so they must be
+    /// idempotent.
     pub fn end_checkpoints(&mut self, value: &[u8]) -> Result<(), StorageError> {
         if self.has_checkpoints {
             self.checkpoint(value)?;
@@ -115,6 +120,7 @@ impl BulkLoader {
         Ok(())
     }
 
+    /// Tells whether the batch has reached its limit on size or on dirty index pages.
     fn is_full(&self) -> bool {
         let is_dirty = self.batch.index_page_bytes() >= self.dirty_bytes_max
             && self.storage.index_bytes() >= self.dirty_bytes_max;
@@ -202,7 +208,7 @@ impl BulkLoader {
         }
     }
 
-    /// Returns the unfinished store, without the data that is only collected.
+    /// Returns the unfinished store, without the data that is still buffered in the loader.
     pub fn storage(&self) -> &Storage {
         &self.storage
     }
@@ -225,10 +231,13 @@ impl BulkLoader {
 
     /// Completes the store at `position` and makes it durable.
     pub fn finish(self, position: LogPosition) -> Result<Storage, StorageError> {
-        // There is no earlier commit that recovery could use.
+        // There is no earlier commit to fall back to, so `position` also serves as the previous
+        // one.
         self.finish_as(position, position, Some(position))
     }
 
+    /// Like `finish`, but the caller also gives the previous commit's position and the value of
+    /// `Storage::loaded`. A defragmentation copies both from the old store.
     pub(super) fn finish_as(
         mut self,
         position: LogPosition,
@@ -251,7 +260,8 @@ impl BulkLoader {
         Ok(self.storage)
     }
 
-    /// Writes the collected data in one transaction, with the changes that `more` makes.
+    /// Writes the buffered data and the changes that `more` makes in one transaction. Returns the
+    /// store's used bytes.
     pub(super) fn write(
         &mut self,
         more: impl FnOnce(&mut super::WriteTxn<'_>),

@@ -18,8 +18,8 @@
 //!   them, and when.
 //! - All writes are within the stated parts. So a read of anything else does not wait.
 //!
-//! NB: A thread on which others depend must not read such a part. It asks
-//! [`Storage::is_deferred`](super::Storage) at the moment of its view.
+//! NB: A latency-sensitive thread must not read an uncomputed part. It checks
+//! [`Storage::is_deferred`](super::Storage) when it opens its view.
 
 use std::fmt;
 use std::ops::Bound;
@@ -33,7 +33,7 @@ use super::error::Damage;
 use super::overlay::{ChangeSet, Memtable, Write};
 use super::schema::Table;
 
-/// A part of a table.
+/// A key range in a table.
 #[derive(Clone, Debug)]
 pub struct Part {
     /// The table.
@@ -45,6 +45,7 @@ pub struct Part {
 }
 
 impl Part {
+    /// Tells whether this range overlaps the given one.
     fn meets(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         let begins_before_end = match (from, &self.to) {
             (Bound::Unbounded, _) | (_, None) => true,
@@ -74,7 +75,7 @@ impl Unfinished {
     }
 }
 
-/// Counts a deferred part until it is computed or dropped.
+/// A guard that counts a deferred part as unfinished until it is computed or dropped.
 struct Counted(Unfinished);
 
 impl Drop for Counted {

@@ -3,33 +3,33 @@
 //! LMDB uses free pages again but never returns them, so its file does not shrink. A copy has no
 //! free pages.
 //!
-//! **How it works.** The copy is a new environment in a directory of its own. It is filled piece by
-//! piece, in the order of the tables and keys. The *cursor* is the last copied key. Between two
-//! pieces, the store writes its batches as always. They belong to the copy as well, so it also gets
-//! their changes:
+//! **How it works.** The copy is a new environment in a directory of its own. It is filled in
+//! chunks, called *pieces*, in the order of the tables and keys. The *cursor* is the last copied
+//! key. Between two pieces, the store flushes its batches as usual, and the copy must reflect their
+//! changes too:
 //! - Changes up to the cursor are written to the copy, together with the next piece.
-//! - Changes behind the cursor are not needed. A later piece reads them from the store.
+//! - Changes after the cursor are not needed. A later piece reads them from the store.
 //!
 //! ```text
 //!   store:   piece | batch | piece | batch | … | last batches, then the switch
 //!   copy:    piece |       | piece + changes up to the cursor | …
 //! ```
-//! When the cursor is behind the last key, one job writes the last changes, switches the generation
+//! When the cursor is past the last key, one job writes the last changes, switches the generation
 //! on disk (`generations.rs`), and exchanges the environment under the overlay.
 //!
 //! **Invariants**
 //! - The worker that runs the flush jobs also runs every function here. So no commit comes between
 //!   the last changes and the switch.
-//! - The copy stands at the position of the store's last commit when the switch begins. So a
-//!   restart finds the same entries in the old generation and in the new one, and the log has all
-//!   entries behind them.
-//! - The copy cannot be opened before it is complete. It has the mark of an unfinished load until
+//! - The copy is at the position of the store's last commit when the switch begins. So a restart
+//!   finds the same entries in the old generation and in the new one, and the log has all entries
+//!   after them.
+//! - The copy cannot be opened before it is complete. It has the marker of an unfinished load until
 //!   its last commit.
 //! - If the copy fails, the store continues without it. Only a failed switch stops the store,
 //!   because nobody knows which generation a restart would find.
 //! - A snapshot that is being installed ends the copy ([`Storage::end_copy`]), and no new one
-//!   begins until it is in use. Otherwise, the copy of the old store could replace the installed
-//!   one.
+//!   begins until the snapshot is in use. Otherwise, the copy of the old store could replace the
+//!   installed one.
 //! - Each row is verified before it is copied.
 //! - The copy has as many rows as the store. This finds rows that a damaged page hides from a scan.
 //!
@@ -52,10 +52,10 @@ use super::overlay::Memtable;
 use super::schema::{META_FORMAT, PACKED_VERSION, RESERVED, Table, format_row};
 use super::{OpenStore, RowKey, Storage, StorageOptions, generations};
 
-/// The size of a piece while nobody else uses the store.
+/// The bytes to copy per step in an offline defragmentation.
 const ALONE_BYTES: usize = 16 << 20;
 
-/// A piece that has to catch up with many changes is written in transactions of this size.
+/// The transaction size for a copy step that was enlarged to keep up with concurrent writes.
 const TRANSACTION_BYTES: usize = 2 << 20;
 
 /// Whether a copy is being made.
@@ -64,7 +64,7 @@ pub(super) enum Defrag {
     #[default]
     No,
     Yes(Box<StoreCopy>),
-    /// A snapshot is about to replace the store.
+    /// No copy may begin, because a snapshot is about to replace the store.
     Barred,
 }
 
@@ -84,13 +84,14 @@ impl Defrag {
 /// An unfinished copy.
 pub(super) struct StoreCopy {
     loader: BulkLoader,
-    /// The first block that may still have deleted rows. The copy begins when they are all gone.
+    /// The row at which repacking continues. A packed store first purges the deleted rows from its
+    /// blocks, and copying begins when this is `None`.
     repack_from: Option<RowKey>,
     /// The tables that are not copied completely. The first one is being copied.
     tables: &'static [Table],
-    /// The last copied key of that table.
+    /// The last copied key of `tables[0]`.
     last: Option<Vec<u8>>,
-    /// The changes that the store has committed since the last piece.
+    /// The changes that the store has committed since the last copy step.
     changes: Vec<Arc<Memtable>>,
 }
 
@@ -106,6 +107,7 @@ pub enum Copied {
 }
 
 impl StoreCopy {
+    /// Tells whether the copy has already passed this key.
     fn is_copied(&self, table: Table, key: &[u8]) -> bool {
         match self.tables.first() {
             None => true,
@@ -116,7 +118,8 @@ impl StoreCopy {
         }
     }
 
-    /// Adds the changes of the store up to the cursor to the next batch. Returns their size.
+    /// Adds the store's recent changes of already copied keys to the next batch. Returns the size
+    /// of all recent changes, including the skipped ones.
     fn add_changes(&mut self) -> usize {
         let mut bytes = 0;
         for changes in std::mem::take(&mut self.changes) {
@@ -132,7 +135,7 @@ impl StoreCopy {
         bytes
     }
 
-    /// Adds the rows behind the cursor to the next batch, up to about `bytes_max` bytes.
+    /// Adds the rows after the last copied key to the next batch, up to about `bytes_max` bytes.
     fn add_rows(&mut self, lmdb: &Lmdb, bytes_max: usize) -> Result<(), StorageError> {
         let reader = lmdb.new_reader()?;
         let enough = self.loader.batch.bytes() + bytes_max;
@@ -169,7 +172,8 @@ impl Storage {
         }
         let data_bytes = self.used_bytes();
         let opaque_rows = self.shared.read().lmdb.has_opaque_rows();
-        // The copy gets the trees as they are, so it must not pack anything itself.
+        // The physical records are copied verbatim, so create the copy as a plain store: it must
+        // not pack them again.
         let mut loader = BulkLoader::create(
             dir,
             StorageOptions { data_bytes, opaque_rows, is_packed: false, ..options },
@@ -186,8 +190,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Copies about `bytes_max` bytes, or more if much was written since the last piece. After an
-    /// error, there is no copy any more.
+    /// Copies about `bytes_max` bytes, or more if much was written since the last call. An error
+    /// abandons the copy.
     pub fn copy_piece(&self, bytes_max: usize) -> Result<Copied, StorageError> {
         self.shared.check_poison()?;
         if self.repack_for_copy().inspect_err(|_| self.abandon_copy())? {
@@ -197,6 +201,7 @@ impl Storage {
         let Some(mut copy) = defrag.take() else { return Ok(Copied::Ended) };
         let lmdb = self.shared.read().lmdb.clone();
         let changed = copy.add_changes();
+        // Copy at least twice as much as was written meanwhile, so that the copy always finishes.
         let mut left = bytes_max.max(2 * changed);
         loop {
             let bytes = left.min(bytes_max.max(TRANSACTION_BYTES));
@@ -212,7 +217,7 @@ impl Storage {
         Ok(if all { Copied::All } else { Copied::Piece })
     }
 
-    /// Does one step of removing deleted rows from blocks. Returns whether there was one.
+    /// Does one step of removing deleted rows from blocks. Returns whether more steps remain.
     fn repack_for_copy(&self) -> Result<bool, StorageError> {
         let from =
             if let Defrag::Yes(copy) = &*self.shared.defrag() { copy.repack_from } else { None };
@@ -257,7 +262,8 @@ impl Storage {
         check_rows(&lmdb, &new).inspect_err(|error| self.shared.report_if_damage(error))?;
         drop((lmdb, new));
         self.shared.crash_point("copy_before_switch");
-        // The disk may be full. So nothing that needs space comes after this.
+        // `prepare` does everything that needs disk space. So a full disk fails here, harmlessly,
+        // and not in `switch`, which would poison the store.
         prepare(&copy.dir())?;
         switch().map_err(StorageError::Io).inspect_err(|error| {
             self.shared.poison(error);
@@ -293,7 +299,7 @@ impl Storage {
         closing
     }
 
-    /// Defragments a store that nobody else uses, in its directory of generations.
+    /// Defragments a store that nobody else uses. `stores` is the directory with its generations.
     pub fn defragment(&self, disk: &dyn Disk, stores: &Path) -> Result<(), StorageError> {
         let (needed, free) = (self.used_bytes(), disk.free_bytes(stores)?);
         if free < needed {
@@ -313,7 +319,8 @@ impl Storage {
             Ok(closing) => (Ok(closing), old),
             Err(error) => (Err(error), new),
         };
-        // After a failed switch, only a restart can find out which generation is in use.
+        // A failed switch poisons the store. Then either generation may be the current one, so
+        // delete neither.
         if self.poisoned().is_none() {
             self.abandon_copy();
             super::closing(&useless).iter().for_each(Closing::wait);
@@ -323,12 +330,12 @@ impl Storage {
     }
 }
 
-/// Compares the digests and the numbers of rows.
-/// A short key and the row of several long keys count as one row each.
+/// Checks that each table of the copy has the same digest and number of physical rows as in the
+/// store.
 fn check_rows(store: &Lmdb, copy: &Lmdb) -> Result<(), StorageError> {
     let (old, new) = (store.new_reader()?, copy.new_reader()?);
     store.verify(&old, Table::Meta)?;
-    // The tables `Meta` differ in the rows that belong to storage itself.
+    // Skip `Meta`, whose reserved rows legitimately differ between the store and the copy.
     for table in Table::ALL.into_iter().filter(|table| *table != Table::Meta) {
         let (rows, copied) = (store.rows(table)?, copy.rows(table)?);
         if rows != copied {

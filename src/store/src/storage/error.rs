@@ -5,13 +5,13 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A finding that the store does not contain what was written to it.
+/// Detected corruption: the store does not contain what was written to it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Damage(Arc<dyn Error + Send + Sync>);
 
 impl Damage {
-    /// Makes a finding from an error or a description.
+    /// Creates a damage report from an error or a description.
     pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self(cause.into().into())
     }
@@ -55,7 +55,7 @@ pub enum StorageError {
     /// The file is not from LMDB, or it is so damaged that LMDB does not recognize it.
     #[error("{} is not a readable LMDB environment ({reason})", dir.display())]
     Unreadable {
-        /// Where.
+        /// The directory of the store.
         dir: PathBuf,
         /// The error message from LMDB.
         reason: String,
@@ -80,7 +80,7 @@ pub enum StorageError {
         dir.display()
     )]
     Version {
-        /// Where.
+        /// The directory of the store.
         dir: PathBuf,
         /// The format version of the store.
         found: u32,
@@ -99,7 +99,7 @@ pub enum StorageError {
         /// The free space.
         free: u64,
     },
-    /// The data from outside contains a write that no store can accept.
+    /// A bulk load was given an invalid write, such as an empty key.
     #[error("an impossible write: {0}")]
     BadWrite(&'static str),
     /// A structure inside the store is damaged.
@@ -111,7 +111,7 @@ pub enum StorageError {
          on the address space of the process (`ulimit -v`, `LimitAS=`), or with a higher one"
     )]
     MapFull,
-    /// The process has too few addresses for a store.
+    /// The process has too little address space for a store.
     #[error(
         "a store needs {needed} bytes of address space, and the process has fewer; raise its \
          limit (`ulimit -v`, `LimitAS=`)"

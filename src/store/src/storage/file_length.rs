@@ -1,4 +1,4 @@
-//! Finds out whether LMDB's file was cut off.
+//! Detects a truncated LMDB file.
 //!
 //! LMDB maps its file into memory and reads every page there. If the file ends before a page, the
 //! kernel ends the process with a signal (SIGBUS). So a store checks the length before it opens the
@@ -9,7 +9,7 @@
 //! They are in its list of free pages, and LMDB never reads them. So if pages are missing, this
 //! module looks for them in that list.
 //!
-//! The forms are those of LMDB for 64-bit machines, with the byte order of the machine. On other
+//! The layouts are those of LMDB for 64-bit machines, with the byte order of the machine. On other
 //! machines, nothing is checked.
 //!
 //! ```text
@@ -33,19 +33,20 @@ pub(super) const META_BYTES: usize = HEADER + 136;
 
 const MAGIC: u32 = 0xBEEF_C0DE;
 
-/// The smallest page size of LMDB's machines, and the largest that a page's offsets allow.
+/// The valid page sizes, from the smallest on LMDB's platforms to the largest that 16-bit offsets
+/// allow.
 const PAGE_BYTES: std::ops::RangeInclusive<u64> = 4096..=65536;
 
 /// The flag of a page that is a branch.
 pub(super) const BRANCH: u16 = 1;
 
-/// The flag of a node whose value has pages of its own.
+/// The flag of a node whose value is in overflow pages.
 pub(super) const LARGE: u16 = 1;
 
-/// The root of a tree without pages.
+/// The root page number of an empty tree.
 pub(super) const NO_PAGE: u64 = u64::MAX;
 
-/// Rejects a file that was cut off. It says nothing about a file that is not from LMDB.
+/// Rejects a truncated file. A file that is not in LMDB's format passes unchecked.
 ///
 /// # Errors
 /// - [`StorageError::CutOff`] if a page in use is missing
@@ -70,12 +71,13 @@ pub(super) fn check_length(path: &Path) -> Result<(), StorageError> {
         return Err(cut_off(first.end()));
     };
     let Some(second) = Meta::decode(&second) else { return Ok(()) };
-    // NB: LMDB takes the page size from the first one too, because both must have the same.
+    // NB: Like LMDB, take the page size from the first meta page, even if the second is newer.
     let page_bytes = first.page_bytes;
     let newer = if second.transaction > first.transaction { second } else { first };
     let meta = Meta { page_bytes, ..newer };
     let first_missing = len / meta.page_bytes;
     let missing = meta.pages.saturating_sub(first_missing);
+    // Pages beyond the end of the file are harmless only if all of them are on the free list.
     if missing > 0 && meta.free_pages(&file, first_missing) != Some(missing) {
         return Err(cut_off(meta.end()));
     }
@@ -109,13 +111,13 @@ impl Meta {
         self.pages.saturating_mul(self.page_bytes)
     }
 
-    /// Counts the free pages from a page on. Returns `None` if the list of free pages is incomplete
-    /// or damaged.
+    /// Counts the free pages numbered `first` or higher. Returns `None` if the list of free pages
+    /// is incomplete or damaged.
     fn free_pages(&self, file: &File, first: u64) -> Option<u64> {
         let (mut found, mut unread) = (0, self.pages);
         let mut next = Vec::from_iter(Some(self.free_root).filter(|&root| root != NO_PAGE));
         while let Some(number) = next.pop() {
-            // A damaged tree may contain itself.
+            // A damaged tree may have a cycle, so visit at most as many pages as the file has.
             unread = unread.checked_sub(1)?;
             let page = self.page(file, number, 0, usize::try_from(self.page_bytes).ok()?)?;
             let is_branch = u16_at(&page, 10)? & BRANCH != 0;
@@ -142,7 +144,7 @@ impl Meta {
         Some(found)
     }
 
-    /// Reads a part of a page, and of the pages after it.
+    /// Reads `len` bytes at `offset` in page `number`. They may extend into the following pages.
     pub(super) fn page(
         &self,
         file: &File,
@@ -155,9 +157,9 @@ impl Meta {
     }
 }
 
-/// Returns `None` if the file is shorter.
+/// Reads `len` bytes at `offset`. Returns `None` if the file is too short or the read fails.
 pub(super) fn read(file: &File, offset: u64, len: usize) -> Option<Vec<u8>> {
-    // A damaged length must not take all memory.
+    // Check against the file size first, so that a damaged length cannot cause a huge allocation.
     let end = offset.checked_add(len as u64)?;
     if end > file.metadata().ok()?.len() {
         return None;

@@ -1,4 +1,4 @@
-//! Writes closed batches of change sets in the background. Each batch is one LMDB transaction.
+//! Writes frozen batches of change sets in the background. Each batch is one LMDB transaction.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::overlay::{Layers, outlive_views};
 use super::schema::{META_APPLIED, Table};
 use super::{Committed, OpenStore, WriteTxn};
 
-/// Writes one closed batch. Run it on the worker that owns all write transactions.
+/// Writes one frozen batch. Run it on the worker that owns all write transactions.
 ///
 /// If the job is dropped before it has run, its batch stays in the overlay, and no later batch
 /// begins. Reads are still correct. This happens only when the node stops.
@@ -64,8 +64,10 @@ impl FlushJob {
         }
     }
 
+    /// Commits the batch to LMDB. `previous` is the position of the last commit.
     fn store(&self, lmdb: &Lmdb, previous: LogPosition) -> Result<Committed, StorageError> {
-        // This may take a while, and the transaction should not.
+        // Compute the deferred writes first. That can be slow, and the write transaction should
+        // stay short.
         self.batch.iter().try_for_each(|layer| layer.complete())?;
         let layers = Vec::from_iter(self.batch.iter().map(|layer| &**layer));
         self.shared.sweep_before(&layers)?;

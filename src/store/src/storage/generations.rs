@@ -9,8 +9,8 @@
 //! A snapshot, a backup or a compacted copy is built in a directory of its own and made durable
 //! there. Then a rename replaces `CURRENT`. After a crash at any point, either the old or the new
 //! generation is current. Other generations are deleted at the next start, or when the caller has
-//! closed the old environment. An unfinished generation with a *label* survives a start, because
-//! its transfer can be continued.
+//! closed the old environment. The exception is an unfinished generation with a *label*: a small
+//! file that identifies a snapshot transfer, so that the transfer can be resumed.
 //!
 //! The functions keep no state. A directory belongs to one member, and the member does one switch
 //! at a time.
@@ -27,15 +27,15 @@ use mainstay_runtime::{Disk, OpenMode};
 /// The file with the name of the current generation.
 const CURRENT: &str = "CURRENT";
 
-/// The file that replaces it in a switch.
+/// The temporary file that a switch renames to `CURRENT`.
 const NEXT: &str = "CURRENT.new";
 
-/// The file in a generation that has its label, after a checksum.
+/// The file that marks a generation as a resumable transfer. It holds a checksum and the label.
 const LABEL: &str = "transfer";
 
-/// Returns the current directory and deletes all others without a label. Call it only during the
-/// start, when no environment is open. Before the first switch, it returns `NotFound` and deletes
-/// nothing.
+/// Returns the current directory and deletes all others, except resumable transfers. Call it only
+/// during the start, when no environment is open. Before the first switch, it returns `NotFound`
+/// and deletes nothing.
 pub fn current(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     let Some(number) = read_current(disk, dir)? else {
         let text = format!("there is no current store in {}", dir.display());
@@ -46,7 +46,8 @@ pub fn current(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
         let text = format!("{} is the store in force, and it is missing", path.display());
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
-    // The file may only be in the page cache, if the previous process was killed.
+    // If the previous process was killed, the rename of `CURRENT` may not be durable yet. Sync it
+    // before deleting the other generations.
     disk.sync_dir(dir)?;
     remove_others(disk, dir)?;
     Ok(path)
@@ -66,8 +67,7 @@ pub fn fresh(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
         let path = path(dir, number);
         match disk.create_dir(&path) {
             Ok(()) => return Ok(path),
-            // A snapshot may arrive while the store is being defragmented, and both need a
-            // directory.
+            // A snapshot and a defragmentation may race for the same number, so try the next one.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
             Err(error) => return Err(error),
         }
@@ -99,7 +99,7 @@ pub fn switch_prepared(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.sync_dir(dir)
 }
 
-/// Gives an unfinished generation a durable label.
+/// Durably marks an unfinished generation as a resumable transfer, which `label` identifies.
 pub fn set_label(disk: &dyn Disk, generation: &Path, label: &[u8]) -> io::Result<()> {
     let bytes = [&crc32c::crc32c(label).to_be_bytes(), label].concat();
     let file = disk.open(&generation.join(LABEL), OpenMode::Create)?;
@@ -108,7 +108,8 @@ pub fn set_label(disk: &dyn Disk, generation: &Path, label: &[u8]) -> io::Result
     generation.ancestors().take(2).try_for_each(|dir| disk.sync_dir(dir))
 }
 
-/// Returns the label of a generation, if it has an intact one.
+/// Returns the label that identifies a generation's resumable transfer, if it is present and
+/// intact.
 pub fn label(disk: &dyn Disk, generation: &Path) -> Option<Vec<u8>> {
     let file = disk.open(&generation.join(LABEL), OpenMode::Read).ok()?;
     let mut bytes = vec![0; 4096];
@@ -117,32 +118,34 @@ pub fn label(disk: &dyn Disk, generation: &Path) -> Option<Vec<u8>> {
     (crc32c::crc32c(label).to_be_bytes() == *sum).then(|| label.to_vec())
 }
 
-/// Tells whether a generation has a label, which may be damaged.
+/// Tells whether a generation is marked as a resumable transfer. The label is not verified.
 pub fn has_label(disk: &dyn Disk, generation: &Path) -> bool {
     disk.list(generation).is_ok_and(|names| names.iter().any(|name| name == LABEL))
 }
 
-/// Removes the label of a generation. Call it before a switch, which makes the removal durable.
+/// Removes the file that marks a generation as a resumable transfer. Call it before a switch, which
+/// makes the removal durable.
 pub fn remove_label(disk: &dyn Disk, generation: &Path) -> io::Result<()> {
     let path = generation.join(LABEL);
     if disk.exists(&path) { disk.remove_file(&path) } else { Ok(()) }
 }
 
-/// Returns the generations with a label, oldest first. The current one is never among them.
+/// Returns the generations that are marked as resumable transfers, oldest first. The current one is
+/// never among them.
 pub fn labelled(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
     let all = list(disk, dir).unwrap_or_default().into_iter().map(|number| path(dir, number));
     let is_current = |it: &PathBuf| peek(disk, dir).is_ok_and(|now| now.as_ref() == Some(it));
     all.filter(|it| has_label(disk, it) && !is_current(it)).collect()
 }
 
-/// Deletes the generations with a label that are not open.
+/// Deletes the generations of resumable transfers, except those that are open.
 pub fn remove_labelled(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let mut closed = labelled(disk, dir).into_iter().filter(|it| super::closing(it).is_none());
     closed.try_for_each(|it| disk.remove_dir_all(&it))
 }
 
-/// Deletes every generation that is not current and has no label. If there is no current one, it
-/// deletes nothing. No environment may be open or under construction.
+/// Deletes every generation that is neither current nor a resumable transfer. If there is no
+/// current one, it deletes nothing. No environment may be open or under construction.
 fn remove_others(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let Some(current) = read_current(disk, dir)? else { return Ok(()) };
     for number in list(disk, dir)?.into_iter().filter(|&number| number != current) {
@@ -173,6 +176,7 @@ fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
+/// Reads and verifies the generation number in `CURRENT`. Returns `None` if the file is missing.
 fn read_current(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>> {
     let path = dir.join(CURRENT);
     if !disk.exists(&path) {
@@ -192,6 +196,7 @@ fn read_current(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>> {
     }
 }
 
+/// Returns the content of `CURRENT` for a generation.
 fn encode(number: u64) -> String {
     let name = format!("generation {number:016x}");
     format!("{name} {:08x}\n", crc32c::crc32c(name.as_bytes()))

@@ -79,10 +79,11 @@ use super::writeback::{begin_writeback, writeback};
 /// more.
 const PLAIN_KEY_MAX: usize = ROW_KEY_MAX - 1;
 
-/// The name of the database for the layers of the long keys of all tables.
+/// The name of the LMDB database that holds the nested rows (*layers*) of all tables' long keys.
+/// See `long_keys.rs`.
 pub(super) const LAYERS: &str = "long_keys";
 
-/// How far a scan of the history reads ahead while the kernel does not.
+/// How far a scan of `Table::Rows` prefetches while the kernel's read-ahead is off.
 const READ_AHEAD_BYTES: usize = 128 << 10;
 
 /// The most idle read transactions in the pool. Further ones are ended after use.
@@ -101,21 +102,21 @@ pub(super) struct Lmdb {
     layers: Db,
     map: Map,
     pool: Mutex<Pool>,
-    /// The number of read transactions, with the idle ones.
+    /// The number of open read transactions, including the idle ones in the pool.
     begun: Arc<AtomicUsize>,
     /// The size of the [`INDEXES`] and of the layers of long keys, at the last call of
     /// [`Lmdb::used_bytes`].
     index_bytes: AtomicUsize,
-    /// Whether the kernel's read-ahead is off. Then large values and scans of the history ask for
-    /// their pages.
+    /// Whether the kernel's read-ahead is off. Then large values and scans of the history prefetch
+    /// their pages explicitly.
     is_random: AtomicBool,
 }
 
-/// The place of LMDB's file in memory.
+/// The address range at which LMDB's file is mapped.
 #[derive(Clone, Copy)]
 pub(super) struct Map {
     start: usize,
-    /// It is 0 if the place is not known. Then no page is verified.
+    /// 0 if the address of the map is unknown, which disables page verification.
     len: usize,
     /// The binary logarithm of the page size.
     page_shift: u32,
@@ -124,11 +125,13 @@ pub(super) struct Map {
 }
 
 impl Map {
-    /// Finds the map through a row of [`Table::Meta`], whose page states its own number.
+    /// Derives the map's address from the address of a row of [`Table::Meta`] and the page number
+    /// in the header of that row's page.
     fn find(env: &Env<WithoutTls>, meta: Db, opaque_rows: bool) -> Result<Self, StorageError> {
         let page_bytes = env.unnamed_database_stat().page_size as usize;
         let mut map = Self { start: 0, len: 0, page_shift: page_bytes.ilog2(), opaque_rows };
-        // A file from a machine with larger pages may not be aligned to them.
+        // If the file has larger pages than this machine, the map may not be aligned to them. The
+        // masking below would then miss the page header, so leave the address unknown.
         if usize::BITS != 64 || page_bytes > machine_page_bytes() {
             return Ok(map);
         }
@@ -143,12 +146,12 @@ impl Map {
         Ok(map)
     }
 
-    /// Starts to read the pages of a value, and at least `bytes_min` from its beginning. Returns
-    /// their addresses.
+    /// Prefetches the pages of `value`, covering at least `bytes_min` from its start. Returns the
+    /// prefetched address range.
     fn read_ahead(self, value: &[u8], bytes_min: usize) -> Range<usize> {
         let start = value.as_ptr().addr();
         let ahead = start - start % machine_page_bytes()..start + value.len().max(bytes_min);
-        // The kernel reads only a limited number of pages for each call.
+        // The kernel caps the read-ahead of one `madvise` call, so split the range.
         for at in ahead.clone().step_by(READ_AHEAD_BYTES) {
             self.advise(at, READ_AHEAD_BYTES.min(ahead.end - at), libc::MADV_WILLNEED);
         }
@@ -191,16 +194,17 @@ impl Map {
 #[derive(Default)]
 struct Pool {
     idle: Vec<ReadTxn>,
-    /// The number of announced commits. All idle transactions see the last one.
+    /// The number of commits published by `forget_old_readers`. All idle transactions see the
+    /// latest.
     commits: u64,
 }
 
 /// A consistent read-only view of the environment. It can move between threads.
 pub(super) struct ReadTxn {
-    /// What the layer above remembers about this commit. It ends with the transaction.
+    /// A cache for the `packed` layer, which lives as long as this transaction.
     pub memo: OnceCell<Box<dyn Any + Send>>,
     txn: RoTxn<'static, WithoutTls>,
-    /// The number of announced commits that it sees. There may be more.
+    /// The value of `Pool::commits` when this transaction began. It may also see later commits.
     commits: u64,
     _begun: Begun,
 }
@@ -344,8 +348,8 @@ impl Lmdb {
 
     /// Returns a read transaction for the newest commit.
     pub(super) fn new_reader(&self) -> Result<ReadTxn, StorageError> {
-        // Reads the number first. So if a commit is announced meanwhile, the transaction will not
-        // return to the pool.
+        // Read the counter before beginning the transaction. If a commit is announced in between,
+        // the transaction counts as outdated and will not return to the pool.
         let commits = self.pool().commits;
         let txn = self.env.clone().static_read_txn()?;
         Ok(ReadTxn { memo: OnceCell::new(), txn, commits, _begun: Begun::new(&self.begun) })
@@ -415,7 +419,7 @@ impl Lmdb {
         }
     }
 
-    /// Asks for all pages of a large value at once, if the kernel would read them one by one.
+    /// Prefetches all pages of a large value if the kernel's read-ahead is off.
     #[inline]
     fn read_ahead(&self, value: &[u8]) {
         if value.len() > READ_AHEAD_BYTES / 8 && self.is_random.load(Ordering::Relaxed) {
@@ -445,8 +449,9 @@ impl Lmdb {
     /// Verifies the structure of the trees while the store is in use. Returns `false` if a commit
     /// came in between, so that the caller has to try again.
     pub(super) fn verify_trees(&self) -> Result<bool, StorageError> {
-        // The transaction keeps the pages of its commit. LMDB overwrites the meta page
-        // nevertheless, but only with the commit after the next one.
+        // A read transaction pins the pages of its commit, but not the meta page, which LMDB
+        // overwrites two commits later. So read the meta page, and then check that no commit has
+        // happened since.
         let pinned = self.env.read_txn()?;
         let trees = Trees::open(&super::data_file(self.dir()), Some(pinned.id() as u64))?;
         let Some(trees) = trees else { return Ok(true) };
@@ -499,12 +504,12 @@ impl Lmdb {
         Ok(u64::try_from(pages).expect("page counts fit") * u64::from(main.page_size))
     }
 
-    /// See the field of this name.
+    /// Returns the size of the index trees, as of the last call of `used_bytes`.
     pub(super) fn index_bytes(&self) -> usize {
         self.index_bytes.load(Ordering::Relaxed)
     }
 
-    /// Tells the kernel whether to read only the pages that are needed.
+    /// Turns the kernel's read-ahead for the map off (`is_random`) or on.
     pub(super) fn advise(&self, is_random: bool) {
         if self.is_random.swap(is_random, Ordering::Relaxed) != is_random {
             let advice = if is_random { libc::MADV_RANDOM } else { libc::MADV_NORMAL };
@@ -512,8 +517,8 @@ impl Lmdb {
         }
     }
 
-    /// Determines whether commits wait for the disk. Without that, a power loss may destroy the
-    /// store. Nobody else may use the store during this call.
+    /// Sets whether commits are synced. If they are not, a power loss may destroy the store. Nobody
+    /// else may use the store during this call.
     pub(super) fn sync_commits(&self, synced: bool) -> Result<(), StorageError> {
         let mode = if synced { FlagSetMode::Disable } else { FlagSetMode::Enable };
         // SAFETY: the flag only weakens durability, and the caller makes sure that no other thread
@@ -551,7 +556,8 @@ impl Lmdb {
         Ok(self.env.real_disk_size()?)
     }
 
-    /// Drops a handle when the views have dropped theirs, because unmapping the file takes a while.
+    /// Drops this handle after waiting briefly for views to drop theirs. The last owner unmaps the
+    /// file, which is too slow for a serving thread.
     pub(super) fn close(self: Arc<Self>) {
         outlive_views(|| Arc::strong_count(&self) > 1);
     }
@@ -563,7 +569,7 @@ impl Lmdb {
     }
 }
 
-/// The tree of one table, in a transaction of either kind.
+/// The tree of one table, in a read or write transaction.
 #[derive(Clone, Copy)]
 pub(super) struct RawTable<'t> {
     lmdb: &'t Lmdb,
@@ -583,7 +589,7 @@ impl<'t> RawTable<'t> {
         Ok(self.lmdb.db(self.table).get_greater_than_or_equal_to(self.txn, key)?)
     }
 
-    /// Verifies the entry of a key, or else those on both sides.
+    /// Verifies the entry of a key, or both its neighbours if the key is absent.
     pub(crate) fn check_place(self, key: &[u8]) -> Result<(), StorageError> {
         self.lmdb.tree(Some(self.table), self.txn).check_place(key)
     }
@@ -630,13 +636,12 @@ impl Blank {
 /// Returns an object to wait until the environment in a directory is closed. Returns `None` if this
 /// process has not opened it.
 ///
-/// NB: The library knows an environment by its canonical path only, and the directory may be given
-/// by another one.
+/// NB: heed identifies an environment by its canonical path, so `dir` is canonicalized first.
 pub fn closing(dir: &Path) -> Option<Closing> {
     heed::env_closing_event(dir.canonicalize().ok()?).map(Closing)
 }
 
-/// Waits for the end of an environment.
+/// A handle for waiting until an environment is closed.
 pub struct Closing(heed::EnvClosingEvent);
 
 impl Closing {
@@ -664,7 +669,8 @@ pub(super) fn corruption_in(table: &str, what: &str) -> StorageError {
     StorageError::Corruption(format!("table {table} {what}"))
 }
 
-/// Tells whether the row of a physical key has a checksum.
+/// Tells whether storage appends a checksum to this row. The other rows carry their own (see
+/// `checksum.rs`).
 #[inline]
 pub(super) fn has_checksum(table: Table, key: &[u8]) -> bool {
     key.len() > PLAIN_KEY_MAX || !matches!(table, Table::Rows | Table::Keys | Table::Counts)
@@ -686,7 +692,7 @@ fn open_error(dir: &Path, map_bytes: usize, error: heed::Error) -> StorageError 
 impl From<heed::Error> for StorageError {
     fn from(error: heed::Error) -> Self {
         match error {
-            // LMDB also returns this error if the disk had space for a part of a write only.
+            // LMDB also reports a short write on a full disk as EIO, so mention both causes.
             heed::Error::Io(e) if e.raw_os_error() == Some(libc::EIO) => {
                 Self::Io(std::io::Error::other(format!("{e}, or the disk is full")))
             }

@@ -43,14 +43,14 @@ impl<'t> LongKeyList<'t> {
         bytes.copied().map(to_usize).ok_or_else(corruption)
     }
 
-    /// Returns the size of the entries of a part.
+    /// Returns the total size of the entries in an index range.
     pub(super) fn bytes(&self, part: &Range<usize>) -> Result<usize, StorageError> {
         let start = if part.start == 0 { 0 } else { self.end(part.start - 1)? };
         let end = if part.end == 0 { 0 } else { self.end(part.end - 1)? };
         end.checked_sub(start).ok_or_else(corruption)
     }
 
-    /// Returns the key and value at a place below [`LongKeyList::len`].
+    /// Returns the key and value at an index below [`LongKeyList::len`].
     pub(super) fn entry(&self, at: usize) -> Result<(&'t [u8], &'t [u8]), StorageError> {
         let start = if at == 0 { 0 } else { self.end(at - 1)? };
         let entry = self.entries.get(start..self.end(at)?).ok_or_else(corruption)?;
@@ -74,7 +74,8 @@ impl<'t> LongKeyList<'t> {
     }
 }
 
-/// Copies a list with one key changed. Returns `None` if no entry is left.
+/// Copies a list with `key` set to `value`, or removed if `value` is `None`. Returns `None` if no
+/// entry is left.
 pub(super) fn merge(
     old: LongKeyList<'_>,
     key: &[u8],

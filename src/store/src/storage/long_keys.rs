@@ -43,16 +43,16 @@ use super::schema::Table;
 /// The longest key that LMDB takes. A logical key of this length is a long key already.
 pub(super) const ROW_KEY_MAX: usize = 511;
 
-/// The maximum number of bytes of its long keys that the key of a layer's row contains. They follow
-/// the number of the layer.
+/// How many bytes of a long key each layer consumes: an LMDB key minus the layer number that
+/// prefixes it.
 const NEXT_MAX: usize = ROW_KEY_MAX - size_of::<u64>();
 
-/// A list of several keys is no longer than this. So its row takes a part of one LMDB page. LMDB
-/// puts longer values on pages of their own, which a transaction cannot use again after it has
-/// replaced the value.
+/// The size limit of a list with several keys, which keeps its row within a leaf page. LMDB puts
+/// longer values in overflow pages, which a transaction cannot reuse after it has replaced the
+/// value.
 const LIST_BYTES_MAX: usize = 1500;
 
-/// The place of one row that holds long keys.
+/// The location of one row that holds long keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     /// Whether the row belongs to a layer. The others are in the table itself.
@@ -74,7 +74,7 @@ impl Place {
         Self { in_layer: false, key: key[..ROW_KEY_MAX].to_vec(), depth: ROW_KEY_MAX }
     }
 
-    /// Returns the place of a long key in the layer that this place names.
+    /// Returns the location of `key` one level down, in the `layer` that this row points to.
     pub(super) fn below(&self, layer: Layer, key: &[u8]) -> Result<Self, StorageError> {
         let rest = key.get(self.depth..).ok_or_else(corruption)?;
         let next = &rest[..rest.len().min(NEXT_MAX)];
@@ -92,8 +92,8 @@ pub(super) struct Layer {
 }
 
 impl Layer {
-    /// The first bytes of a stored layer. A list begins with its number of entries, which is never
-    /// as high.
+    /// The prefix that distinguishes a stored layer from a list. A list begins with its entry
+    /// count, which is never this high.
     const MARK: [u8; 4] = [0xff; 4];
 
     fn store(self) -> Vec<u8> {
@@ -152,8 +152,8 @@ pub(super) fn set(
     key: &[u8],
     value: Option<&[u8]>,
 ) -> Result<(), StorageError> {
-    // The layers on the way to the key's row. NB: This is not a recursion, because a key can lead
-    // through thousands of layers.
+    // The layers on the way to the key's row. NB: This is a loop and not recursive, because a key
+    // can lead through thousands of layers.
     let mut above = Vec::new();
     let mut place = Place::top(key);
     let (existed, list) = loop {
@@ -178,8 +178,8 @@ pub(super) fn set(
         }
         None => 0,
     };
-    // The layer has one row more or less. If it has none left, it is removed, and the layer above
-    // has one row less.
+    // If a row was added or removed, update its layer's row count. An emptied layer is deleted,
+    // which in turn removes a row from the layer above.
     while change != 0
         && let Some((place, layer)) = above.pop()
     {
@@ -192,14 +192,14 @@ pub(super) fn set(
     Ok(())
 }
 
-/// Writes a list to a place. If it is too long, it is written as a layer.
+/// Writes a list at `place`. A list that is too long is split into the rows of a new layer.
 fn put_list(rows: &mut impl Rows, place: Place, stored: &[u8]) -> Result<(), StorageError> {
     if stored.len() <= LIST_BYTES_MAX {
         return rows.put(&place, stored);
     }
     let list = LongKeyList::parse(stored)?;
     let mut last_layer = rows.last_layer()?;
-    // Parts of the list, each with its place.
+    // The index ranges of the list that are still to be written, each with its target row.
     let mut work = vec![(place, 0..list.len())];
     while let Some((place, part)) = work.pop() {
         if part.len() == 1 || list.bytes(&part)? <= LIST_BYTES_MAX {

@@ -20,11 +20,11 @@ use mainstay_runtime::address_bytes_max;
 
 use super::error::StorageError;
 
-/// The number of parts into which the address space is divided.
+/// A store gets one in this many parts of the address space.
 const PARTS: usize = 4;
 
-/// A smaller map is useless, because a batch of the store may have some megabytes, and its old
-/// pages are still in use.
+/// The smallest useful map. A batch may take several megabytes while the pages that it replaces are
+/// still in use.
 const MAP_BYTES_MIN: usize = 64 << 20;
 
 /// A multiple of every page size.
@@ -33,12 +33,14 @@ const UNIT: usize = 64 << 10;
 /// Returns the size of the map for a store with this much data.
 ///
 /// # Errors
-/// If this process has too few addresses for any store.
+/// If this process has too little address space for any store.
 pub(super) fn map_bytes(most: usize, data_bytes: u64) -> Result<usize, StorageError> {
     let addresses = kernel_address_bytes().min(address_bytes_max());
     choose(most, addresses, usize::try_from(data_bytes).unwrap_or(usize::MAX))
 }
 
+/// Returns a quarter of the address space, or 125 % of `data_bytes` if that is more, capped at
+/// `most`.
 fn choose(most: usize, addresses: usize, data_bytes: usize) -> Result<usize, StorageError> {
     let part = addresses / PARTS;
     if part < MAP_BYTES_MIN {
@@ -52,7 +54,8 @@ fn choose(most: usize, addresses: usize, data_bytes: usize) -> Result<usize, Sto
 /// a new store pages of this size, up to 32 KiB, and an existing store keeps its own.
 #[allow(unsafe_code)]
 pub(crate) fn machine_page_bytes() -> usize {
-    // SAFETY: The call has no preconditions. The function of rustix crashes under Valgrind.
+    // SAFETY: The call has no preconditions. We use libc because rustix's equivalent crashes under
+    // Valgrind.
     usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("POSIX defines the size")
 }
 
@@ -60,7 +63,7 @@ pub(crate) fn machine_page_bytes() -> usize {
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 fn kernel_address_bytes() -> usize {
-    // The kernel puts the name of the program at the upper end.
+    // The kernel puts the program's path at the top of the address space, so round its address up.
     // SAFETY: The call gets a number and returns a number.
     let end = usize::try_from(unsafe { libc::getauxval(libc::AT_EXECFN) }).unwrap_or(0);
     end.checked_next_power_of_two().filter(|all| *all > 1).unwrap_or(usize::MAX)

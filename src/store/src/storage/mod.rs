@@ -2,9 +2,9 @@
 //!
 //! **The idea.** The Raft log is the source of truth, and the store is the result of applying it.
 //! Each log entry or group of entries yields one [`ChangeSet`]. It is merged into an *overlay* in
-//! memory and can be read at once. In the background, the store writes runs of whole change sets to
-//! LMDB. Each run is one synced transaction that also contains the position of its last entry. So
-//! after a crash, the store is exactly at the state after some entry, and the member replays the
+//! memory and can be read at once. In the background, the store writes batches of whole change sets
+//! to LMDB. Each batch is one synced transaction that also contains the position of its last entry.
+//! So after a crash, the store is exactly at the state after some entry, and the member replays the
 //! later entries from the log.
 //!
 //! ```text
@@ -13,10 +13,10 @@
 //! ```
 //!
 //! A store is *plain* or *packed*. `packed/mod.rs` describes how the latter compresses rows and
-//! writes its indexes late.
+//! buffers its index updates.
 //!
-//! **Where a key can be.** `packed` is a layer above `lmdb`, which does not know it. A view asks
-//! these places in order. The first one that knows the key, or its deletion, is right:
+//! **Where a key can be.** `packed` is a layer above `lmdb`, which is unaware of it. A view
+//! searches these places in order, and the first that has the key or its deletion wins:
 //!
 //! | layer | place | holds |
 //! |---|---|---|
@@ -30,8 +30,8 @@
 //! **Vocabulary.**
 //! - *Applied* is the position of the newest change set. *Durable* is the position of the last
 //!   commit.
-//! - A *generation* of the overlay is a merged run of change sets. The oldest ones are *frozen*
-//!   while they are written.
+//! - A *memtable* of the overlay holds consecutive change sets, merged by key. The oldest memtables
+//!   are *frozen* while they are flushed.
 //! - The *trim floor* is the index up to which the log is not needed any more. It is the position
 //!   of the second-last commit, so the store can lose its last commit and still recover.
 //!
@@ -41,7 +41,7 @@
 //! - A view shows whole change sets only, and all up to [`View::applied`].
 //! - LMDB always contains whole change sets up to the stored position, never a part of a change
 //!   set.
-//! - A generation leaves the overlay only under the write lock, after its commit is visible.
+//! - A memtable leaves the overlay only under the write lock, after its commit is visible.
 //! - A read or a maintenance transaction that meets damage fails, and [`Storage::damage`] keeps the
 //!   first finding. The store goes on.
 //! - After a failed flush, write or sync, nothing more is written ([`StorageError::Poisoned`]).
@@ -115,7 +115,8 @@ pub(crate) use view::is_crossed;
 pub use view::{KeptView, View};
 pub use writeback::before_sync;
 
-/// A function that is called with a name between two effects. See the crash points of the runtime.
+/// A hook that is called at each named point between two side effects, so that a test can crash the
+/// member there. See the crash points of the runtime.
 pub type CrashPoint = Arc<dyn Fn(&'static str) + Send + Sync>;
 
 /// How to open a store.
@@ -124,8 +125,8 @@ pub struct StorageOptions {
     pub map_bytes: usize,
     /// The size of the data that a new store will get, as far as it is known.
     pub data_bytes: u64,
-    /// A bulk load ends a transaction before it changes more than this size of index pages, which
-    /// it keeps in memory.
+    /// The limit on dirty index pages in one transaction of a bulk load. LMDB keeps them in memory
+    /// until the commit.
     pub dirty_bytes_max: usize,
     /// Whether a new store is packed. An existing one keeps its format.
     pub is_packed: bool,
@@ -134,8 +135,7 @@ pub struct StorageOptions {
     pub cache_bytes: usize,
     /// The most views that may be held at the same time by all threads.
     pub max_readers: u32,
-    /// Whether the kernel decides when a commit reaches the disk. A power loss may then destroy the
-    /// store.
+    /// Whether commits skip their sync. A power loss may then destroy the store.
     pub unsynced: bool,
     /// Whether the values of `mvcc`'s tables may be any bytes, without its checksum. The tests of
     /// storage use this.
@@ -177,7 +177,7 @@ struct OpenStore {
     /// The first error that has revealed damage.
     damage: OnceLock<Damage>,
     crash_point: Option<CrashPoint>,
-    /// NB: Never take this lock while you hold the one of the state.
+    /// NB: Lock order: never take this lock while holding `state`.
     defrag: Mutex<Defrag>,
     unfinished: Unfinished,
     block_bytes: AtomicUsize,
@@ -186,7 +186,7 @@ struct OpenStore {
     user_key: OnceLock<UserKey>,
 }
 
-/// The result of a commit, which views must get at one moment.
+/// The in-memory results of a commit, which must become visible to views atomically.
 struct Committed {
     used_bytes: u64,
     packed: Option<Packed>,
@@ -194,7 +194,7 @@ struct Committed {
 
 /// The state that views read. A view takes the lock only while it is opened.
 struct State {
-    /// The changes that are not in LMDB. LMDB may have the frozen ones already.
+    /// The changes that are not durable yet. The frozen memtables may already be in LMDB too.
     overlay: Overlay,
     applied: LogPosition,
     durable: LogPosition,
@@ -204,7 +204,7 @@ struct State {
     loaded: Option<LogPosition>,
     used_bytes: u64,
     /// `None` in a plain store. It is set before the first packed commit, because a view may see a
-    /// commit early.
+    /// commit in LMDB before `announce` is called.
     packed: Option<Arc<Packed>>,
     lmdb: Arc<Lmdb>,
     /// NB: Declared after `lmdb`, so that the environment is closed before the lock is released.
@@ -212,12 +212,13 @@ struct State {
 }
 
 impl State {
-    /// Lets the next views see a commit. Returns the old change buffer, which takes a while to
-    /// free.
+    /// Publishes a commit to new views. Returns the old packed state, so that the caller can free
+    /// its large change buffer outside the lock.
     fn announce(&mut self, committed: Committed) -> Option<Arc<Packed>> {
         self.used_bytes = committed.used_bytes;
         self.lmdb.forget_old_readers();
-        // The store may have begun to be packed during a plain commit.
+        // After a plain commit, leave `self.packed` alone: `Storage::pack` may have set it while
+        // that commit was running.
         committed.packed.and_then(|packed| self.packed.replace(Arc::new(packed)))
     }
 
@@ -229,14 +230,15 @@ impl State {
     }
 }
 
-/// A change set with more writes than this becomes a generation before the overlay is locked.
+/// A change set with at least this many writes gets its own memtable, which is built before the
+/// overlay is locked.
 const LARGE_SET: usize = 4096;
 
 /// A change set that is ready to be added to the overlay.
 pub enum Prepared {
-    /// The change set without a change.
+    /// The original change set, to be merged under the lock.
     Small(ChangeSet),
-    /// A generation with only this change set.
+    /// A memtable with only this change set.
     Large(Box<Memtable>),
 }
 
@@ -250,14 +252,15 @@ impl Storage {
         }
     }
 
-    /// Tells the store how to find similar rows, which it compresses against each other. Without
-    /// this, it takes the previous row. The first call counts.
+    /// Sets the function that extracts a row's user key, so that rows with similar keys are
+    /// compressed against each other. Without it, a row is compressed against the previous row.
+    /// Later calls are ignored.
     pub fn compress_by(&self, user_key: UserKey) {
         self.shared.user_key.get_or_init(|| user_key);
     }
 
-    /// Sets the usual size of new blocks, from which the other sizes of the packed format follow.
-    /// With small ones, a test needs few rows. The size is not stored.
+    /// Sets the target size of new blocks, from which the other sizes of the packed format are
+    /// derived. Tests use small blocks so that they need few rows. The size is not persisted.
     pub fn set_block_bytes(&self, bytes: usize) {
         self.shared.block_bytes.store(bytes, Ordering::Relaxed);
         self.shared
@@ -297,8 +300,9 @@ impl Storage {
     /// Returns the position at which a bulk load completed this store, or `None` if the store began
     /// empty. A bulk load comes from a peer's snapshot or from a backup.
     ///
-    /// If the store is still exactly at this position, it may be ahead of the log, because the mark
-    /// of the log moves later. If any other store is ahead of its log, the end of the log was lost.
+    /// If the store is still exactly at this position, it may be ahead of the log, because the log
+    /// is reset to that position only after the load. If any other store is ahead of its log, the
+    /// end of the log was lost.
     pub fn loaded(&self) -> Option<LogPosition> {
         self.shared.read().loaded
     }
@@ -321,6 +325,7 @@ impl Storage {
         self.verify(Lmdb::verify_trees)
     }
 
+    /// Runs `check` on the current environment. Only corruption counts as a failure.
     fn verify(
         &self,
         check: impl FnOnce(&Lmdb) -> Result<bool, StorageError>,
@@ -328,7 +333,8 @@ impl Storage {
         let lmdb = self.shared.read().lmdb.clone();
         check(&lmdb).or_else(|error| match error {
             StorageError::Corruption(what) => Err(Damage::new(what)),
-            // A lack of file descriptors, for example, says nothing about the data.
+            // Other errors, such as a lack of file descriptors, do not imply damage, so only log
+            // them.
             error => {
                 tracing::warn!(%error, "a part of the store could not be verified");
                 Ok(true)
@@ -344,8 +350,8 @@ impl Storage {
         self.apply_all([set]);
     }
 
-    /// Prepares a change set for [`Storage::put_in_force`]. This takes most of the time for a large
-    /// one, and views can still be opened.
+    /// Prepares a change set for [`Storage::put_in_force`]. For a large set, this does most of the
+    /// work, and it takes no lock that would block new views.
     pub fn prepare(&self, set: ChangeSet) -> Prepared {
         if set.writes.len() < buggify!("store_merges_before", 0, LARGE_SET) {
             return Prepared::Small(set);
@@ -355,8 +361,8 @@ impl Storage {
         Prepared::Large(generation)
     }
 
-    /// Returns the deferred part of the next change set. `compute` returns its writes, which must
-    /// be within the parts of the tables. `bytes` is about their size in memory.
+    /// Creates the deferred part of the next change set (see `deferred.rs`). `compute` returns its
+    /// writes, which must lie within the key ranges in `parts`. `bytes` estimates their memory.
     pub fn defer(
         &self,
         parts: Vec<Part>,
@@ -379,8 +385,8 @@ impl Storage {
         self.unfinished() > 0 && self.shared.read().overlay.is_deferred(table, from, to)
     }
 
-    /// Keeps the current state for a later view. It keeps old data in memory and in LMDB's file
-    /// until then.
+    /// Captures the current state, so that a view of it can be opened later. Until then, old data
+    /// stays pinned in memory and in LMDB's file.
     pub fn keep_view(&self) -> KeptView {
         KeptView::new(&self.shared)
     }
@@ -421,7 +427,7 @@ impl Storage {
         }
     }
 
-    /// Opens a consistent view of all tables. No change waits for its end. But it keeps old data in
+    /// Opens a consistent view of all tables. It does not block writers, but it pins old data in
     /// memory and in LMDB's file, so hold it only briefly.
     #[inline]
     pub fn view(&self) -> View<'_> {
@@ -433,7 +439,7 @@ impl Storage {
         self.shared.read().overlay.bytes()
     }
 
-    /// Estimates the memory that these changes need until they are durable.
+    /// Estimates the memory that the changes in the overlay need until they are durable.
     pub fn unwritten(&self) -> Unwritten {
         let state = self.shared.read();
         let key_bytes = state.packed.as_ref().map_or(0, |it| it.key_bytes.stored as usize);
@@ -487,7 +493,7 @@ impl Storage {
         closing
     }
 
-    /// Sets the position of a store that was filled from outside.
+    /// Sets the positions and the size of a store at the end of a bulk load.
     fn stand_at(
         &self,
         position: LogPosition,
@@ -581,7 +587,7 @@ impl OpenStore {
 
     /// Stores the first error. After this, the store rejects all writes.
     fn poison(&self, error: &StorageError) {
-        // NB: Whoever sees the poison must also see the damage that has caused it.
+        // NB: Record the damage first, so that a thread that sees the store poisoned also sees why.
         self.report_if_damage(error);
         let _ = self.poisoned.set(error.to_string());
     }
@@ -605,6 +611,7 @@ impl OpenStore {
         }
     }
 
+    /// Collects the current sizes and limits for a write transaction.
     fn sizes(&self, lmdb: &Lmdb) -> Sizes {
         let space = *self.space.lock().expect("it is only copied");
         Sizes {
@@ -616,8 +623,8 @@ impl OpenStore {
         }
     }
 
-    /// Sweeps the change buffer in commits of their own, until a commit of these memtables can do
-    /// the rest.
+    /// Drains the change buffer into the indexes in separate commits, until the commit of `layers`
+    /// can handle the remaining backlog within its own limit.
     fn sweep_before(&self, layers: &[&Memtable]) -> Result<(), StorageError> {
         loop {
             let state = self.read();
@@ -641,7 +648,8 @@ impl OpenStore {
         let committed =
             lmdb.writer().and_then(|txn| self.commit(&lmdb, txn, "maintenance_before_commit", f));
         let (result, committed) = committed.inspect_err(|error| match error {
-            // The transaction was aborted, so the file is as it was.
+            // The transaction was aborted and the file is unchanged, so the store need not be
+            // poisoned.
             StorageError::Corruption(_) => self.report_if_damage(error),
             _ => self.poison(error),
         })?;
@@ -652,7 +660,7 @@ impl OpenStore {
         Ok(result)
     }
 
-    /// Does some work in a transaction, and commits it. The caller announces the commit.
+    /// Runs `work` in `txn` and commits it. The caller publishes the result with `State::announce`.
     fn commit<R>(
         &self,
         lmdb: &Lmdb,

@@ -4,7 +4,7 @@
 //! binary search, which then misses that key and others. But a misled search ends next to the entry
 //! that misled it. So the result is right if:
 //! - the rows on both sides have valid checksums, which cover their keys;
-//! - the key lies between them, which fails after a wrong turn in a branch page;
+//! - the key lies between them, which fails if a damaged branch page led to the wrong leaf;
 //! - their pages are intact, so that no row between them is hidden (`pages.rs`).
 //!
 //! This check runs after a lookup that finds nothing, at both ends of a scan, and before a write. A
@@ -44,8 +44,9 @@ impl<'t> Tree<'t> {
         let next = self.db.get_greater_than_or_equal_to(self.txn, key)?;
         self.check_neighbour(next, |next| next >= key)?;
         if next.is_some_and(|(next, _)| next == key) {
-            // After a wrong turn, this search goes on to the next page. A lookup or a write does
-            // not.
+            // If a damaged branch page leads to the wrong leaf, the range search above may still
+            // find the key by moving on to the next leaf. Exact lookups and writes would miss it,
+            // so check an exact lookup too.
             return self
                 .db
                 .get(self.txn, key)?
@@ -82,9 +83,9 @@ impl<'t> Tree<'t> {
         Ok(last)
     }
 
-    /// Verifies the pages on both sides of a key's page, unless that page is in `done`. After a
-    /// deletion, LMDB may move their rows to another page, which would then look intact without the
-    /// hidden ones.
+    /// Verifies the pages on both sides of a key's page, unless that page is in `done`. A deletion
+    /// may make LMDB rebalance these pages. The result would look intact, but lack any rows that
+    /// damage had hidden.
     pub(super) fn check_siblings(
         &self,
         key: &[u8],
@@ -101,6 +102,7 @@ impl<'t> Tree<'t> {
         sides.into_iter().flatten().try_for_each(|(key, _)| self.check_page(key))
     }
 
+    /// Verifies the page, the checksum and the key order of a row, if there is one.
     fn check_neighbour(
         &self,
         row: Option<Entry<'t>>,

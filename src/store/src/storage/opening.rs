@@ -20,9 +20,10 @@ use super::schema::{
 };
 use super::{OpenStore, State, Storage, StorageOptions, data_file, flush, packed, pages};
 
-/// The length of a reader's slot in LMDB's lock file, and the most that precedes the slots.
+/// The size of a reader's slot in LMDB's lock file.
 const LOCK_READER_BYTES: usize = 64;
 
+/// An upper bound on the size of the header before the slots.
 const LOCK_HEADER_BYTES_MAX: usize = 4096;
 
 impl Storage {
@@ -37,6 +38,7 @@ impl Storage {
         Self::open_with(dir, options, false)
     }
 
+    /// Like `open`. With `loading`, it also accepts an unfinished bulk load.
     pub(super) fn open_with(
         dir: &Path,
         options: StorageOptions,
@@ -71,6 +73,7 @@ impl Storage {
         data_file(dir).try_exists().unwrap_or(true)
     }
 
+    /// Like `create`. With `loading`, the store is marked as an unfinished bulk load.
     pub(super) fn create_with(
         dir: &Path,
         options: StorageOptions,
@@ -96,6 +99,8 @@ impl Storage {
         Ok(storage)
     }
 
+    /// Checks the format version and the small tables of an open environment, and loads the store's
+    /// state from it.
     fn from_tables(
         dir: &Path,
         lmdb: Lmdb,
@@ -162,18 +167,18 @@ fn version_of(row: &[u8]) -> Option<u32> {
 
 /// Creates LMDB's lock file if there is none, with disk space for every reader.
 ///
-/// LMDB writes to this file through a memory map, and creates it without any space. On a full disk,
+/// LMDB writes to this file through a memory map, and creates it as a sparse file. On a full disk,
 /// the first write to a page of the map would end the process with a signal. This function returns
 /// an error instead.
 fn allocate_lock_file(dir: &Path, max_readers: u32) -> Result<(), StorageError> {
     let path = dir.join("lock.mdb");
     let len = LOCK_HEADER_BYTES_MAX + max_readers as usize * LOCK_READER_BYTES;
-    // Like the data, nobody else may read it.
+    // Mode 0600, as for the data file.
     match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
         Ok(mut file) => Ok(file.write_all(&vec![0; len]).inspect_err(|_| {
             let _ = std::fs::remove_file(&path);
         })?),
-        // Another environment may use the file.
+        // Leave an existing file alone, because an open environment may be using it.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -1,9 +1,9 @@
-//! Lets a thread wait until a maintenance transaction of another thread has failed, or new views
-//! see it.
+//! Lets a thread wait until a maintenance transaction of another thread has either failed or become
+//! visible to new views.
 
 use std::sync::{Arc, OnceLock};
 
-/// The future end of a transaction. The default one has ended already.
+/// A handle for waiting until a transaction ends. The default handle never waits.
 #[derive(Clone, Debug, Default)]
 pub struct TxnOutcome(Option<Arc<OnceLock<()>>>);
 
@@ -14,7 +14,7 @@ impl TxnOutcome {
     }
 }
 
-/// A transaction that runs until this is dropped.
+/// A guard for a running transaction. Dropping it wakes all who wait on its `TxnOutcome`.
 #[derive(Default)]
 pub(super) struct Running(Arc<OnceLock<()>>);
 

@@ -4,7 +4,7 @@
 //! A [`Memtable`] collects change sets. It stores `None` for a removed key, because LMDB or an
 //! older memtable may have a value for the key.
 //!
-//! The [`Overlay`] has a few memtables in layers, and the newest one with a key is right. Views
+//! The [`Overlay`] has a few memtables in layers, and the newest one that has a key wins. Views
 //! share the layers, so no change waits for a view for more than some microseconds:
 //!
 //! ```text
@@ -78,10 +78,10 @@ pub(super) fn check_write(write: &Write) -> Result<(), &'static str> {
 /// The approximate memory that one entry of an ordered map needs in addition to its bytes.
 const ENTRY_OVERHEAD: usize = 96;
 
-/// A long list of writes gives memory back after each so many.
+/// While `add_runs` drains its writes, it shrinks their vector once per this many writes.
 const SHRINK_WRITES: usize = 1 << 15;
 
-/// A merged run of change sets.
+/// Consecutive change sets, merged into one sorted map per table.
 #[derive(Clone, Default)]
 pub struct Memtable {
     tables: [BTreeMap<Bytes, Option<Bytes>>; Table::COUNT],
@@ -102,7 +102,8 @@ impl Memtable {
         self.deferred.as_ref().map_or(Ok(()), |deferred| deferred.writes().map(drop))
     }
 
-    /// Returns the memtable to read between two keys: the computed deferred part, or this one.
+    /// Returns the memtable to read for a key range. If the range overlaps a deferred part, that
+    /// part is computed and returned. Otherwise, the result is `self`.
     #[inline]
     pub(super) fn resolve(
         &self,
@@ -139,14 +140,16 @@ impl Memtable {
         self.last = Some(set.position);
     }
 
-    /// Adds many writes. Most of them are in ascending order within their table.
+    /// Adds many writes by splitting them into sorted runs per table. Most writes are already in
+    /// ascending order, so the runs are long.
     fn add_runs(&mut self, mut writes: Vec<Write>) {
         let mut runs: [Vec<(Bytes, Option<Bytes>)>; Table::COUNT] = Default::default();
         for table in Table::ALL {
             let count = writes.iter().filter(|write| write.table == table).count();
             runs[table.slot()].reserve_exact(count);
         }
-        // The list shrinks while the runs grow, so a huge deletion never has both in full.
+        // Reverse the writes so that they can be popped in order and the vector can shrink. That
+        // way, a huge deletion is never in memory twice.
         writes.reverse();
         while let Some(Write { table, key, value }) = writes.pop() {
             if writes.len() % SHRINK_WRITES == 0 {
@@ -168,6 +171,7 @@ impl Memtable {
     /// adding each one.
     fn put_run(&mut self, table: Table, run: Vec<(Bytes, Option<Bytes>)>) {
         let known = &mut self.tables[table.slot()];
+        // `append` below rebuilds the whole map, which is not worth it for a few entries.
         if run.len() < known.len() / 8 {
             run.into_iter().for_each(|(key, value)| self.put(table, key, value));
             return;
@@ -224,7 +228,8 @@ impl Memtable {
         }
     }
 
-    /// Returns the size of the pages that the entries would change in very large [`INDEXES`].
+    /// Returns the worst-case size of the pages that a flush would dirty in the [`INDEXES`]: one
+    /// page per entry.
     pub(super) fn index_page_bytes(&self) -> usize {
         INDEXES
             .iter()
@@ -250,11 +255,10 @@ pub(super) type Layers = Arc<Vec<Arc<Memtable>>>;
 /// overlay. Merging may have to copy the older one, which takes about a millisecond.
 const MERGED_BYTES_MAX: usize = 1 << 20;
 
-/// How often a change set looks whether the views have ended. A pause takes 10 to 50 ns, depending
-/// on the CPU.
+/// How many times `await_short_views` spins. One spin takes 10 to 50 ns, depending on the CPU.
 const SHORT_VIEW_SPINS: u32 = 256;
 
-/// The large tables whose keys clients choose, so that each write may change another page.
+/// The large tables whose keys clients choose, so that each write may dirty a different page.
 pub(super) const INDEXES: [Table; 3] = [Table::Keys, Table::LeaseKeys, Table::Leases];
 
 /// The memory of the changes that are not durable yet, in bytes.
@@ -311,7 +315,8 @@ impl Overlay {
                         layer.bytes();
                     pages += layer.index_page_bytes();
                 }
-                // A transaction keeps a copy of each page that it changes.
+                // The size of the memtables, and that of the dirty pages which LMDB keeps in memory
+                // while it writes them.
                 (bytes, bytes + pages.min(index_bytes))
             });
         let total = frozen.0 + open.0 + frozen.1.max(open.1);
@@ -321,7 +326,8 @@ impl Overlay {
     /// Adds the next change set. The caller checks its position.
     pub(super) fn add(&mut self, set: ChangeSet) {
         self.await_short_views();
-        // If a view shares the layers, this copies their list, and the newest layer remains shared.
+        // If a view shares the layers, `make_mut` clones the vector. The newest layer is then
+        // shared, so `get_mut` fails and the set starts a new layer.
         let layers = Arc::make_mut(&mut self.layers);
         let newest = layers[self.frozen..].last_mut().and_then(Arc::get_mut);
         let newest = newest.filter(|newest| newest.deferred.is_none());
@@ -338,7 +344,8 @@ impl Overlay {
     /// Gives the views of the newest layer a few microseconds to end. No view can begin meanwhile.
     ///
     /// Most views only look up one key. With many serving threads, one of them is nearly always
-    /// open. So each change set would start a layer, and all later lookups would have to search it.
+    /// open. Without this wait, each change set would start a layer, and all later lookups would
+    /// have to search it.
     fn await_short_views(&self) {
         for _ in 0..SHORT_VIEW_SPINS {
             if Arc::strong_count(&self.layers) == 1 || self.layers.len() == self.frozen {
@@ -365,6 +372,8 @@ impl Overlay {
         let bytes = entries.map(|layer| layer.bytes()).sum::<usize>();
         let bytes_max = MERGED_BYTES_MAX.max(bytes / 16);
         let layers = Arc::make_mut(&mut self.layers);
+        // Keep the number of layers low: merge the newest two while they are small and the older is
+        // at most twice as large.
         while let [.., older, newer] = &layers[self.frozen..]
             && older.deferred.is_none()
             && newer.deferred.is_none()
@@ -404,12 +413,11 @@ impl Overlay {
     }
 }
 
-/// How often [`outlive_views`] looks.
+/// How many times [`outlive_views`] polls before it gives up.
 const OUTLIVE_TRIES: u32 = 1000;
 
-/// Waits until no view shares a large value any more. The last owner has to free it, which takes
-/// long, and a view may belong to the thread that serves the clients. Its views last far less than
-/// a millisecond, so this soon gives up.
+/// Waits briefly until no view shares a large value, so that the caller frees it and not a serving
+/// thread. Views on serving threads last far less than a millisecond, so a short wait is enough.
 pub(super) fn outlive_views(is_shared: impl Fn() -> bool) {
     for _ in 0..OUTLIVE_TRIES {
         if !is_shared() {

@@ -37,12 +37,12 @@ const NODE_HEADER: usize = 8;
 const FREE_LIST_AT: usize = HEADER + 24;
 const TABLES_AT: usize = HEADER + 72;
 
-/// The flags that select a tree's order of keys and its kind of values, and the one that the free
-/// list has.
+/// The mask of the flags that set a tree's key order and value type. Of these, the free list has
+/// only `INTEGER_KEYS`.
 const TREE_FLAGS: u16 = 0x7e;
 const INTEGER_KEYS: u16 = 8;
 
-/// A tree with at most this many leaves is small.
+/// The leaves of a table are read and verified only if it has at most this many.
 const SMALL_LEAVES_MAX: u64 = 1024;
 
 /// The bytes of one branch page or leaf page.
@@ -76,7 +76,8 @@ impl<'a> Page<'a> {
     /// page exactly. The nodes of a leaf may have `node_flags`.
     fn is_intact(self, number: u64, kind: u16, node_flags: u16) -> Option<bool> {
         let upper = usize::from(u16_at(self.0, 14)?);
-        // Each node ends where another one begins, so all boundaries cancel out.
+        // XOR the start and end offsets of all nodes. If the nodes tile the range from `upper` to
+        // the end of the page, each offset occurs twice and the result is 0.
         let (mut filled, mut boundaries, mut flags) = (upper, upper ^ self.0.len(), 0);
         for offset in self.offsets()? {
             let header: &[u8; NODE_HEADER] = self.0.get(offset..)?.first_chunk()?;
@@ -95,6 +96,7 @@ impl<'a> Page<'a> {
         Some(is_expected && filled == self.0.len() && boundaries == 0 && flags & !node_flags == 0)
     }
 
+    /// Returns the offsets of the nodes in key order, or `None` if the header is invalid.
     fn offsets(self) -> Option<impl DoubleEndedIterator<Item = usize> + use<'a>> {
         let (offsets, odd) = self.0.get(HEADER..usize::from(u16_at(self.0, 12)?))?.as_chunks();
         odd.is_empty().then(|| offsets.iter().map(|at| usize::from(u16::from_ne_bytes(*at))))
@@ -110,9 +112,10 @@ impl<'a> Page<'a> {
 /// The use of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PageUse {
-    /// The page is free, or it holds a large value of a large tree.
+    /// The walk has not reached the page. It may be an overflow page of a tree whose leaves are not
+    /// read.
     Unknown,
-    /// The free list names the page.
+    /// The page is on the free list.
     Free,
     /// A leaf of a table.
     Leaf,
@@ -120,14 +123,16 @@ pub(crate) enum PageUse {
     Other,
 }
 
-/// Verifies the trees of LMDB's file, and returns the use of each page. It says nothing about a
-/// file that is not from LMDB. Call it after `check_length`.
+/// Verifies the trees of LMDB's file, and returns the use of each page. A file that is not in
+/// LMDB's format passes unchecked. Call it after `check_length`.
 ///
 /// # Errors
 /// [`StorageError::Corruption`], and errors of the file system.
 pub(crate) fn check_trees(path: &Path) -> Result<Vec<PageUse>, StorageError> {
     let Some(trees) = Trees::open(path, None)? else { return Ok(Vec::new()) };
-    // A commit of an older release keeps the digests, but no commit goes back to earlier ones.
+    // The digests record holds the id of the transaction that wrote it. An older release leaves the
+    // record unchanged, but the id never decreases. If it did, the page with the list of tables is
+    // stale.
     let previous = trees.meta.transaction.saturating_sub(1);
     if trees.digests_of(previous) == Some(previous)
         && trees.digests_of(trees.meta.transaction) < Some(previous)
@@ -152,10 +157,12 @@ impl Trees {
         Ok(meta_of(&file, commit).map(|(meta, meta_page)| Self { path, file, meta, meta_page }))
     }
 
-    /// Verifies them, and returns the use of each page.
+    /// Verifies the trees, and returns the use of each page.
     pub(crate) fn check(self) -> Result<Vec<PageUse>, StorageError> {
         let Self { path, file, meta, meta_page } = self;
-        // A file may lack free pages at its end, but each takes eight bytes in the free list.
+        // Cap the page count, which may be damaged, by the file's length in bytes. Its length in
+        // pages would be too low, because trailing free pages may be missing. But even those take
+        // eight bytes each in the free list.
         let pages = usize::try_from(meta.pages.min(file.metadata()?.len())).expect("64 bits");
         let mut walk = Walk { file, meta, uses: vec![PageUse::Unknown; pages], at: 0, freed_by: 0 };
         let intact = walk.claim(0, 2, PageUse::Other).and_then(|()| {
@@ -167,8 +174,8 @@ impl Trees {
         Ok(walk.uses)
     }
 
-    /// Returns the transaction that has written the digests in one of the last two commits. The
-    /// list of tables is one leaf.
+    /// Returns the transaction id in the digests record as of `commit`, which must be one of the
+    /// last two commits. The list of tables fits in one leaf, so only its root is read.
     fn digests_of(&self, commit: u64) -> Option<u64> {
         let (meta, page) = meta_of(&self.file, Some(commit))?;
         let (root, len) = (u64_at(&page, TABLES_AT + 40)?, usize::try_from(meta.page_bytes).ok()?);
@@ -178,7 +185,8 @@ impl Trees {
     }
 }
 
-/// Returns the meta page of a commit, or of the newest one. The parity of its number selects it.
+/// Returns the meta page of a commit, or of the newest one. LMDB alternates between two meta pages,
+/// by the parity of the transaction id.
 fn meta_of(file: &File, commit: Option<u64>) -> Option<(Meta, Vec<u8>)> {
     if usize::BITS != 64 {
         return None;
@@ -255,6 +263,7 @@ impl Walk {
         (found == rows).then_some(())
     }
 
+    /// Reads and verifies a page, and calls `each` for its nodes.
     fn each_node(
         &mut self,
         number: u64,
@@ -270,7 +279,8 @@ impl Walk {
         page.offsets()?.try_for_each(|offset| each(self, page.node(offset)?))
     }
 
-    /// Claims the pages that a row refers to.
+    /// Records the owner of the pages that a leaf node refers to: overflow pages, a table's tree,
+    /// or free pages.
     fn row(&mut self, node: &Node<'_>, content: Content) -> Option<()> {
         let len = usize::try_from(node.low).ok()?;
         let large = if node.flags & LARGE == 0 { None } else { Some(u64_at(node.rest, 0)?) };

@@ -20,7 +20,7 @@ pub enum Table {
     Rows = 1,
     /// The newest state of each user key.
     Keys = 2,
-    /// The exact numbers of existing keys between fences of the key space.
+    /// The exact number of live keys in each range of the key space, for fast counts.
     Counts = 3,
     /// Leases by id.
     Leases = 4,
@@ -118,7 +118,7 @@ impl Table {
     }
 }
 
-/// The key of a row: its revision and its place in that revision.
+/// The key of a row: its revision and its sub-revision.
 pub type RowKey = [u8; 12];
 
 /// The first byte of those keys in [`Table::Meta`] that only storage writes.

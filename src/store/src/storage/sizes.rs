@@ -73,8 +73,8 @@ impl Storage {
         self.shared.read().used_bytes
     }
 
-    /// Returns the bytes in use from which on the store accepts no further data, because its
-    /// address space ends. The rest is for deletions, and for old pages that are not free yet.
+    /// Returns the used size at which the store stops accepting new data, because its map is nearly
+    /// full. The last eighth is reserved for deletions, and for old pages that are not free yet.
     pub fn bytes_max(&self) -> u64 {
         let map = self.shared.read().lmdb.map_bytes();
         map - map / 8

@@ -36,9 +36,10 @@ pub struct View<'s> {
     applied: LogPosition,
     /// `None` only while being dropped.
     txn: Option<ReadTxn>,
-    /// LMDB rejects all reads of a transaction after some errors, so it must not be used again.
+    /// Whether a read has failed. After some errors, LMDB rejects all further reads of a
+    /// transaction, so it must not return to the pool.
     has_failed: Cell<bool>,
-    /// Views stay on their thread. So no task can hold one while it waits.
+    /// Makes the view `!Send`, so that a `Send` future cannot hold it across an await.
     _local: PhantomData<*const ()>,
 }
 
@@ -78,6 +79,8 @@ impl<'s> View<'s> {
         self.lookup(table, key).map_err(|error| self.failed(error))
     }
 
+    /// Searches the overlay, then the packed structures if there are any, and then the table's
+    /// tree.
     #[inline]
     fn lookup(&self, table: Table, key: &[u8]) -> Result<Option<Data<'_>>, StorageError> {
         let at = Bound::Included(key);
@@ -233,7 +236,7 @@ impl Drop for View<'_> {
 /// It ends after an error.
 pub struct Scan<'v> {
     view: &'v View<'v>,
-    /// The damage at the beginning of the scan, until it is returned.
+    /// An error from opening the scan, which the first call of `next` returns.
     damage: Option<Damage>,
     /// The sources above LMDB's tree that have further entries, the newest first.
     layers: Vec<Layer<'v>>,
@@ -301,6 +304,7 @@ impl<'v> Scan<'v> {
         scan
     }
 
+    /// Opens all sources of the table, the newest first.
     fn open(
         &mut self,
         table: Table,
@@ -329,7 +333,7 @@ impl<'v> Scan<'v> {
         self.advance_stored()
     }
 
-    /// Ends the scan.
+    /// Ends the scan, and records the error as damage.
     #[cold]
     fn fail(&mut self, error: StorageError) -> Damage {
         self.layers.clear();
@@ -363,7 +367,7 @@ impl<'v> Scan<'v> {
         Ok(())
     }
 
-    /// Returns the next entry if the overlay takes part. Several sources may have the same key.
+    /// Returns the next entry by merging all sources. It skips deleted keys and shadowed values.
     fn next_merged(&mut self) -> Result<Option<Entry<'v>>, StorageError> {
         let order = self.order;
         let before = |a: &[u8], b: &[u8]| match order {
@@ -381,8 +385,8 @@ impl<'v> Scan<'v> {
             if self.stored_head.is_some_and(|(stored, _)| before(stored, key)) {
                 return self.next_stored();
             }
-            // The caller does not see the stored row now, but its key has decided that the overlay
-            // comes first.
+            // The order depends on the key of LMDB's current row. The caller does not get that row
+            // now and cannot verify it, so verify its checksum here.
             if let Some(cursor) = &mut self.stored {
                 cursor.check_current()?;
             }
@@ -415,6 +419,7 @@ impl<'v> Iterator for Scan<'v> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
+        // With only one source left, skip the merge, unless its next entry is a deletion.
         let next = match self.layers.len() {
             0 => self.next_stored(),
             1 if self.stored_head.is_none() && self.layers[0].head.1.is_some() => {

@@ -2,8 +2,8 @@
 //!
 //! A sync gives the disk everything at once, and another sync on the same disk waits for it. So a
 //! large commit of the store delays the log, and with it the writes of all clients. The deletion of
-//! 600,000 keys makes 90 MB of new pages. Clients waited 0.15 s for them. Now a large commit first
-//! brings its pages to the disk one megabyte at a time.
+//! 600,000 keys makes 90 MB of new pages. Synced at once, they would stall clients for 0.15 s. So a
+//! large commit first writes its pages to the disk one megabyte at a time.
 //!
 //! LMDB writes its pages and syncs them within one call. So the server's program has an `fdatasync`
 //! of its own, which LMDB calls, and which calls [`before_sync`]. Other programs have none, and
@@ -25,7 +25,7 @@ use std::path::Path;
 const STEP_BYTES: u32 = 1 << 20;
 
 thread_local! {
-    /// The file that this thread changes with a large commit.
+    /// The data file of the large commit that this thread is making, if any.
     static CHANGED: RefCell<Option<File>> = const { RefCell::new(None) };
 }
 
@@ -45,7 +45,8 @@ pub fn before_sync() {
 }
 
 /// Writes the changed pages of a file in small steps. Other users of the disk then wait for one
-/// step at most. Nobody may need the errors of this handle.
+/// step at most. This consumes the handle's write errors, so do not pass a handle whose sync must
+/// report them.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 pub(super) fn writeback(file: &File) {
@@ -63,8 +64,8 @@ pub(super) fn writeback(file: &File) {
     }
 }
 
-/// Waits for the pages of the previous call, and lets the disk begin with those that have changed
-/// since.
+/// Waits for the writeback that the previous call started, and starts writing the pages dirtied
+/// since then.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 pub(super) fn begin_writeback(file: &File) {

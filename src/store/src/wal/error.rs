@@ -51,9 +51,9 @@ pub enum WalError {
     MissingEntries {
         /// The log's directory.
         dir: PathBuf,
-        /// The first one.
+        /// The first missing index.
         from: Index,
-        /// The last one.
+        /// The last missing index.
         upto: Index,
     },
     /// The checksums are correct, but the records contradict each other. This is a bug, not damage.

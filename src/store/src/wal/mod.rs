@@ -115,10 +115,10 @@ pub use skip::Suffix;
 /// The settings of the log.
 #[derive(Clone, Copy, Debug)]
 pub struct WalOptions {
-    /// The size of a segment. A batch that is larger gets a larger segment.
+    /// The size of a segment. A larger batch gets a larger segment.
     pub segment_bytes: u64,
-    /// Whether the kernel decides when a batch reaches the disk. A power loss may then lose data
-    /// that was reported as durable, and the log may refuse to open afterwards.
+    /// Whether batches skip their sync. A power loss may then lose data that was reported as
+    /// durable, and the log may refuse to open afterwards.
     pub unsynced: bool,
 }
 
@@ -162,9 +162,10 @@ pub struct Wal {
     /// The highest index of an entry in `pending`.
     pending_max: Index,
     spans: Spans,
-    /// The segments with this entry and later ones are not recycled.
+    /// Segments that contain this index or a later one are not recycled.
     retained: Option<Index>,
-    /// The segments up to this number are neither retained nor recycled ([`Wal::retire`]).
+    /// The segments up to this number may be damaged, so a trim deletes them instead of retaining
+    /// or recycling them ([`Wal::retire`]).
     retired: u64,
     /// The first position of each term among the entries after the mark. The first element may be
     /// before the mark.
@@ -174,7 +175,7 @@ pub struct Wal {
     _lock: Lock,
 }
 
-/// The state at the beginning of every segment, apart from its owner.
+/// The state of the log that each new segment repeats at its start, besides the `Metadata`.
 #[derive(Clone, Debug, Default)]
 struct Head {
     mark: Option<Mark>,
@@ -183,6 +184,7 @@ struct Head {
 }
 
 impl Head {
+    /// Returns the index just before the log's first entry.
     fn marked(&self) -> Index {
         self.mark.as_ref().map_or(Index(0), |mark| mark.position.index)
     }
@@ -194,6 +196,7 @@ struct SegmentInfo {
     max: Index,
 }
 
+/// The segment that is being written.
 struct Current {
     file: Box<dyn DiskFile>,
     path: PathBuf,
@@ -208,11 +211,13 @@ struct Current {
 }
 
 impl Current {
-    /// Writes bytes that nothing valid follows.
+    /// Writes at the end of the log. The write may be padded with zeros, so no valid data may
+    /// follow it.
     ///
-    /// Linux caches a file in folios of up to 2 MB, and a small write dirties a whole one. So the
-    /// old content leaves the cache first, and each write gets folios of its own size. It fills its
-    /// last page with zeros, because the kernel would otherwise read that page from the disk.
+    /// Linux caches a file in folios of up to 2 MB, and a small write dirties a whole one. So this
+    /// first evicts the old content from the page cache, and each write gets folios of its own
+    /// size. It pads the last page with zeros, because the kernel would otherwise read that page
+    /// from the disk.
     fn write(&mut self, bytes: &mut Vec<u8>, offset: u64) -> Result<(), WalError> {
         let end = offset + bytes.len() as u64;
         assert!(end <= self.end, "a write ends at {end}, beyond its segment");
@@ -234,7 +239,7 @@ impl Current {
     }
 }
 
-/// The largest folio on most machines. Other sizes only cost speed.
+/// The largest page cache folio on most machines. A wrong value only affects performance.
 const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// If the pending buffer is larger than this, its memory is released after the sync.
@@ -257,8 +262,8 @@ impl Wal {
         salt: u64,
         begin: Option<(LogPosition, HardState)>,
     ) -> Result<Self, WalError> {
-        // NB: An existing directory can be the root of a volume, and this process may lack the
-        // permission for its parent.
+        // NB: Sync the parent only for a new directory. An existing one can be the root of a
+        // volume, whose parent this process may not be allowed to open.
         if !disk.exists(dir) {
             disk.create_dir_all(dir).at(dir)?;
             if let Some(parent) = dir.parent() {
@@ -419,7 +424,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Adds a new mark to the pending batch. The store must have everything up to the mark durably.
+    /// Moves the beginning of the log, by adding a `Mark` to the pending batch. The store must have
+    /// everything up to the mark durably.
     ///
     /// # Panics
     /// If the new mark is before the old one. Also if it is after the end of the log, unless it
@@ -457,8 +463,9 @@ impl Wal {
         self.keep(result)
     }
 
-    /// Writes a seal after the last batch, without a sync. The seal proves that the last batch was
-    /// durable (rule 2 above). The next batch overwrites it. Call this when no data is waiting.
+    /// Writes a seal (an empty batch) after the last batch, without a sync. The seal proves that
+    /// the last batch was durable (rule 2 in the module docs). The next batch overwrites it. Call
+    /// this when no data is waiting.
     pub fn seal(&mut self) -> Result<(), WalError> {
         self.check_poison()?;
         if self.records > 0 || self.current.tail + SEAL_BYTES > self.current.end {
@@ -485,6 +492,7 @@ impl Wal {
         self.current.file.sync_data().at(&self.current.path)
     }
 
+    /// Writes an empty batch with the next sequence number at `offset`, without a sync.
     fn seal_at(&mut self, offset: u64) -> Result<(), WalError> {
         let mut seal = vec![0; BATCH_HEADER + TERMINATOR.len()];
         let header = &mut seal[..BATCH_HEADER];
@@ -527,8 +535,8 @@ impl Wal {
         Ok(count)
     }
 
-    /// Lets later trims keep the segments with the entries from `from` onwards, although the mark
-    /// passes them.
+    /// Makes later trims keep the segments with entries from `from` onwards, so that lagging peers
+    /// can still get them.
     pub fn retain(&mut self, from: Option<Index>) {
         self.retained = from;
     }
@@ -557,11 +565,13 @@ impl Wal {
         numbers.contains(&number).then_some(ScrubJob { disk, dir, number, end, reading: None })
     }
 
-    /// Stops writing to a damaged segment. The first trim that passes it deletes it.
+    /// Stops writing to a damaged segment. Once its entries are trimmed, it is deleted instead of
+    /// recycled.
     pub fn retire(&mut self, number: u64) -> Result<(), WalError> {
         self.retired = self.retired.max(number);
         if number == *self.segment_numbers().end() {
-            // The next batch does not fit, so it begins a segment, which repeats the hard state.
+            // Declare the segment full and queue a record. The sync below then starts a new
+            // segment, which repeats the hard state.
             self.current.end = self.current.tail;
             record::put_metadata(&mut self.pending, &self.metadata);
             self.records += 1;
@@ -593,8 +603,8 @@ impl Wal {
         self.keep(found)
     }
 
-    /// Notices that the current segment was emptied in place, as log rotation does. A failed read
-    /// proves nothing.
+    /// Fails if the current segment was emptied in place, as log rotation does. A read error is
+    /// ignored, because it does not show that.
     fn check_header(&self) -> Result<(), WalError> {
         let mut magic = [0; 8];
         if self.current.file.read_at(&mut magic, 0).is_ok() && magic == [0; 8] {
@@ -604,6 +614,7 @@ impl Wal {
         Ok(())
     }
 
+    /// Checks that the current segment's path still refers to the open file.
     fn check_current(&self) -> Result<(), WalError> {
         let Current { id, path, file, .. } = &self.current;
         id.check_open(&*self.disk, path, &**file).at(path)
@@ -623,6 +634,8 @@ impl Wal {
         }
     }
 
+    /// Writes and syncs the pending batch, in a new segment if it does not fit into the current
+    /// one.
     fn write_pending(&mut self) -> Result<(), WalError> {
         let mut offset = self.current.tail;
         let end = self.current.tail + u64::try_from(self.pending.len()).expect("fits");
@@ -672,8 +685,8 @@ impl Wal {
         self.seq += 1;
         let written = self.segments.back_mut().expect("one is being written");
         self.spans.written(written.number, self.current.seed, offset..self.current.tail);
-        // This may include entries that were truncated since. A value that is too high only delays
-        // the recycling of the segment.
+        // `pending_max` may include entries that were truncated since. A value that is too high
+        // only delays the recycling of the segment.
         written.max = written.max.max(std::mem::take(&mut self.pending_max));
         self.synced.clone_from(&self.next);
         self.pending.truncate(BATCH_HEADER);
@@ -684,7 +697,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Stores an error. After this, the log rejects all writes.
+    /// Passes `result` through. An error poisons the log, which then rejects all writes.
     fn keep<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
         if let Err(error) = &result {
             self.poisoned = Some(error.to_string());
@@ -702,7 +715,7 @@ impl Wal {
 
 const SEAL_BYTES: u64 = (BATCH_HEADER + TERMINATOR.len()) as u64;
 
-/// Adds an entry to the list of the first positions of each term.
+/// Records the position of `entry` if it is the first of its term.
 fn note_term(terms: &mut VecDeque<LogPosition>, entry: &WalRecord) {
     if terms.back().is_none_or(|run| run.term != entry.term) {
         terms.push_back(LogPosition::new(entry.index, entry.term));

@@ -16,9 +16,8 @@ use super::error::{At, WalError};
 /// The most preallocated files that are kept. Further recycled files are deleted.
 const PREALLOCATED_MAX: usize = 2;
 
-/// The size of a write of zeros. Each is synced before the next one, because a sync of the log
-/// waits for everything that the disk has to write. With one sync for all zeros, it waited for 24
-/// ms. Now it waits for 3 to 10 ms.
+/// The chunk size for zero-filling. Each chunk is synced before the next, because a sync of the log
+/// waits for all pending disk writes. That cuts its wait from 24 ms to 3–10 ms.
 const ZEROS: usize = 1 << 20;
 
 /// The space that must remain free on the disk after a new preallocated file. A nearly full disk
@@ -41,7 +40,7 @@ struct Pool {
     ready: Vec<PathBuf>,
     /// Whether a job is running.
     making: bool,
-    /// The number of further requests to ignore.
+    /// The number of calls of `job` that are still to be ignored after a failed attempt.
     passed_over: u32,
     next: u64,
 }
@@ -172,6 +171,8 @@ impl PreallocateJob {
         made
     }
 
+    /// Fills a new file with zeros and adds it to the pool. Returns `false` if the disk is too
+    /// full.
     fn make(&self, name: &str) -> Result<bool, WalError> {
         let dir = self.preallocated.dir();
         let free = self.disk.free_bytes(&dir).at(&dir)?;

@@ -1,4 +1,5 @@
-//! Reads entries back from the segments, for a peer that needs more than the memory has.
+//! Reads entries back from the segments, for a peer that needs entries that are no longer in
+//! memory.
 //!
 //! The log remembers where it has written its entries, in spans of about [`SPAN_BYTES`]. It forgets
 //! all spans at a truncation, at the installation of a snapshot, and at a restart. So no span has
@@ -31,7 +32,7 @@ struct Span {
     bytes: Range<u64>,
 }
 
-/// The places of the entries that can be read back.
+/// The file locations of the entries that can be read back.
 #[derive(Default)]
 pub(super) struct Spans {
     /// The oldest is first. Their entries have no gap.
@@ -48,7 +49,7 @@ impl Spans {
         self.pending.get_or_insert(index);
     }
 
-    /// Notes that the pending batch replaces entries.
+    /// Forgets all spans, because the pending batch replaces entries.
     pub(super) fn forget(&mut self) {
         self.written.clear();
         self.replaces = true;
@@ -57,6 +58,7 @@ impl Spans {
     /// Notes where the pending batch was written.
     pub(super) fn written(&mut self, segment: u64, seed: u32, bytes: Range<u64>) {
         let first = self.pending.take();
+        // Skip a batch without entries, and one that may contain replaced entries.
         let (false, Some(first)) = (std::mem::take(&mut self.replaces), first) else { return };
         let most = buggify!("wal_reads_each_batch", 1, SPAN_BYTES);
         match self.written.back_mut() {
@@ -73,6 +75,7 @@ impl Spans {
         self.written.drain(..count);
     }
 
+    /// Returns a job that reads the span with entry `from`, and the next span if necessary.
     pub(super) fn job(&self, disk: Arc<dyn Disk>, dir: &Path, from: Index) -> ReadJob {
         let at = self.written.partition_point(|span| span.first <= from).checked_sub(1);
         let spans = at.into_iter().flat_map(|at| self.written.range(at..).take(2));
@@ -89,8 +92,8 @@ pub struct ReadJob {
 }
 
 impl ReadJob {
-    /// Returns the requested entry and some that follow it, at least one if there is one. Returns
-    /// nothing if the log does not have the entry, or cannot read it.
+    /// Returns the requested entry and some later ones, including at least its successor if that
+    /// exists. Returns nothing if the log does not have the entry, or cannot read it.
     pub fn run(self) -> Vec<WalRecord> {
         let mut entries = Vec::new();
         for span in &self.spans {
@@ -101,6 +104,8 @@ impl ReadJob {
         entries
     }
 
+    /// Appends the span's entries from `self.from` onwards. Returns `None` if a read or a checksum
+    /// fails.
     fn read(&self, span: &Span, entries: &mut Vec<WalRecord>) -> Option<()> {
         let file = self.disk.open(&segment_path(&self.dir, span.segment), OpenMode::Read).ok()?;
         let mut bytes = vec![0; usize::try_from(span.bytes.end - span.bytes.start).ok()?];

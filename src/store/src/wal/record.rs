@@ -76,7 +76,7 @@ pub struct Metadata {
     pub cluster: u64,
     /// The member.
     pub member: u64,
-    /// The number of times that the log was opened. It is 1 after the creation.
+    /// The number of times that the log was opened. It is 1 for a new log.
     pub boot: u64,
 }
 
@@ -104,7 +104,7 @@ pub(super) struct SegmentHeader {
     /// The checksum of the batch header before this segment.
     pub(super) chain: u32,
     /// The length of the file in units of [`ALIGN`], rounded down. The file had this length before
-    /// it got its name.
+    /// it was renamed to a segment.
     pub(super) units: u32,
 }
 
@@ -265,6 +265,7 @@ pub(super) fn put_truncate(out: &mut Vec<u8>, from: Index) {
     put(out, TRUNCATE, 0, &[from.0], &[]);
 }
 
+/// Appends a record, padded to `ALIGN`. The module docs show the layout.
 fn put(out: &mut Vec<u8>, kind: u8, sub: u8, numbers: &[u64], data: &[u8]) {
     let len = u32::try_from(data.len()).expect("an entry is far below 4 GiB");
     out.extend_from_slice(&[kind, sub, 0, 0]);

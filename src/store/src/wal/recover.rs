@@ -1,5 +1,5 @@
-//! Reads the log when it is opened, and distinguishes an incomplete last write from damage. The
-//! module above explains how.
+//! Reads the log when it is opened, and distinguishes an incomplete last write from damage.
+//! `wal/mod.rs` explains how.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -60,10 +60,12 @@ pub(super) struct Replay {
 }
 
 impl Replay {
+    /// Returns the index just before the log's first entry.
     fn marked(&self) -> u64 {
         self.mark.as_ref().map_or(0, |mark| mark.position.index.0)
     }
 
+    /// Returns the index that the next entry must have.
     fn end(&self) -> u64 {
         let count = u64::try_from(self.entries.len()).expect("a length fits 64 bits");
         self.first + count
@@ -114,8 +116,8 @@ impl Replay {
                 while self.entries.front().is_some_and(|entry| entry.index.0 < next) {
                     self.entries.pop_front();
                 }
-                // `first` does not go back to the mark. So entries of a missing segment stay
-                // missing, unless the mark covers them.
+                // A trim never lowers `first`. If a segment is missing, a gap then remains between
+                // the mark and `first`, which `read_all` reports.
                 self.first = if new.installed { next } else { self.first.max(next) };
                 self.mark = Some(Mark { installed: false, ..new });
             }
@@ -148,7 +150,7 @@ pub(super) struct Tail {
     pub(super) torn: Option<TornTail>,
     /// The offset of the last batch.
     last: u64,
-    /// The last batch of the log. It will be written again.
+    /// The bytes of the last batch, which `reopen` rewrites to make sure that they are durable.
     pub(super) batch: Vec<u8>,
 }
 
@@ -167,7 +169,8 @@ pub(super) fn read_all(
         match &tail {
             None => replay.first = segment.header.last_index.0 + 1,
             Some(before) if !segment.follows(before) => {
-                // The previous segment was complete when this one was created, but now it is not.
+                // The previous segment was durable when this one was created. If they no longer
+                // connect, it has lost data.
                 let what = "the next segment proves that more was durable here";
                 let (segment, offset) = (segment_path(dir, before.number), before.offset);
                 return Err(WalError::Corruption { segment, offset, what });
@@ -239,8 +242,8 @@ pub fn salvage(
     let mut tail: Option<Tail> = None;
     while let Some(mut segment) = segments.pop_front() {
         if !tail.as_ref().is_some_and(|before| segment.follows(before)) {
-            // The lost records may have replaced entries, so the parts before and after them are
-            // never joined.
+            // Records are lost here, and they may have replaced earlier entries. So never join
+            // across the gap: stop if there are useful entries already, and otherwise start over.
             if entries.last().is_some_and(|entry| entry.index > after.index) {
                 break;
             }
@@ -267,8 +270,8 @@ pub fn salvage(
     }
     let mut last = after;
     let position = |entry: &WalRecord| LogPosition::new(entry.index, entry.term);
-    // If the log has another entry at the index of `after`, this entry ends the result before it
-    // begins.
+    // Skip the entry at `after`. If the log has a different term at that index, the entry stays and
+    // fails the check below, so the result is empty.
     let later = entries.into_iter().skip_while(|entry| position(entry) == after);
     let connected = later.take_while(|entry| {
         let follows = entry.index == last.index.next() && entry.term >= last.term;
@@ -297,6 +300,7 @@ impl Segment {
         Ok(segment)
     }
 
+    /// Fails if the file is shorter than its header says.
     pub(super) fn check_length(&self) -> Result<(), WalError> {
         if self.window.len < self.header.len() {
             return Err(self.corruption(self.window.len, "the file ends here, and once was longer"));
@@ -320,8 +324,8 @@ impl Segment {
         number: u64,
     ) -> Result<Self, WalError> {
         let mut window = Window::new(file).at(&path)?;
-        // A segment gets its name only after its header is durable, so the header cannot be
-        // incomplete.
+        // A file is renamed to a segment only after its header is durable. So an invalid header is
+        // corruption, not a torn write.
         match SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?) {
             Ok((header, seed)) if header.number == number => {
                 Ok(Self { path, window, header, seed })
@@ -341,9 +345,9 @@ impl Segment {
         end == (self.header.first_seq, self.header.chain, self.header.salt)
     }
 
-    /// Replays the batches up to the first place without a valid batch. It also stops at the batch
-    /// with which the next segment begins, because a seal or a batch that was cut off may still be
-    /// there.
+    /// Replays the batches up to the first place without a valid batch. It also stops before batch
+    /// `until`, the first of the next segment, because this segment may still hold a seal or a
+    /// discarded batch with that number.
     fn replay(
         &mut self,
         add: impl FnMut(Record) -> Result<(), &'static str>,
@@ -354,7 +358,7 @@ impl Segment {
         Ok(tail)
     }
 
-    /// Returns the place of the first batch.
+    /// Returns a replay position before the segment's first batch.
     pub(super) fn beginning(&self) -> Tail {
         Tail {
             number: self.header.number,
@@ -380,8 +384,8 @@ impl Segment {
             if header.seq != tail.seq + 1 || until == Some(header.seq) {
                 break;
             }
-            // The header is valid, so this is not an incomplete write. The previous batch is not
-            // the one that was there when this batch was written.
+            // The header is valid, so a wrong chain value is not a torn write. It means that the
+            // previous batch has changed since this one was written.
             if header.chain != tail.chain {
                 return Err(self.corruption(
                     tail.offset,
@@ -433,10 +437,12 @@ impl Segment {
         }))
     }
 
-    /// Decides for the last segment whether the data after `tail` may be cut off.
+    /// Classifies the data after `tail` in the last segment: a clean end, a torn write (recorded in
+    /// `tail.torn`), or corruption (an error).
     fn judge(&mut self, tail: &mut Tail) -> Result<(), WalError> {
         if tail.offset == SEGMENT_HEADER as u64 {
-            // The first batch was durable before the segment got its name.
+            // The first batch cannot be torn: it was durable before the file was renamed to a
+            // segment.
             return Err(self.corruption(tail.offset, "the first batch of a segment"));
         }
         if self.later_batch(tail)?.is_some() {
@@ -455,7 +461,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Tells whether a durable batch may be at `tail` although no later batch proves it.
+    /// Tells whether damage may hide a durable batch at `tail`, even though no later batch was
+    /// found.
     pub(super) fn may_hide_more(&mut self, tail: &Tail) -> Result<bool, WalError> {
         let ends = self.window.bytes(tail.offset, TERMINATOR.len()).at(&self.path)? == TERMINATOR;
         let is_rest_lost = self.check_length().is_err()
@@ -493,8 +500,9 @@ impl Segment {
                 .filter_map(|(at, word)| word.starts_with(&BATCH_MAGIC).then_some(at))
                 .collect();
             for at in begins {
-                // NB: A batch with the next number can also prove a loss. An example is a seal that
-                // was overwritten by a batch, if the disk then lost this batch.
+                // NB: A batch with the next number also proves a loss if its chain value is wrong.
+                // For example, the disk may have lost a batch that overwrote a seal, so that the
+                // replay took the seal for that batch.
                 let proves = |header: &BatchHeader| {
                     let next = header.seq == tail.seq + 1;
                     header.seq > tail.seq + 1 || (next && header.chain != tail.chain)
@@ -522,7 +530,7 @@ struct Window {
 
 pub(super) const WINDOW: usize = 1 << 20;
 
-/// The size of the blocks that are searched together, and that a disk fails to read together.
+/// The granularity at which zeros are skipped and disk read errors are isolated.
 const BLOCK: usize = 4096;
 
 impl Window {
@@ -549,7 +557,8 @@ impl Window {
         Ok(&self.buffer[..len.min(filled)])
     }
 
-    /// Fills the buffer around the blocks that the disk cannot read. Returns the number of bytes.
+    /// Fills the buffer block by block, with `0xff` for unreadable blocks. Returns the number of
+    /// bytes.
     fn fill_by_blocks(&mut self) -> std::io::Result<usize> {
         let mut filled = 0;
         while filled < self.buffer.len() {

@@ -1,4 +1,4 @@
-//! Verifies a segment of the open log as the disk has it, past the page cache.
+//! Verifies a segment of the open log on the disk itself, bypassing the page cache.
 //!
 //! The checksums and their chain show every change of a durable batch, and every lost write. So a
 //! segment needs no comparison with its cached bytes.
@@ -21,7 +21,8 @@ pub struct ScrubJob {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
     pub(super) number: u64,
-    /// The number and the chain value of the last batch, unless the next segment has them.
+    /// The sequence number and chain value of the segment's last batch. If `None`, the first step
+    /// reads them from the next segment's header.
     pub(super) end: Option<(u64, u32)>,
     pub(super) reading: Option<(Segment, Tail)>,
 }

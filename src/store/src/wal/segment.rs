@@ -21,13 +21,14 @@ pub(super) struct Begin<'a> {
     pub(super) head: &'a Head,
 }
 
+/// A new segment, and the chain value after its first batch.
 pub(super) struct Begun {
     pub(super) current: Current,
     pub(super) chain: u32,
 }
 
-/// Writes the header and the first batch to a preallocated file, syncs it, and then gives it its
-/// name.
+/// Writes the header and the first batch to a preallocated file, syncs it, and then renames it to a
+/// segment.
 pub(super) fn begin_segment(
     disk: &dyn Disk,
     dir: &Path,
@@ -90,7 +91,7 @@ pub(super) fn begin_segment(
     Ok(Begun { current: Current { file, path, id, seed, tail, end, evicted: 0 }, chain })
 }
 
-/// Opens the last segment for writing at its end, and makes the data durable that was read.
+/// Opens the last segment for writing at its end, and makes the recovered data durable.
 ///
 /// NB: A sync alone would not be enough. If an earlier process failed to sync the last batch, the
 /// kernel still returns the batch, but considers its pages clean and syncs nothing. So the batch is
@@ -115,7 +116,8 @@ pub(super) fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}{SUFFIX}"))
 }
 
-/// The end of a segment's name. Log cleaners and the usual exclusions of backups do not match it.
+/// The file extension of a segment, chosen so that log cleaners and the usual backup exclusions do
+/// not match it.
 const SUFFIX: &str = ".raft";
 
 pub(super) fn segment_number(name: &str) -> Option<u64> {

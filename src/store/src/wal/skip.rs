@@ -1,4 +1,4 @@
-//! Skips damage in a part of the log that the store covers.
+//! Skips damage in a part of the log whose entries the store has already applied.
 //!
 //! The *suffix* consists of the intact batches from the last damage to the end of the log. It can
 //! replace the log if the earlier batches cannot matter, whatever they contained:
@@ -62,7 +62,8 @@ impl<'a> Suffix<'a> {
                 continue;
             };
             match &last {
-                // The directory mixes two logs, and nothing tells which one is the member's.
+                // Different salts mean that the directory mixes two logs. We cannot tell which is
+                // the member's, so give up.
                 Some((_, before)) if before.salt != segment.header.salt => return Ok(None),
                 Some((_, before)) if segment.follows(before) => {}
                 _ => scan.restart(),
@@ -79,10 +80,13 @@ impl<'a> Suffix<'a> {
         if !knows_end || hard_state.commit > replay.last() || segment.may_hide_more(&tail)? {
             return Ok(None);
         }
-        // The log keeps what it can, because the store may have to return to its previous commit.
+        // Begin the repaired log as early as possible, because the store may have to fall back to
+        // its previous commit. If entries are missing after the mark, the first intact entry
+        // becomes the base.
         let mark = replay.mark.as_ref().map_or(LogPosition::default(), |mark| mark.position);
         let base = Some(mark).filter(|mark| mark.index.next().0 == replay.first);
         let base = base.or_else(|| replay.entries.pop_front().as_ref().map(position));
+        // Any batch of the last segment may have recorded a boot, so skip that many boot numbers.
         let boot = owner.boot.max(segment.header.boot) + (tail.seq - segment.header.first_seq);
         let metadata = Metadata { boot, ..owner };
         Ok(base.map(|base| Self { disk, dir, metadata, base, replay, tail, _lock }))
@@ -133,7 +137,7 @@ fn position(entry: &WalRecord) -> LogPosition {
 #[derive(Default)]
 struct Scan {
     replay: Replay,
-    /// Whether one of these records has told the index of the next entry.
+    /// Whether the index of the next entry is known since the latest damage.
     knows_end: bool,
 }
 
@@ -165,7 +169,8 @@ impl Scan {
                 self.learn_end(index.0);
             }
             Record::Mark(mark) if mark.installed => self.learn_end(mark.position.index.next().0),
-            // A trim does not tell how many entries follow the mark.
+            // A trim does not reveal the next index, so `Replay::add` could not validate it. Just
+            // store the mark.
             Record::Mark(mark) if !self.knows_end => {
                 self.replay.mark = Some(mark.clone());
                 return Ok(());
@@ -175,6 +180,7 @@ impl Scan {
         self.replay.add(record)
     }
 
+    /// Sets the index of the next entry, unless it is already known.
     fn learn_end(&mut self, next: u64) {
         if !std::mem::replace(&mut self.knows_end, true) {
             self.replay.first = next;

@@ -4,8 +4,8 @@
 //! Then it waits until its watcher of `/registry/pods/` has reached that revision. It asks for a
 //! report at most every 100 ms, so the hub sends one without a request.
 //!
-//! This is only a shortcut, because the client can still ask. So the hub drops what exceeds its
-//! limits.
+//! This is only an optimization, because the client can still ask. So the hub drops reports that
+//! exceed its limits.
 //!
 //! Invariant: `watchers` has exactly the watchers of a span of keys that have asked for progress
 //! reports.
@@ -60,6 +60,7 @@ impl Awaited {
     }
 }
 
+/// Returns the start key of a range watcher that wants progress reports, and `None` for any other.
 fn prefix(spec: &WatchSpec) -> Option<Bytes> {
     match &spec.range {
         KeyRange::Span { start, .. } if spec.progress_notify => Some(start.clone()),
@@ -86,8 +87,9 @@ impl Hub {
         }
     }
 
-    /// Queues the first report that is due. No sweep may be in progress, so a synced watcher has
-    /// all published events.
+    /// Queues the first waiting progress report, whose revision must be published. Call this only
+    /// when no sweep (`publish.rs`) is in progress, so that synced watchers have all published
+    /// events.
     pub(super) fn report_awaited(&mut self) {
         let (awaited, key) = self.awaited.reports.pop_first().expect("a report is due");
         let revision = self.revision;

@@ -13,11 +13,11 @@ use super::queue::{Events, Portion};
 use super::spec::WatchSpec;
 use crate::command::Event;
 
-/// One revision has many events from this number on.
+/// A revision with at least this many events is encoded as one `Bulk`.
 const MANY_EVENTS: usize = 2000;
 
-/// Returns the number of events from which the watchers of a revision read them from the history,
-/// as a [`Bulk`].
+/// Returns the event count at which a revision bypasses the ring. Watchers then read it from the
+/// history, as a [`Bulk`].
 pub(super) fn many_events() -> usize {
     buggify!("hub_has_many_events", 1, MANY_EVENTS)
 }
@@ -28,15 +28,16 @@ pub(super) fn many_events() -> usize {
 pub struct CatchUpBatch {
     /// The changes in their order. The revisions are complete.
     changes: Vec<(Revision, Change)>,
-    /// The single events with their places in `changes`, ordered by key.
+    /// The single events with their indexes in `changes`, ordered by key.
     by_key: Vec<(Arc<Encoded>, usize)>,
-    /// The places of the bulks.
+    /// The indexes of the `Change::Many` items in `changes`.
     bulks: Vec<usize>,
     /// The memory of the events in bytes.
     pub(super) cost: usize,
     /// The first revision that is not covered.
     pub(super) next: Revision,
-    /// The compact revision. Earlier history is only for watchers with a guard.
+    /// The compact revision. Only watchers covered by a history guard (`guards.rs`) get older
+    /// events.
     pub(super) compact: Revision,
 }
 
@@ -46,21 +47,23 @@ enum Change {
     Many(Arc<Bulk>),
 }
 
-/// The limits for [`CatchUpBatch::select`]. It uses them up.
+/// The limits for [`CatchUpBatch::select`], which decrements `room` and `steps`.
 pub(super) struct Allowance {
-    /// The bytes after which no further revision begins.
+    /// The bytes that may still be selected. At 0, selection stops at the next revision boundary.
     pub room: usize,
-    /// The bytes after which a further revision begins a new portion.
+    /// Once a `Portion` (one queue item) has this many bytes, the next revision starts a new one.
     pub portion_bytes: usize,
-    /// The number of events to look at. One watcher may exceed it.
+    /// The number of events that may still be examined. The last watcher may overshoot it.
     pub steps: usize,
 }
 
-/// Encodes events as they are read, so that a huge revision never exists as a list.
+/// Builds a `CatchUpBatch`. It encodes events as they are read, so that a huge revision is never
+/// held as a `Vec<Event>`.
 pub struct BatchBuilder {
     batch: CatchUpBatch,
     many: usize,
-    /// The last revision. Its events are in `few`, or in `bulk` if they are many.
+    /// The revision being added. Its events collect in `few`, and move to `bulk` once there are
+    /// `many`.
     revision: Revision,
     few: Vec<Event>,
     bulk: Option<Bulk<BytesMut>>,
@@ -92,6 +95,7 @@ impl BatchBuilder {
         }
     }
 
+    /// Moves the events of the current revision into the batch.
     fn end_revision(&mut self) {
         let batch = &mut self.batch;
         if let Some(bulk) = self.bulk.take().map(Bulk::finish) {

@@ -1,9 +1,8 @@
-//! The events of one revision that has many.
+//! The events of one very large revision, encoded in one buffer.
 //!
-//! One request may delete hundreds of thousands of keys. Nobody should wait while somebody looks at
-//! each of them: neither those who need the hub, nor the clients on the thread that writes the
-//! responses. So the thread that reads the history encodes all these events one after the other,
-//! and a watcher gets a part of the result. That also needs much less memory.
+//! One request may delete hundreds of thousands of keys. Handling each event must block neither the
+//! hub's lock nor a serving thread. So the thread that reads the history encodes all these events
+//! back to back, and each watcher gets a part of the result. That also needs much less memory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,8 +20,8 @@ pub(super) struct Bulk<W = Bytes> {
     revision: Revision,
     wire: W,
     entries: Vec<Entry>,
-    /// Whether there is anything but deletes of ascending keys. Otherwise, the events of a watcher
-    /// are next to each other.
+    /// False if all events are deletes in ascending key order. In that case, the events of any
+    /// watcher are contiguous.
     is_mixed: bool,
     /// The memory of the puts in `entries`.
     puts_cost: usize,
@@ -30,9 +29,9 @@ pub(super) struct Bulk<W = Bytes> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
-    /// The place of the event in `wire`, with its tag and length.
+    /// The offset in `wire` at which the event's tag and length begin.
     at: usize,
-    /// The place of the key in `wire`.
+    /// The byte range of the key in `wire`.
     key: Range<usize>,
     sub: u32,
     prev: Option<RowId>,
@@ -73,9 +72,9 @@ impl Bulk {
         self.wire.len() + self.entries.len() * size_of::<Entry>() + self.puts_cost
     }
 
-    /// Returns the events of a watcher, and adds the number of those that it has looked at to
-    /// `steps`. Less than half of the events are copied, so that they do not keep the others in
-    /// memory.
+    /// Returns the events that match a watcher, and adds the number of examined events to `steps`.
+    /// A contiguous match of at least half of the events can share this bulk. Any other match is
+    /// copied, so that it does not keep the whole bulk in memory.
     pub(crate) fn part(self: &Arc<Self>, spec: &WatchSpec, steps: &mut usize) -> Part {
         let key = |entry: &Entry| &self.wire[entry.key.clone()];
         let is_wanted = |entry: &Entry| {
@@ -105,6 +104,8 @@ impl Bulk {
         Part { part: 0..copy.entries.len(), bulk: copy.finish() }
     }
 
+    /// Returns the offset in `wire` of the event with this index, or the end of `wire` if there is
+    /// none.
     fn place(&self, number: usize) -> usize {
         self.entries.get(number).map_or(self.wire.len(), |it| it.at)
     }

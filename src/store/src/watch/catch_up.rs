@@ -5,14 +5,14 @@
 //! [`Plan::select`] finds the events of each watcher. [`Hub::supply`] queues them. One read serves
 //! all streams that need any part of it.
 //!
-//! Every second plan continues a *shared pass*, at the lowest revision that any stream needs. It
-//! collects the other watchers on its way. So however their revisions differ, the history is read
-//! about twice.
+//! Every second plan continues a *shared pass* over the history, at the lowest revision that any
+//! stream needs. Other watchers join the pass when it reaches their revision. So however their
+//! revisions differ, the history is read about twice.
 //!
-//! The other plans serve the streams round-robin. Every second one is for a stream that has only
-//! just fallen behind, because one read is usually enough for it. The turns of a stream alternate
-//! between its watcher with the lowest `next` and the one with the highest. So new watchers do not
-//! have to wait for one that begins at revision 1, and this one does not have to wait for them.
+//! The other plans serve the streams round-robin, and each such plan is a stream's *turn*. Half of
+//! them prefer a stream that has only just fallen behind, because one read is usually enough for
+//! it. The turns of a stream alternate between its watcher with the lowest `next` and the one with
+//! the highest. So new watchers and a watcher that begins at revision 1 cannot starve each other.
 //!
 //! Between the steps, other things can happen. None of them is a problem, because history never
 //! changes and is only removed from its beginning:
@@ -39,10 +39,11 @@ use super::spec::{Need, WatchSpec};
 /// later ones.
 const READ_REVISIONS: i64 = 1000;
 
-/// The place of a stream among those that wait: whether it has had a turn before, and a ticket.
+/// A stream's sort key in the round-robin queue: `false` if it has only just fallen behind,
+/// followed by a sequence number.
 pub(super) type QueuePosition = (bool, u64);
 
-/// The streams that can get history now, in their order.
+/// The round-robin queue of the streams that are ready to receive history.
 #[derive(Default)]
 pub(super) struct CatchUpQueue {
     streams: BTreeMap<QueuePosition, StreamId>,
@@ -54,7 +55,8 @@ pub(super) struct CatchUpQueue {
 }
 
 impl CatchUpQueue {
-    /// Adds or removes a stream, depending on whether it waits. Returns whether it was added.
+    /// Enqueues or dequeues a stream, depending on whether it is ready for history. `is_fresh`
+    /// means that it has only just fallen behind. Returns whether it was newly enqueued.
     pub(crate) fn file(&mut self, id: StreamId, stream: &mut Stream, is_fresh: bool) -> bool {
         let lowest = stream.unsynced.first().filter(|_| stream.waits()).map(|(next, _)| *next);
         if let Some(old) = std::mem::replace(&mut stream.lowest, lowest) {
@@ -78,13 +80,13 @@ impl CatchUpQueue {
     }
 }
 
-/// A batch with a huge revision. Its streams get their memory one after the other, and it would be
-/// costly to read it for each.
+/// A cached batch with a huge revision. The streams that need it get their memory one after the
+/// other, and reading it again for each of them would be costly.
 pub(super) struct Kept {
     batch: Arc<CatchUpBatch>,
     from: Revision,
-    /// The watchers from this one on are younger than the batch. So they may know of a later
-    /// compaction.
+    /// The key of the first watcher registered after the batch was planned. Watchers from this key
+    /// on must not use the batch, because their clients may know of a later compaction.
     younger: WatcherKey,
 }
 
@@ -103,9 +105,10 @@ pub struct Plan {
     streams: Vec<(StreamId, usize, Vec<Planned>)>,
     portion_bytes: usize,
     steps: usize,
-    /// Whether it belongs to the shared pass, which does not use up the turn of a stream.
+    /// Whether the plan is part of the shared pass, in which streams keep their round-robin
+    /// position.
     is_shared: bool,
-    /// The key of the next new watcher.
+    /// The key that the next registered watcher will get. See `Kept::younger`.
     younger: WatcherKey,
 }
 
@@ -167,13 +170,13 @@ impl Plan {
 }
 
 impl Hub {
-    /// Lets the hub keep history for the synced watchers that fall behind.
+    /// Sets the callback that protects history from compaction for watchers that fall behind.
     pub fn guard_history_with(&mut self, guard_history: GuardHistory) {
         self.guards.source = Some(guard_history);
     }
 
-    /// Drops the guards that already existed at the previous call, and the history in memory. Call
-    /// this at regular intervals.
+    /// Drops the history guards that already existed at the previous call, and the cached batch.
+    /// Call this at regular intervals.
     pub fn expire_guards(&mut self) {
         self.guards.expire();
         self.kept = None;
@@ -184,6 +187,8 @@ impl Hub {
     pub fn plan(&mut self) -> Option<Plan> {
         let CatchUpQueue { streams: turns, by_revision, plans, .. } = &mut self.turns;
         *plans += u64::from(!turns.is_empty()) + u64::from(buggify!("hub_serves_another_first"));
+        // Even plans continue the shared pass. Odd plans are round-robin, and start alternately at
+        // the streams that have just fallen behind and at the others.
         let (is_shared, first) = (*plans % 2 == 0, (*plans % 4 == 3, 0));
         let order: &mut dyn Iterator<Item = &StreamId> = if is_shared {
             &mut by_revision.iter().map(|(_, id)| id)
@@ -193,7 +198,8 @@ impl Hub {
         let (mut from, mut streams, mut left) = (None, Vec::new(), self.options.slice);
         for id in order.take(self.options.slice) {
             let stream = &self.streams[id];
-            // Memory that the stream has waited for belongs to the watcher whose turn it is.
+            // The shared pass starts at the watcher that is furthest behind. But if the stream has
+            // `credit`, that memory was reserved for the watcher that `deepest_next` selects.
             let is_deepest = stream.deepest_next || (is_shared && stream.credit.bytes() == 0);
             let due = if is_deepest { stream.unsynced.first() } else { stream.unsynced.last() };
             let (due, _) = *due.expect("the stream waits");
@@ -228,8 +234,8 @@ impl Hub {
         })
     }
 
-    /// Queues the history for the watchers of a plan. After its turn, a stream waits behind all
-    /// others.
+    /// Queues the history for the watchers of a plan. A stream that was served round-robin moves to
+    /// the back of the queue.
     pub fn supply(&mut self, supply: Supply) {
         for (id, shares) in supply.streams {
             let Some(stream) = self.streams.get_mut(&id).filter(|it| !it.closed) else { continue };
@@ -238,7 +244,8 @@ impl Hub {
             let before = stream.queue.items().len();
             let need = shares.into_iter().find_map(|share| self.hand_out(share, supply.compact));
             let stream = self.streams.get_mut(&id).expect("the stream is open");
-            // A watcher that has to wait for memory keeps its turn, or gets the next one.
+            // If nothing was queued for lack of memory, `deepest_next` must select the same watcher
+            // next time.
             let is_served = need.is_none() || stream.queue.items().len() > before;
             if is_turn {
                 stream.deepest_next ^= is_served;
@@ -256,16 +263,16 @@ impl Hub {
         }
     }
 
-    /// Queues the history for one watcher, as far as the budget has room. Returns the memory for
-    /// the next part otherwise.
+    /// Queues the history for one watcher, as far as the memory budget allows. If the budget runs
+    /// out, returns the memory that the next portion needs.
     fn hand_out(&mut self, share: Share, compact: Revision) -> Option<Need> {
         let Share { key, from, portions, mut next } = share;
         let watcher =
             self.watchers.find(key).filter(|it| it.state == State::Unsynced && it.next == from)?;
         let stream = self.streams.get_mut(&watcher.stream).expect("the stream is open");
         if from < compact && !self.guards.holds(watcher.guard) {
-            // Later progress reports come after the cancellation, so they promise nothing to this
-            // watcher.
+            // Cancel the watcher through the queue. Later progress reports then arrive after the
+            // cancellation, so the client cannot apply them to this watcher.
             stream.push(Item::Compacted { watcher: key, compact }, &mut self.ring);
             self.set_state(key, State::Compacted, from);
             return None;
@@ -282,11 +289,13 @@ impl Hub {
             stream.push(Item::History { watcher: key, portion: Box::new(portion) }, &mut self.ring);
         }
         self.continue_at(key, next);
-        // A watcher that is synced now gets the rest from the ring.
+        // A watcher that is synced now gets the rest from the ring, so it needs no memory for
+        // history.
         need.filter(|_| next <= self.revision)
     }
 
-    /// Tells the stream for which a plan was made that its history cannot be read.
+    /// Marks the history of the plan's first watcher as unreadable, and wakes its stream to cancel
+    /// it.
     fn give_up(&mut self, plan: &Plan) {
         let Some((id, _, watchers)) = plan.streams.first() else { return };
         let Some(stream) = self.streams.get_mut(id) else { return };
@@ -304,7 +313,8 @@ impl Hub {
         self.cancel(id, watch_id).then_some(watch_id)
     }
 
-    /// Returns the batch in memory if it has the history for a plan, and drops it otherwise.
+    /// Returns the cached batch if it can serve the plan, and removes from the plan the watchers
+    /// that are too new for it. Otherwise, drops the batch.
     fn kept_for(&mut self, plan: &mut Plan) -> Option<Arc<CatchUpBatch>> {
         let kept = self.kept.take().filter(|it| (it.from..it.batch.next).contains(&plan.from))?;
         let (_, _, first) = plan.streams.first()?;
@@ -316,9 +326,9 @@ impl Hub {
     }
 }
 
-/// Does one round: a slice of the work that other calls have left, and one plan with its read and
-/// its supply. Returns `false` if there was nothing to do. The caller repeats this until then and
-/// sleeps until it is woken.
+/// Does one round: a bounded part of the hub's deferred work, and one cycle of plan, read and
+/// supply. Returns `false` if there was nothing to do. The caller loops until it gets `false`, and
+/// then sleeps until it is woken.
 ///
 /// `read` gets a revision and returns at least one whole revision of history from there on. If the
 /// compact revision is higher, it returns that instead. If the history is damaged, it returns a

@@ -26,7 +26,7 @@ impl PartialEq for Encoded {
 
 impl Eq for Encoded {}
 
-/// Keeps the bytes that several responses share.
+/// Wraps the shared encoding of an event with `prev_kv`, for `Bytes::from_owner`.
 struct Extended(Arc<Bytes>);
 
 impl AsRef<[u8]> for Extended {
@@ -64,15 +64,16 @@ impl Encoded {
         &self.wire
     }
 
-    /// Returns the encoded message with `prev_kv`. If no other response has these bytes now,
-    /// `extend` makes them. Otherwise, each slow watcher of the event would keep a copy of its own.
+    /// Returns the encoded message with `prev_kv`. It calls `extend` only if no other response
+    /// still holds these bytes, so that slow watchers of the event share one copy.
     pub fn extended(&self, extend: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
         let kept = || self.extended.lock().unwrap_or_else(PoisonError::into_inner);
         let known = kept().upgrade();
         let bytes = if let Some(known) = known {
             known
         } else {
-            // NB: This may take long, so it happens without the lock. Another thread may be faster.
+            // NB: `extend` may be slow, so it runs without the lock. If another thread finishes
+            // first, use that thread's copy.
             let made = Arc::new(extend()?);
             let mut kept = kept();
             kept.upgrade().unwrap_or_else(|| {
@@ -83,7 +84,7 @@ impl Encoded {
         Some(Bytes::from_owner(Extended(bytes)))
     }
 
-    /// Returns the approximate memory of the event. Limits use it.
+    /// Returns the approximate memory of the event in bytes.
     pub fn cost(&self) -> usize {
         self.wire.len() + 160
     }
@@ -95,7 +96,7 @@ impl Encoded {
     }
 }
 
-/// Appends an event to an encoded watch response. Returns the place of its key.
+/// Appends an event to an encoded watch response. Returns the byte range of its key in `to`.
 pub(super) fn append(event: &Event, to: &mut BytesMut) -> Range<usize> {
     let message = Message::new(event);
     to.put_u8(EVENTS_TAG);
@@ -128,7 +129,7 @@ impl Message {
         kind + 1 + encoded_len_varint(as_u64(self.body)) + self.body
     }
 
-    /// Returns the offsets of key and value.
+    /// Appends the encoded event to `to`. Returns the offsets of its key and its value.
     fn write(&self, to: &mut BytesMut) -> (usize, usize) {
         if self.kind != 0 {
             to.put_slice(&[TYPE_TAG, self.kind]);
@@ -145,8 +146,8 @@ const KV_TAG: u8 = 2 << 3 | 2;
 const KEY_TAG: u8 = 1 << 3 | 2;
 const VALUE_TAG: u8 = 5 << 3 | 2;
 
-/// The tags and numbers of a key-value message, first those before its value, then the one after
-/// it.
+/// Returns the integer fields of a `KeyValue` with their protobuf tags: the three that are encoded
+/// before the value, and the lease, which follows it.
 fn numbers(kv: &KeyValue) -> ([(u8, i64); 3], (u8, i64)) {
     let before =
         [(2 << 3, kv.create_revision.0), (3 << 3, kv.mod_revision.0), (4 << 3, kv.version)];
@@ -174,6 +175,7 @@ fn put_body(kv: &KeyValue, to: &mut BytesMut) -> (usize, usize) {
     (key_at, value_at)
 }
 
+/// Appends a length-delimited field unless it is empty. Returns the offset of its payload.
 fn put_field(tag: u8, bytes: &Bytes, to: &mut BytesMut) -> usize {
     if !bytes.is_empty() {
         to.put_u8(tag);

@@ -11,11 +11,12 @@ use std::collections::btree_map::Entry;
 
 use mainstay_types::Revision;
 
-/// Keeps the store's history from a revision on until the result is dropped. Returns `None` if it
-/// is too late for that.
+/// Keeps the store's history from a revision on until the result is dropped. Returns `None` if
+/// compaction may already have deleted some of it.
 pub type GuardHistory = Box<dyn Fn(Revision) -> Option<Box<dyn Send>> + Send>;
 
-/// The interval in which a guard was made, and the first revision that it keeps.
+/// The number of the expiry interval in which a guard was made, and the first revision that it
+/// keeps.
 pub(super) type GuardKey = (u64, Revision);
 
 /// The guards of all watchers.
@@ -28,6 +29,8 @@ pub(super) struct Guards {
 }
 
 impl Guards {
+    /// Takes a reference to this interval's guard for `from`, and creates the guard if needed.
+    /// Returns `None` if the history cannot be protected.
     pub(crate) fn acquire(&mut self, from: Revision) -> Option<GuardKey> {
         let key = (self.interval, from);
         match self.held.entry(key) {

@@ -24,13 +24,13 @@ use crate::command::KeyRange;
 pub struct HubOptions {
     /// The maximum size of the ring in bytes.
     pub ring_bytes: usize,
-    /// How far the hub works ahead of a client: the bytes of history that a stream may have queued,
-    /// and those of its references to the ring.
+    /// How far the hub works ahead of a client, in bytes per stream. The limit applies separately
+    /// to queued history and to queued references to the ring.
     pub stream_bytes: usize,
     /// The maximum number of queued progress reports for a whole stream. The hub drops further
     /// ones, as etcd does when it is busy.
     pub stream_reports_max: usize,
-    /// The number of watchers or items in a slice of work.
+    /// The number of watchers or items that one call handles while it holds the hub's lock.
     pub slice: usize,
 }
 
@@ -65,7 +65,7 @@ pub struct HubCounts {
 pub(super) enum State {
     Synced,
     Unsynced,
-    /// The history that the watcher needs was compacted, and it was told about that.
+    /// The history that the watcher needs was compacted, and its cancellation has been queued.
     Compacted,
     /// The watcher is not registered yet, or not any more.
     Absent,
@@ -98,8 +98,8 @@ impl Watcher {
     }
 }
 
-/// The watchers of all streams. Each event looks its watchers up twice, which is too slow in a
-/// tree.
+/// The watchers of all streams: a hash map, and a sorted set of its keys for iteration. Each event
+/// looks its watchers up twice, which would be too slow in a tree.
 #[derive(Default)]
 pub(super) struct Watchers(
     HashMap<WatcherKey, Box<Watcher>, BuildHasherDefault<KeyHasher>>,
@@ -143,22 +143,23 @@ pub(super) struct Stream {
     woken: bool,
     /// Whether the client is gone. The stream stays until its watchers are removed.
     pub closed: bool,
-    /// A watcher whose history cannot be read. The stream gets no history until it has ended it.
+    /// A watcher whose history cannot be read. The stream gets no history until
+    /// `Hub::cancel_unreadable` has removed that watcher.
     pub unreadable: Option<WatcherKey>,
     /// Whether the queue has the maximum amount of history. Its watchers get no more until the
     /// client has taken some.
     pub full: bool,
-    /// The memory for history that the budget did not have. The watchers get no history until it is
-    /// there.
+    /// The memory for history that the budget could not provide. The stream gets no history until
+    /// that memory is granted.
     pub need: Option<Need>,
-    /// The memory that is set aside for the next history.
+    /// The memory that was granted for `need`, and is reserved for the next supply of history.
     pub credit: Charge,
-    /// The place among the streams that wait for history.
+    /// The stream's position in the `CatchUpQueue`, if it waits for history.
     pub turn: Option<QueuePosition>,
-    /// The revision under which it waits for the shared pass.
+    /// The lowest revision that the stream needs, as recorded in `CatchUpQueue::by_revision`.
     pub lowest: Option<Revision>,
-    /// Whether the next turn is for the watcher with the lowest `next`, or for the one with the
-    /// highest.
+    /// If true, the stream's next round-robin catch-up starts at its watcher with the lowest
+    /// `next`. Otherwise, it starts at the one with the highest.
     pub deepest_next: bool,
     /// The oldest revision of the queued ring events. `Hub::heads` contains the stream under this
     /// revision.
@@ -189,7 +190,7 @@ impl Stream {
     }
 }
 
-/// The hub. See the documentation of the module.
+/// Routes applied events to the watchers of all streams. See the documentation of the module.
 pub struct Hub {
     pub(super) options: HubOptions,
     /// The last published revision.
@@ -213,7 +214,8 @@ pub struct Hub {
     pub(super) heads: BTreeSet<(Revision, StreamId)>,
     /// The search for the synced watchers that have missed revisions.
     pub(super) sweep: Option<Sweep>,
-    /// The revision up to which the streams still have to give up their ring events.
+    /// While an overfull ring is trimmed: the last revision whose events are evicted from the
+    /// queues.
     pub(super) cut: Option<Revision>,
     /// The closed streams that still have watchers.
     closing: VecDeque<StreamId>,
@@ -317,7 +319,8 @@ impl Hub {
         self.remove_closed(id);
     }
 
-    /// Removes a slice of the watchers of a closed stream, and the stream with the last one.
+    /// Removes up to `options.slice` watchers of a closed stream, and the stream itself once it has
+    /// none.
     fn remove_closed(&mut self, id: StreamId) {
         for _ in 0..self.options.slice {
             let Some((&watch_id, _)) = self.stream(id).watchers.first_key_value() else { break };
@@ -331,7 +334,8 @@ impl Hub {
         }
     }
 
-    /// Does a slice of the work that other calls have left. Returns `false` if there was none.
+    /// Does a bounded part of the deferred work: finishing a publish, waking streams, or removing
+    /// the watchers of closed streams. Returns `false` if there was none.
     pub(super) fn tidy(&mut self) -> bool {
         if !self.is_settled() {
             self.settle();
@@ -388,15 +392,16 @@ impl Hub {
         self.watchers.1.insert(key);
         self.stream(stream).watchers.insert(watch_id, key);
         self.continue_at(key, next);
-        // NB: A queued progress report only covers the watchers that existed when it was made. But
-        // clients apply it to all watchers of the stream. So handle its request again.
+        // NB: A queued progress report only covers the watchers that existed when it was made, but
+        // clients apply it to all watchers of the stream. So invalidate and re-request such
+        // reports.
         for _ in 0..self.stream(stream).queue.void_reports() {
             self.request_progress(stream);
         }
         Ok(Registered { watch_id, revision })
     }
 
-    /// Wakes every stream soon, although nothing may be due.
+    /// Schedules a wake-up of every stream, even of those with an empty queue.
     pub fn wake_streams(&mut self) {
         if !self.streams.is_empty() {
             self.waking = Some(StreamId(0));
@@ -404,8 +409,8 @@ impl Hub {
         }
     }
 
-    /// Returns a slice of the watchers of a stream from an id on, and the id at which the next
-    /// slice begins.
+    /// Returns up to `options.slice` watchers of a stream from the watch id `from` on, and the id
+    /// at which to continue.
     fn slice_of(&self, stream: StreamId, from: i64) -> (Vec<WatcherKey>, Option<i64>) {
         let mut watchers = self.streams[&stream].watchers.range(from..);
         let keys = watchers.by_ref().take(self.options.slice).map(|(_, key)| *key).collect();
@@ -427,7 +432,7 @@ impl Hub {
         let Some(key) = stream.watchers.remove(&watch_id) else { return false };
         stream.need.take_if(|need| need.watch_id == watch_id);
         if !stream.queue.items().is_empty() {
-            // The stream may wait for the memory of an event that is void now.
+            // Wake the stream, because it may be waiting for memory for an event of this watcher.
             stream.wake();
         }
         self.set_state(key, State::Absent, self.revision);
@@ -437,8 +442,8 @@ impl Hub {
         true
     }
 
-    /// Lets a watcher get the events from `next` on: from history if the hub has published that
-    /// revision.
+    /// Resumes a watcher at the revision `next`. The watcher becomes unsynced if that revision is
+    /// already published, and synced otherwise.
     pub(super) fn continue_at(&mut self, key: WatcherKey, next: Revision) {
         let state = if next > self.revision { State::Synced } else { State::Unsynced };
         self.set_state(key, state, next);
@@ -487,7 +492,7 @@ impl Hub {
         stream.woken = false;
         let queue = &mut stream.queue;
         let (mut out, mut need) = (Deliveries::new(self.next_delivery), None);
-        // The bytes of the events, and those of the items without any.
+        // `bytes` counts delivered events, and `others` counts reports and skipped items.
         let (mut bytes, mut others) = (0, 0);
         while let Some(front) = queue.items().front()
             && (bytes + others < bytes_max || bytes + others == 0)
@@ -536,7 +541,8 @@ impl Hub {
             stream.need.take_if(|need| stream.credit.try_cover(need.bytes));
         }
         if need.is_some() && queue.sums().live * ITEM_BYTES > 4 * SLACK_BYTES {
-            // Streams that keep long queues while they wait for memory could block each other.
+            // Streams that keep long queues while they wait for memory could block each other. So
+            // drop the queued ring events, and let their watchers catch up from history.
             need = None;
             self.give_up_live(id, self.revision);
         }
@@ -567,7 +573,8 @@ impl Hub {
             return None;
         }
         let (keys, next) = self.slice_of(id, from);
-        // During a sweep, a synced watcher may have missed the newest revisions.
+        // During a sweep, a synced watcher may have missed the newest revisions. So report only the
+        // last revision before the sweep.
         let revision = self.sweep.as_ref().map_or(self.revision, |it| Revision(it.first.0 - 1));
         let stream = self.streams.get_mut(&id).expect("the stream is open");
         for key in keys {
@@ -699,7 +706,7 @@ impl Hub {
         stream
     }
 
-    /// Frees the ring events that no stream needs, and tells the budget what is left.
+    /// Frees the ring events that no stream needs, and reports the remaining usage to the budget.
     pub(super) fn forget_taken(&mut self) {
         self.ring.forget_taken();
         if let Some(budget) = &self.budget {
@@ -710,6 +717,7 @@ impl Hub {
         }
     }
 
+    /// Returns the watch id that the client asked for, or the next unused one if `wanted` is 0.
     fn choose_id(&mut self, stream: StreamId, wanted: i64) -> Result<i64, RegisterError> {
         let stream = self.stream(stream);
         if wanted != 0 {
@@ -730,11 +738,11 @@ impl Hub {
     }
 }
 
-/// The messages that [`Hub::take`] collects. The deliveries of a hub are numbered, and each watcher
-/// remembers its last one.
+/// The messages that [`Hub::take`] collects. Deliveries have sequence numbers, and each watcher
+/// remembers that of its last delivery, so that its further events can be appended there.
 struct Deliveries {
     list: Vec<Delivery>,
-    /// The number of the first one in the list.
+    /// The sequence number of `list[0]`.
     first: u64,
     /// The deliveries before this number get no more events.
     open: u64,
@@ -749,8 +757,8 @@ impl Deliveries {
         self.first + self.list.len() as u64
     }
 
-    /// Returns the list for the next events of a watcher. The store has reached the revision
-    /// `known`.
+    /// Returns the event list of the watcher's open delivery, and starts a new delivery if needed.
+    /// Raises its header revision to at least `known`.
     fn events(&mut self, watcher: &mut Watcher, known: Revision) -> &mut Vec<Arc<super::Encoded>> {
         let number = watcher.delivery.filter(|last| *last >= self.open).unwrap_or(self.next());
         if number == self.next() {

@@ -30,7 +30,8 @@ use crate::command::{KeyRange, RangeEnd};
 /// The number of a watcher in the hub. It is never used again.
 pub(super) type WatcherKey = u64;
 
-/// The hash of a [`WatcherKey`]. The hub chooses the keys, so a simple one is safe.
+/// A cheap hasher for [`WatcherKey`]. Clients cannot choose the keys, so they cannot force
+/// collisions.
 #[derive(Default)]
 pub(super) struct KeyHasher(u64);
 
@@ -48,8 +49,8 @@ impl Hasher for KeyHasher {
     }
 }
 
-/// The watchers of one range. Each event passes all of them, so they lie in one array.
-/// Most ranges have one watcher, for which a set would take a third of its memory.
+/// The watchers of one range. Each event iterates over all of them, so `Many` stores them
+/// contiguously. Most ranges have one watcher, and `One` saves the memory of a set for those.
 #[derive(Debug, Default)]
 enum Watching {
     #[default]
@@ -205,7 +206,7 @@ impl Node {
         children.fold(&self.end, |a, b| std::cmp::max_by(a, b, |a, b| by_end(a, b)))
     }
 
-    /// Returns the node after a change of its children.
+    /// Recomputes `reach` after the node's children have changed.
     fn updated(mut self: Box<Self>) -> Box<Self> {
         self.reach = self.greatest_end().clone();
         self
@@ -226,6 +227,7 @@ impl Node {
     }
 }
 
+/// Calls `found` for each watcher in a subtree whose range contains `key` (a stabbing query).
 fn stab(
     node: Option<&Node>,
     key: &[u8],

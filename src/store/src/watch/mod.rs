@@ -21,8 +21,8 @@
 //! - The **ring** contains the events that synced watchers have not taken yet. Each event is stored
 //!   and encoded only once. The ring is limited in bytes and is only cut between revisions. A
 //!   watcher that still needs a removed event is then unsynced.
-//! - A revision has **many** changes from 2000 on. Then `publish` only lets the watchers fall
-//!   behind. The thread that reads the history encodes the events of such a revision once, and each
+//! - A revision with 2000 or more changes is a **bulk**. For such a revision, `publish` only marks
+//!   the watchers as unsynced. The thread that reads the history encodes the events once, and each
 //!   watcher gets a part of the result (`bulk.rs`).
 //!
 //! # Promises, per watcher
@@ -65,7 +65,7 @@
 //! - A watcher is either in the index of synced watchers or among the unsynced ones of its stream.
 //!   A watcher whose history was compacted is in neither until its client cancels it.
 //! - If a watcher is unsynced, its `next` is at most the hub's revision. A synced watcher has got
-//!   everything before `max(next, revision+1)`, if the hub is settled.
+//! everything before `max(next, revision+1)`, unless a sweep (`publish.rs`) is unfinished.
 //! - The queued events of a watcher are ascending. If the watcher is unsynced, they are before its
 //!   `next`.
 //! - Every queued ring event exists in the ring. A stream is woken when its queue gets its first

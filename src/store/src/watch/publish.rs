@@ -1,9 +1,9 @@
 //! Gives new events to synced watchers, or lets these watchers fall behind.
 //!
-//! A revision has a bounded cost. If it has many changes or too many matches, nobody gets it from
-//! the ring. A *sweep* then visits all watchers, a slice at a time, and makes those of its keys
-//! unsynced. An overfull ring is cut in slices too. The hub is *settled* when neither is in
-//! progress.
+//! Publishing a revision has a bounded cost. If it has many changes or too many matches, it
+//! bypasses the ring. A *sweep* then visits all watchers, a slice at a time, and marks as unsynced
+//! those whose range overlaps the changes. An overfull ring is trimmed in slices too. The hub is
+//! *settled* when no such deferred work remains.
 //!
 //! Invariant: no revision is published during a sweep. So a watcher that the sweep has not reached
 //! lacks only the sweep's revisions, and no progress report includes them.
@@ -20,8 +20,8 @@ use super::index::WatcherKey;
 use super::queue::{ITEM_BYTES, Item};
 use crate::command::{Event, KeyRange, RangeEnd};
 
-/// A slice of work has this many steps for each of its watchers. Looking at a watcher or an item is
-/// one step, and changing the state of a watcher takes all of them.
+/// The cost of changing a watcher's state, in work steps. Examining a watcher or a queue item costs
+/// one step.
 const STEPS_PER_CHANGE: usize = 16;
 
 /// The search for the synced watchers that have missed the revisions from `first` on.
@@ -29,21 +29,21 @@ pub(super) struct Sweep {
     pub first: Revision,
     /// The keys that may have changed.
     range: KeyRange,
-    /// Whether the watchers get guards.
+    /// Whether the history of the affected watchers is protected from compaction (`guards.rs`).
     guards: bool,
     /// The next watcher to look at.
     at: WatcherKey,
 }
 
 impl Hub {
-    /// Returns the number of steps after which the caller of [`Hub::publish`] should unlock the
-    /// hub.
+    /// Returns the number of work steps (watchers or queue items examined) after which the caller
+    /// of [`Hub::publish`] should unlock the hub.
     pub fn steps_max(&self) -> usize {
         self.options.slice * STEPS_PER_CHANGE
     }
 
     /// Publishes the changes of one revision. Every revision must be published, in order. Returns
-    /// the number of steps, which is bounded if the hub [was settled](Hub::is_settled).
+    /// the number of work steps, which is bounded if [no deferred work was left](Hub::is_settled).
     pub fn publish(&mut self, revision: Revision, events: &[Event]) -> usize {
         self.reach(revision);
         let mut steps = 0;
@@ -58,7 +58,7 @@ impl Hub {
     }
 
     /// Publishes a revision with many changes, all within a range. The watchers of this range read
-    /// the events from the history. Returns the number of steps.
+    /// the events from the history. Returns the number of work steps.
     pub fn publish_many(&mut self, revision: Revision, range: &KeyRange) -> usize {
         self.reach(revision);
         self.sweep = Some(Sweep { first: revision, range: range.clone(), guards: true, at: 0 });
@@ -69,7 +69,8 @@ impl Hub {
     /// revisions up to there. So every watcher is unsynced, beginning with the first revision that
     /// it has not got.
     pub fn restore(&mut self, revision: Revision) {
-        // Only an imported member can go back, and it serves nobody yet.
+        // A snapshot can lower the revision only on a member that was just imported from etcd, and
+        // that member has no streams yet.
         assert!(
             revision >= self.revision || self.streams.is_empty(),
             "a snapshot goes back from {} to {revision}",
@@ -93,8 +94,8 @@ impl Hub {
             && !self.awaited.is_due(self.revision)
     }
 
-    /// Does a slice of the work that the published revisions have left. Returns the number of
-    /// steps.
+    /// Does a bounded part of the work that publishing has deferred: marking watchers as unsynced,
+    /// trimming the ring, and queueing progress reports. Returns the number of work steps.
     pub fn settle(&mut self) -> usize {
         let mut steps = 0;
         while steps < self.steps_max() && !self.is_settled() {
@@ -120,6 +121,7 @@ impl Hub {
         steps
     }
 
+    /// Finishes all deferred work of earlier revisions, and advances the hub to the next revision.
     fn reach(&mut self, revision: Revision) {
         while !self.is_settled() {
             self.settle();
@@ -165,7 +167,7 @@ impl Hub {
         flow
     }
 
-    /// Queues the events of one watcher, if its stream has room.
+    /// Queues the events of one watcher. If its stream has no room, the watcher becomes unsynced.
     fn queue_group(&mut self, group: &[(WatcherKey, StreamId, u64)]) {
         let (key, id, _) = group[0];
         let stream = self.streams.get_mut(&id).expect("the stream exists");
@@ -187,15 +189,16 @@ impl Hub {
         }
     }
 
-    /// Makes a watcher unsynced that has missed the published events from `next` on, and gives it a
-    /// guard.
+    /// Marks a watcher as unsynced from the revision `next` on, and protects that history from
+    /// compaction.
     fn fall_behind(&mut self, key: WatcherKey, next: Revision) {
         self.set_state(key, State::Unsynced, next);
         let old = std::mem::replace(&mut self.watchers.get(key).guard, self.guards.acquire(next));
         self.guards.release(old);
     }
 
-    /// Continues a sweep for one slice. Returns the number of steps.
+    /// Examines the next watchers of a sweep, and marks the affected ones as unsynced. Returns the
+    /// number of work steps.
     fn sweep_on(&mut self, mut sweep: Sweep) -> usize {
         let (revision, first_missing, range) = (self.revision, sweep.first, &sweep.range);
         let concerned = |watcher: &Watcher| {
@@ -233,7 +236,7 @@ impl Hub {
     }
 
     /// Removes the ring events up to `cut` from the next stream that has some. Returns the number
-    /// of steps.
+    /// of work steps.
     fn cut_ring(&mut self, cut: Revision) -> usize {
         if let Some(&(_, id)) = self.heads.first().filter(|(head, _)| *head <= cut) {
             return self.give_up_live(id, cut);
@@ -243,7 +246,7 @@ impl Hub {
     }
 
     /// Removes the ring events up to `cut` from a stream. Their watchers are then unsynced. Returns
-    /// the number of steps.
+    /// the number of work steps.
     pub(super) fn give_up_live(&mut self, id: StreamId, cut: Revision) -> usize {
         let lost = self.streams[&id].queue.live_up_to(cut, &self.ring);
         let mut first_lost: Option<Revision> = None;
@@ -251,7 +254,7 @@ impl Hub {
             let Some(watcher) = self.watchers.find(*key) else { continue };
             watcher.reporting = false;
             first_lost = Some(first_lost.map_or(*first, |other| other.min(*first)));
-            // Otherwise, it is told about the compaction anyway.
+            // A compacted watcher needs no catch-up, because it gets a cancellation anyway.
             if watcher.state != State::Compacted {
                 self.fall_behind(*key, *first);
             }
@@ -259,13 +262,12 @@ impl Hub {
         let queue = &mut self.streams.get_mut(&id).expect("the stream is open").queue;
         let steps = queue.items().len() + lost.len() * STEPS_PER_CHANGE;
         queue.retain(&mut self.ring, |item, ring| match item {
-            // This report would claim that the lost events were delivered.
+            // Drop progress reports that would claim that the lost events were delivered.
             Item::StreamProgress { revision, .. } => {
                 first_lost.is_none_or(|first| *revision < first)
             }
             Item::Progress { watcher, .. } => !lost.contains_key(watcher),
-            // Events from history that come after the lost ones will be read again together with
-            // them.
+            // Drop all of a watcher's events from its first lost one on. Catch-up reads them again.
             Item::Live { watcher, .. } | Item::History { watcher, .. } => {
                 lost.get(watcher).is_none_or(|first| item.revision(ring) < Some(*first))
             }

@@ -1,13 +1,13 @@
 //! The messages that wait for one stream: events in the ring, events from history, and reports, in
 //! the order in which they will be sent.
 //!
-//! Nobody searches a queue for the items that have become void: those of a cancelled watcher, and
-//! outdated reports. They are skipped when they reach the front.
+//! Stale items, which are those of a cancelled watcher and outdated reports, are removed lazily.
+//! They are skipped when they reach the front.
 //!
 //! Invariants
 //! - All items of one watcher and revision are next to each other, so that a delivery can end after
 //!   them. The items of one watcher are ascending.
-//! - The sums are those of the items. The charge covers their bytes.
+//! - `sums` has the totals of the items, and `charge` covers their bytes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use super::ring::Ring;
 /// The memory of an item, with the unused capacity of its queue.
 pub(super) const ITEM_BYTES: usize = 64;
 
-/// A queue keeps this many bytes more than it needs. So most events do not change its charge.
+/// A queue reserves this many extra bytes from the budget, so that most events need no reservation.
 pub(super) const SLACK_BYTES: usize = 1 << 10;
 
 /// One item of a queue.
@@ -35,8 +35,8 @@ pub(super) enum Item {
     History { watcher: WatcherKey, portion: Box<Portion> },
     /// A progress report for one watcher.
     Progress { watcher: WatcherKey, revision: Revision },
-    /// A progress report for all watchers of the stream. It is void unless `epoch` is that of the
-    /// queue.
+    /// A progress report for all watchers of the stream. It is skipped if the queue's `epoch` has
+    /// changed since.
     StreamProgress { revision: Revision, epoch: u64 },
     /// The history that a watcher needs was compacted.
     Compacted { watcher: WatcherKey, compact: Revision },
@@ -48,7 +48,7 @@ pub(super) struct Portion {
     pub events: Events,
     /// The revision of the first event.
     pub first: Revision,
-    /// The revision of the store when the history was read.
+    /// The revision for the response header. The store has reached at least this revision.
     pub known: Revision,
     /// The memory of the events in bytes.
     pub cost: usize,
@@ -91,9 +91,9 @@ pub(super) struct Sums {
     pub events: usize,
     /// The size of the events from history.
     pub history_bytes: usize,
-    /// The memory of the items. The reports for one watcher are part of its own charge.
+    /// The memory of the items, except for single-watcher reports, which `WatchSpec::cost` covers.
     pub bytes: usize,
-    /// The number of progress reports for the whole stream that are not void.
+    /// The number of stream-wide progress reports that are still valid.
     pub reports: usize,
 }
 
@@ -123,7 +123,7 @@ impl Sums {
     }
 }
 
-/// The queue.
+/// The outgoing messages of one stream, with their memory reservation.
 #[derive(Debug)]
 pub(super) struct Queue {
     items: VecDeque<Item>,
@@ -137,7 +137,7 @@ impl Queue {
         Self { items: VecDeque::new(), sums: Sums::default(), epoch: 0, charge: claim.charge(0) }
     }
 
-    /// Tries to charge `more` bytes than the items have now.
+    /// Tries to reserve memory for `more` additional bytes, plus some slack if the budget allows.
     pub(crate) fn make_room(&mut self, more: usize) -> bool {
         let bytes = self.sums.bytes + more;
         bytes <= self.charge.bytes()
@@ -181,7 +181,7 @@ impl Queue {
         }
     }
 
-    /// Makes the queued progress reports for the whole stream void. Returns their number.
+    /// Invalidates the queued stream-wide progress reports. Returns their number.
     pub(crate) fn void_reports(&mut self) -> usize {
         self.epoch += 1;
         std::mem::take(&mut self.sums.reports)

@@ -1,6 +1,6 @@
 //! The events that synced watchers have not taken yet. Each event is stored once.
 //!
-//! Every event has a place, which is a number that is never used again. Queues refer to places. The
+//! Every event has a sequence number, its `place`, by which the queues refer to it. The
 //! ring removes events only from its old end. It removes events without references at once. If it
 //! exceeds its size limit, it also removes whole revisions that are still referenced.
 //!
@@ -17,11 +17,11 @@ use mainstay_types::Revision;
 
 use super::event::Encoded;
 
-/// The ring.
+/// A FIFO buffer of encoded events, which the queues of all streams share by reference counting.
 #[derive(Debug)]
 pub(super) struct Ring {
     events: VecDeque<Slot>,
-    /// The place of the oldest event.
+    /// The sequence number of the oldest event.
     base: u64,
     bytes: usize,
     bytes_max: usize,
@@ -40,33 +40,33 @@ impl Ring {
         Self { events: VecDeque::new(), base: 0, bytes: 0, bytes_max }
     }
 
-    /// Appends an event without references. Returns its place.
+    /// Appends an event without references. Returns its sequence number.
     pub(crate) fn push(&mut self, event: Encoded, revision: Revision) -> u64 {
         self.bytes += event.cost();
         self.events.push_back(Slot { event: Arc::new(event), revision, references: 0 });
         self.base + as_u64(self.events.len()) - 1
     }
 
-    /// Adds a reference to a place.
+    /// Increments the reference count of the event with the sequence number `place`.
     #[inline]
     pub(crate) fn refer(&mut self, place: u64) {
         self.slot(place).references += 1;
     }
 
-    /// Removes a reference to a place.
+    /// Decrements the reference count of the event with the sequence number `place`.
     #[inline]
     pub(crate) fn release(&mut self, place: u64) {
         let slot = self.slot(place);
         slot.references = slot.references.checked_sub(1).expect("each release had a reference");
     }
 
-    /// Returns the event at a place.
+    /// Returns the event with the sequence number `place`.
     #[inline]
     pub(crate) fn event(&self, place: u64) -> &Arc<Encoded> {
         &self.events[self.offset(place)].event
     }
 
-    /// Returns the revision of the event at a place.
+    /// Returns the revision of the event with the sequence number `place`.
     #[inline]
     pub(crate) fn revision(&self, place: u64) -> Revision {
         self.events[self.offset(place)].revision
@@ -106,8 +106,7 @@ impl Ring {
         (self.bytes, self.events.len())
     }
 
-    /// Asserts the invariants. `references` has the places that queues refer to, with the number of
-    /// references.
+    /// Asserts the invariants. `references` has the number of queue items for each sequence number.
     pub(crate) fn check(&self, references: &std::collections::BTreeMap<u64, u32>) {
         assert_eq!(self.bytes, self.events.iter().map(|s| s.event.cost()).sum::<usize>());
         assert!(self.events.iter().is_sorted_by_key(|s| s.revision), "the ring is out of order");

@@ -205,9 +205,9 @@ pub struct Need {
 }
 
 /// Wakes a task when the hub has work for it. The hub calls it while it is locked, so it must only
-/// leave a note.
+/// signal the task, and must not block.
 pub trait Wake: Send + Sync {
-    /// Leaves the note. Several calls may have the effect of one.
+    /// Signals the task. Several calls may be coalesced into one wake-up.
     fn wake(&self);
 }
 

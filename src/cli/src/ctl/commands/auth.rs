@@ -84,12 +84,12 @@ pub(super) fn role() -> Command {
         ))
 }
 
-/// Rejects arguments where there are none.
+/// Fails with `message` if the command has any positional arguments.
 fn nothing(matches: &ArgMatches, message: &str) -> Outcome {
     if matches.arguments().is_empty() { Ok(()) } else { Err(Failure::bad_args(message)) }
 }
 
-/// Reads a fixed number of names.
+/// Returns exactly `N` positional arguments, or fails with `message`.
 fn names<const N: usize>(matches: &ArgMatches, message: &str) -> Outcome<[String; N]> {
     let names: Vec<String> = matches.arguments().iter().map(|name| lossy(name)).collect();
     names.try_into().map_err(|_| Failure::bad_args(message))
@@ -99,6 +99,7 @@ fn done(sentence: String, header: Option<ResponseHeader>) -> Done {
     Done { sentence: sentence.into_bytes(), header }
 }
 
+/// Runs `auth enable`. If the user `root` lacks the role `root`, grants that role and tries again.
 pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "auth enable command does not accept any arguments")?;
     let (client, limit) = (shell.client()?, shell.limit());
@@ -167,6 +168,7 @@ pub(super) async fn run_user_add(shell: &Shell, matches: &ArgMatches) -> Outcome
     shell.print(&done(format!("User {name} created"), response.header))
 }
 
+/// Reads a new password for `user`, with prompts unless `--interactive` is false.
 fn ask(matches: &ArgMatches, user: &str) -> Outcome<String> {
     if matches.flag("interactive") { prompt::new_password(user) } else { prompt::word() }
 }
@@ -308,8 +310,7 @@ pub(super) async fn run_revoke_permission(shell: &Shell, matches: &ArgMatches) -
     }
     let role = lossy(role);
     let (key, end) = range(matches, range_words)?;
-    // As in etcdctl, this is the key of the command line. The request has a zero byte for an empty
-    // one.
+    // Like etcdctl, print the key as the user typed it. In `key`, an empty key has become `\0`.
     let shown = &range_words[0][..];
     let sentence = match end.as_slice() {
         [] => [b"Permission of key ", shown].concat(),

@@ -31,7 +31,7 @@ pub(super) fn print_options() -> Outcome<u8> {
 /// Prints the help for one command or for all.
 pub(super) fn print_help(matches: &ArgMatches) -> Outcome<u8> {
     let mut root = root();
-    // After this, the commands know their full names.
+    // `build` gives the subcommands their full names, which their usage lines show.
     root.build();
     let mut at = &mut root;
     for word in matches.arguments() {

@@ -5,7 +5,7 @@
 //! that already has keys.
 //!
 //! ```text
-//!   turns (a counter) ──→ client 1 … client n, one connection each ──→ latencies ──→ verdict
+//!   tickets (a counter) ──→ client 1 … client n, one connection each ──→ latencies ──→ verdict
 //! ```
 
 use std::collections::BTreeMap;
@@ -37,7 +37,8 @@ const CLEANUP_MAX: Duration = Duration::from_secs(30);
 /// The pause between two lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The limits of `check perf`, as in etcdctl.
+/// The thresholds for passing `check perf`, as in etcdctl: the highest latency and the standard
+/// deviation in seconds, and the throughput as a fraction of the target rate.
 const SLOWEST_MAX: f64 = 0.5;
 const DEVIATION_MAX: f64 = 0.1;
 const THROUGHPUT_MIN: f64 = 0.9;
@@ -46,9 +47,9 @@ const THROUGHPUT_MIN: f64 = 0.9;
 struct Load {
     names: [&'static str; 2],
     clients: usize,
-    /// The writes in each second of `check perf`.
+    /// The target of `check perf`, in writes per second.
     rate: u32,
-    /// The keys of `check datascale`.
+    /// The number of keys that `check datascale` writes.
     keys: u64,
 }
 
@@ -114,7 +115,7 @@ impl Report {
         (squares / count).sqrt()
     }
 
-    /// Returns the lines about errors. Without errors, there is none.
+    /// Returns the `FAIL` lines for the errors, or an empty string if there were none.
     fn error_lines(&self) -> String {
         if self.errors.is_empty() {
             return String::new();
@@ -207,8 +208,8 @@ impl<'s> Check<'s> {
         ))
     }
 
-    /// Writes `most` keys from all clients. Two writes begin at least `pause` apart. After a
-    /// signal, it deletes the keys and returns an error.
+    /// Writes `most` random keys, spread over all clients and scheduled `pause` apart. On a signal,
+    /// it deletes the keys and returns an error.
     async fn write(
         &self,
         most: u64,
@@ -219,21 +220,21 @@ impl<'s> Check<'s> {
         let runtime = &self.shell.runtime;
         let mut signal = self.shell.signal()?;
         let begun = runtime.now();
-        let turns = Arc::new(AtomicU64::new(0));
+        let tickets = Arc::new(AtomicU64::new(0));
         let (tell, mut results) = mpsc::unbounded_channel();
         let value = Bytes::from(vec![0; value_bytes]);
         let mut tasks = Vec::new();
         for client in &self.clients {
-            let (client, turns, tell) = (client.clone(), turns.clone(), tell.clone());
+            let (client, tickets, tell) = (client.clone(), tickets.clone(), tell.clone());
             let (prefix, value) = (self.prefix.clone(), value.clone());
             tasks.push(runtime.spawn(Executor::Serve, "check", async move {
                 let runtime = client.runtime().clone();
                 loop {
-                    let turn = turns.fetch_add(1, Ordering::Relaxed);
-                    if turn >= most {
+                    let ticket = tickets.fetch_add(1, Ordering::Relaxed);
+                    if ticket >= most {
                         return;
                     }
-                    let start = pause.saturating_mul(u32::try_from(turn).unwrap_or(u32::MAX));
+                    let start = pause.saturating_mul(u32::try_from(ticket).unwrap_or(u32::MAX));
                     let early = start.saturating_sub(runtime.now().saturating_since(begun));
                     if early > Duration::ZERO {
                         runtime.sleep(early).await;
@@ -244,7 +245,7 @@ impl<'s> Check<'s> {
                     let result = client.put(request, None).await;
                     let took = runtime.now().saturating_since(sent).as_secs_f64();
                     let result = result.map(|_| took).map_err(|error| error.to_string());
-                    // After a signal, nobody needs the result.
+                    // Sending fails only after a signal, when the results no longer matter.
                     let _ = tell.send(result);
                 }
             }));

@@ -111,8 +111,8 @@ pub(super) async fn run_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
     Ok(())
 }
 
-/// Returns the environment variables with which the member `added` must be started. It has no name
-/// yet.
+/// Returns the environment variables for starting the new member with the id `added`. Its entry in
+/// `members` has no name yet, so `name` supplies it.
 pub(super) fn settings(name: &str, added: u64, members: &[Member], urls: &str) -> String {
     let mut cluster = Vec::new();
     for member in members {
@@ -196,7 +196,7 @@ pub(super) async fn run_move_leader(shell: &Shell, matches: &ArgMatches) -> Outc
     }
     let endpoints = shell.globals.endpoints.join(" ");
     let nobody = || Failure::bad_args(format!("no leader endpoint given at [{endpoints}]"));
-    // An endpoint that did not respond may be the leader.
+    // Prefer a request's error to "no leader", because the endpoint that failed may be the leader.
     Err(failure.map_or_else(nobody, Failure::from))
 }
 

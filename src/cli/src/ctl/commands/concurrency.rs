@@ -39,7 +39,7 @@ pub(super) fn elect() -> Command {
 struct Session {
     client: Client,
     lease: i64,
-    /// It is closed when the lease has ended or cannot be renewed.
+    /// Closes when the lease has ended or cannot be renewed.
     ended: oneshot::Receiver<()>,
 }
 
@@ -69,7 +69,9 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until the candidate is the owner. A signal ends the wait and removes the candidate.
+    /// Queues up for the lock or election `name`, and waits until this candidate owns it. Returns
+    /// the candidate's key, or an empty response if the lease ends first. A signal cancels the wait
+    /// and revokes the lease.
     async fn own(
         &mut self,
         shell: &Shell,
@@ -92,7 +94,7 @@ impl Session {
             owned = owned => match owned {
                 Ok(own) => Ok(own),
                 Err(error) => {
-                    // The first error is the one to report.
+                    // Report the original error, even if revoking the lease fails too.
                     let _ = self.end(shell).await;
                     Err(error.into())
                 }
@@ -137,8 +139,8 @@ pub(super) async fn run_lock(shell: &Shell, matches: &ArgMatches) -> Outcome {
     ran.and(ended)
 }
 
-/// Runs a command while the lock is held. Signals do not end this program meanwhile, because the
-/// command decides.
+/// Runs a child process while the lock is held. This program ignores stop signals meanwhile, so the
+/// child decides when the lock is released.
 async fn execute(shell: &Shell, exec: &[Vec<u8>], key: &[u8], revision: i64) -> Outcome {
     let words: Vec<OsString> = exec.iter().cloned().map(OsString::from_vec).collect();
     let mut child = std::process::Command::new(&words[0]);
@@ -150,7 +152,7 @@ async fn execute(shell: &Shell, exec: &[Vec<u8>], key: &[u8], revision: i64) -> 
     let (tell, ended) = oneshot::channel();
     shell.runtime.worker("exec").run(move || drop(tell.send(child.status())));
     match ended.await {
-        Ok(Ok(status)) => judge(status),
+        Ok(Ok(status)) => outcome_of(status),
         Ok(Err(error))
             if error.kind() == std::io::ErrorKind::NotFound && !exec[0].contains(&b'/') =>
         {
@@ -165,8 +167,8 @@ async fn execute(shell: &Shell, exec: &[Vec<u8>], key: &[u8], revision: i64) -> 
     }
 }
 
-/// Makes the exit code of a command that of this program.
-fn judge(status: ExitStatus) -> Outcome {
+/// Converts a child's exit status into an outcome with the same exit code, or 255 after a signal.
+fn outcome_of(status: ExitStatus) -> Outcome {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => {
@@ -215,6 +217,8 @@ async fn observe(shell: &Shell, name: &[u8]) -> Outcome {
     }
 }
 
+/// Prints the election's leader and watches its key for new proposals, starting over when the key
+/// is deleted. While there is no leader, it watches the election's prefix for a candidate.
 async fn follow(shell: &Shell, client: &Client, name: &[u8]) -> Outcome<std::convert::Infallible> {
     loop {
         let found = client.leader(name).await?;

@@ -35,8 +35,8 @@ pub(super) fn group() -> Command {
         )
 }
 
-/// Returns the endpoints from the flags, or all URLs that the members publish. As in etcdctl, DNS
-/// only helps to find the members that publish them.
+/// Returns the client URLs of all members if `all` is set, and otherwise `--endpoints`. As in
+/// etcdctl, endpoints from DNS discovery are used only to fetch the member list.
 pub(super) async fn endpoints(shell: &Shell, all: bool) -> Outcome<Vec<String>> {
     if !all {
         return Ok(shell.globals.given_endpoints.clone());
@@ -60,7 +60,7 @@ pub(super) async fn run_health(shell: &Shell, all: bool) -> Outcome {
         });
     }
     drop(tell);
-    // In the order of the responses.
+    // The endpoints are listed in the order in which they respond.
     let mut healths = Vec::new();
     while let Some(health) = results.recv().await {
         healths.push(health);
@@ -87,7 +87,7 @@ async fn health(client: &Client, endpoint: String, limit: Option<std::time::Dura
     let took = client.runtime().now().saturating_since(began);
     let took = format_duration(i64::try_from(took.as_nanos()).unwrap_or(i64::MAX));
     response.as_ref().err().into_iter().for_each(explain);
-    // If the user may not read the key, the endpoint has still responded.
+    // "Permission denied" counts as a successful read, because the endpoint has responded.
     let error = match response {
         Err(error) if error.code() != Code::PermissionDenied => Some(error.to_string()),
         _ => match alarms(client, limit).await {
@@ -143,6 +143,7 @@ fn ended(last: Option<Failure>) -> Outcome {
     last.map_or(Ok(()), Err)
 }
 
+/// Prints the cause of a connection failure, and nothing for other errors.
 fn explain(error: &mainstay_client::Error) {
     if let Some(problem) = crate::ctl::failure::connection_problem(error) {
         eprintln!("{problem}");

@@ -108,7 +108,7 @@ pub(super) fn range_request(matches: &ArgMatches) -> Outcome<RangeRequest> {
         "VERSION" => SortTarget::Version,
         _ => return Err(bad_feature(format!("bad sort target {}", matches.string("sort-by")))),
     };
-    // The server returns keys in this order anyway.
+    // Ascending by key is the server's natural order, so do not ask it to sort.
     let is_natural = target == SortTarget::Key && order == SortOrder::Ascend;
     let order = if is_natural { SortOrder::None } else { order };
     for (what, least, most) in [

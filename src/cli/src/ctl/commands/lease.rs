@@ -38,8 +38,8 @@ fn id(matches: &ArgMatches, missing: &str) -> Outcome<i64> {
     })
 }
 
-/// Three commands only read leases. All of their errors look like a missing connection, as in
-/// etcdctl.
+/// Gives any error the exit code for a bad connection, as etcdctl does for `lease timetolive`,
+/// `list` and `keep-alive`.
 fn not_connected(error: client::Error) -> Failure {
     Failure { code: exit::BAD_CONNECTION, ..error.into() }
 }

@@ -4,9 +4,9 @@
 //! its own. So the destination goes through the same states as the source, only later. It keeps
 //! leases and revisions of its own.
 //!
-//! When a connection breaks or one of the clusters has no leader, the mirror waits and continues
-//! where it was. If a write had no response, the mirror repeats it, because the same keys get the
-//! same values. etcdctl ends in these cases.
+//! When a connection breaks or one of the clusters has no leader, the mirror waits and resumes. It
+//! retries a write that got no response, which is safe because its writes are idempotent. etcdctl
+//! exits in these cases.
 //!
 //! The source may compact a revision that the mirror still needs. Then the mirror copies all keys
 //! again, at a newer revision. It remembers which keys it has written, so it can delete those that
@@ -85,7 +85,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         to: connect(shell, matches, &super::lossy(destination))?,
         from: shell.client()?,
         prefix: prefix.to_owned(),
-        prefix_there: if keeps_prefix { prefix } else { other }.to_owned(),
+        dest_prefix: if keeps_prefix { prefix } else { other }.to_owned(),
         ops_max: usize::try_from(matches.number("max-txn-ops")).unwrap_or(1).max(1),
         written: Arc::default(),
     };
@@ -93,7 +93,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     drop(shell.runtime.spawn(Executor::Serve, "report", async move {
         loop {
             runtime.sleep(REPORT_INTERVAL).await;
-            // If nobody reads the number, the mirror still continues.
+            // Keep mirroring even if stdout is closed.
             let _ = print(format!("{}\n", written.load(Ordering::Relaxed)).as_bytes());
         }
     }));
@@ -153,16 +153,17 @@ struct Mirror {
     from: Client,
     to: Client,
     prefix: String,
-    prefix_there: String,
+    dest_prefix: String,
     ops_max: usize,
     /// The number of keys that were written or deleted at the destination.
     written: Arc<AtomicU64>,
 }
 
 impl Mirror {
-    fn key_there(&self, key: &[u8]) -> Bytes {
+    /// Maps a source key to its destination key by replacing the prefix.
+    fn dest_key(&self, key: &[u8]) -> Bytes {
         let rest = key.get(self.prefix.len()..).unwrap_or_default();
-        [self.prefix_there.as_bytes(), rest].concat().into()
+        [self.dest_prefix.as_bytes(), rest].concat().into()
     }
 
     /// Copies all keys at the present revision, and returns this revision. It deletes the keys of
@@ -203,8 +204,8 @@ impl Mirror {
     /// Copies the changes from a revision on. Only an error ends this.
     async fn follow(&self, revision: i64, keys: &mut Keys) -> Outcome {
         let (key, range_end) = prefix_range(&self.prefix);
-        // With progress reports, a new connection can continue at a recent revision, which is
-        // rarely compacted.
+        // Progress notifications let the watch resume at a recent revision after a reconnect, so it
+        // rarely runs into a compaction.
         let progress_notify = true;
         let spec = WatchSpec { key, range_end, revision, progress_notify, ..WatchSpec::default() };
         let mut watcher = self.from.watch(spec);
@@ -238,7 +239,7 @@ impl Mirror {
     }
 
     fn put(&self, key: &[u8], value: &Bytes) -> Request {
-        let (key, value) = (self.key_there(key), value.clone());
+        let (key, value) = (self.dest_key(key), value.clone());
         Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
     }
 
@@ -248,7 +249,7 @@ impl Mirror {
     }
 
     fn delete(&self, key: &[u8]) -> Request {
-        let key = self.key_there(key);
+        let key = self.dest_key(key);
         Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
     }
 
@@ -280,8 +281,9 @@ fn is_put(event: &Event) -> bool {
     event.r#type == i32::from(EventType::Put)
 }
 
-/// Returns the keys that were written earlier and are missing in a page that begins with `first`.
-/// Unless there is more, the page reaches to the last key.
+/// Returns the mirrored `keys` that fall into the range of `page` but are not in it, because the
+/// source has deleted them. The range begins at `first`. It ends at the page's last key if there
+/// are `more` pages, and is unbounded otherwise.
 fn missing(keys: &Keys, first: &[u8], page: &[KeyValue], more: bool) -> Vec<Vec<u8>> {
     let last = page.last().filter(|_| more).map(|kv| &kv.key[..]);
     let covered = keys.range(first.to_vec()..);

@@ -50,7 +50,8 @@ pub(crate) fn all() -> Vec<Command> {
         kv::del(),
         history::diff(),
         doctor::definition(),
-        // Our own commands must not take the abbreviations that work in etcdctl.
+        // The short aliases in this list preserve etcdctl's abbreviations, which Mainstay's extra
+        // commands would make ambiguous: `do` also matches `doctor`.
         cluster::downgrade().alias("do"),
         history::du(),
         concurrency::elect(),
@@ -196,33 +197,34 @@ fn lossy(bytes: &[u8]) -> String {
 
 /// Parses an id in hex. The error is the same as in Go.
 fn hex_id(text: &[u8]) -> Result<u64, String> {
-    hex_digits(text, "ParseUint", |digits| u64::from_str_radix(digits, 16))
+    parse_like_go(text, "ParseUint", |digits| u64::from_str_radix(digits, 16))
 }
 
 /// Parses a signed id in hex.
 fn hex_lease(text: &[u8]) -> Result<i64, String> {
-    hex_digits(text, "ParseInt", |digits| i64::from_str_radix(digits, 16))
+    parse_like_go(text, "ParseInt", |digits| i64::from_str_radix(digits, 16))
 }
 
-fn hex_digits<T>(
+/// Parses an integer with `read`, and words errors as `function` of Go's `strconv` does.
+fn parse_like_go<T>(
     text: &[u8],
     function: &str,
     read: impl Fn(&str) -> Result<T, std::num::ParseIntError>,
 ) -> Result<T, String> {
-    let told =
+    let go_error =
         |why: &str| format!("strconv.{function}: parsing {}: {why}", super::text::quote(text));
-    let digits = std::str::from_utf8(text).map_err(|_| told("invalid syntax"))?;
+    let digits = std::str::from_utf8(text).map_err(|_| go_error("invalid syntax"))?;
     read(digits).map_err(|error| match error.kind() {
         std::num::IntErrorKind::PosOverflow | std::num::IntErrorKind::NegOverflow => {
-            told("value out of range")
+            go_error("value out of range")
         }
-        _ => told("invalid syntax"),
+        _ => go_error("invalid syntax"),
     })
 }
 
 /// Parses a decimal number. The error is the same as in Go.
 fn decimal(text: &[u8]) -> Result<i64, String> {
-    hex_digits(text, "ParseInt", str::parse)
+    parse_like_go(text, "ParseInt", str::parse)
 }
 
 /// Returns the end of the range of all keys with this prefix.

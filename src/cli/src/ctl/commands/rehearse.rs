@@ -1,4 +1,5 @@
-//! `rehearse`: finds out whether Mainstay can replace the etcd on this machine, while that runs.
+//! `rehearse`: finds out whether Mainstay can replace the etcd on this machine, while etcd keeps
+//! running.
 //!
 //! The command checks etcd's settings with the real server, converts a live backup, and compares
 //! the hashes. The conversion stays in `member/import`, which etcd ignores. So the real import
@@ -49,6 +50,8 @@ struct Launch {
 }
 
 impl Launch {
+    /// Reads the flags and `ETCD_*` variables of the running etcd from `/proc`. Flags given after
+    /// `--` replace etcd's, and without `--pid`, this process then stands in for etcd.
     fn find(matches: &ArgMatches) -> Outcome<Self> {
         let given: Vec<String> = matches.arguments().iter().map(|it| lossy(it)).collect();
         let process = match matches.number("pid") {
@@ -111,6 +114,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     print(report.map_err(|it| it.with_context("not ready: ", ". etcd is unchanged"))?.as_bytes())
 }
 
+/// Does the rehearsal that the module docs describe, and returns the report to print.
 async fn rehearse(shell: &Shell, matches: &ArgMatches) -> Outcome<String> {
     let (runtime, disk) = (&shell.runtime, &*shell.runtime.disk());
     let (launch, here) = (Launch::find(matches)?, std::env::current_dir().map_err(failed)?);
@@ -132,7 +136,8 @@ async fn rehearse(shell: &Shell, matches: &ArgMatches) -> Outcome<String> {
     let (endpoint, client, id) = connect(shell, &config).await?;
     let (backup, unfinished) = (Path::new(matches.string("backup")), Unfinished::new(runtime)?);
     let owner = KeepOwner::of(&paths);
-    // An interruption must not leave files of root either.
+    // Dropping `owner` hands root's new files to the data directory's owner. Move it into a cleanup
+    // step, so that it is also dropped on a signal.
     unfinished.hold().add(move || Ok::<_, ()>(_ = &owner));
     let _lock = datadir::take(disk, &paths).map_err(failed)?;
     snapshot::measure(shell, &client, backup).await?;
@@ -158,7 +163,8 @@ async fn rehearse(shell: &Shell, matches: &ArgMatches) -> Outcome<String> {
         }
     };
     drop(pass()?);
-    // The second pass finds all rows converted, as the real import will.
+    // Time a second pass to estimate the downtime. Like the real import, it finds the rows already
+    // converted.
     let began = runtime.now();
     let import = pass()?;
     let pause = runtime.now() - began + config.election_timeout;
@@ -168,7 +174,8 @@ async fn rehearse(shell: &Shell, matches: &ArgMatches) -> Outcome<String> {
     let revision = ours.hash_revision;
     let (hash, witness) = match client.hash_kv(HashKvRequest { revision }, Some(HASH_LIMIT)).await {
         Ok(live) if live.compact_revision == ours.compact_revision => (live.hash, "etcd"),
-        // After a compaction, etcd cannot compute this hash any more.
+        // If etcd has compacted since the backup, it cannot give a comparable hash. Hash the backup
+        // instead.
         _ => (hash_kv(&image()?, 0).map_err(failed)?.hash, "the backup"),
     };
     if hash != ours.hash {

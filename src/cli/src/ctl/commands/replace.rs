@@ -33,8 +33,8 @@ use crate::ctl::cli::{Args, arguments, command, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Shell, print};
 
-/// How long a member may call a healthy cluster unhealthy. It does so until it has applied the
-/// removal, and until it has been connected to its peers for five seconds.
+/// How long to retry `member add` after "unhealthy cluster". A member returns that error until it
+/// has applied the removal and has been connected to its peers for five seconds.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn definition() -> Command {
@@ -48,7 +48,7 @@ pub(super) fn definition() -> Command {
         .arg(switch("dry-run", "only check the cluster and print the step"))
 }
 
-/// The next step, or the reason why there is none.
+/// The next step of the replacement.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     /// Remove this member, if it is still there, and add its successor.
@@ -71,7 +71,8 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// Returns the name of the successor if the old member is not listed any more.
+    /// Returns the successor's name from the command line alone, for when the old member is no
+    /// longer listed: `--name`, or else the argument unless that is an id.
     fn name_alone(&self) -> Option<&str> {
         let is_id = hex_id(self.old.as_bytes()).is_ok();
         let name = if self.name.is_empty() && !is_id { &self.old } else { &self.name };
@@ -86,10 +87,12 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
     let successor = members.iter().find(|member| {
         !wanted.urls.is_empty() && member.peer_urls == wanted.urls && Some(member.id) != id
     });
-    // A learner that has started may be a read replica, so it is no sign of an unfinished change.
+    // Look for an unfinished change: a learner that never started, and so has no name. A started
+    // learner does not count, because it may be a read replica.
     let learner = members.iter().find(|member| member.is_learner && member.name.is_empty());
     let old = match (members.iter().find(is_old), successor) {
-        // The successor may have the name of the old member.
+        // The successor may reuse the old member's name, so take a matching learner that responds
+        // to be the successor.
         (Some(old), _) if old.is_learner && alive.contains(&old.id) => {
             return Ok(Step::Promote { id: old.id });
         }
@@ -237,6 +240,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     print(text.as_bytes())
 }
 
+/// Describes a step for `--dry-run`.
 fn planned(step: &Step) -> String {
     match step {
         Step::Replace { id, name, urls } => {
@@ -265,7 +269,8 @@ pub(super) async fn alive(
             && status.leader != 0
         {
             alive.insert(member.id);
-            // Other learners reject this request.
+            // Read replicas serve MemberList and ordinary learners reject it, which tells them
+            // apart.
             let request = MemberListRequest { linearizable: false };
             if status.is_learner && client.member_list(request, shell.limit()).await.is_ok() {
                 replicas.insert(member.id);
@@ -283,14 +288,15 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
     let old = id.map_or_else(|| wanted.old.clone(), |id| format!("{id:x}"));
     let again =
         format!("mainstayctl member replace {old} --name={} --peer-urls={urls}", wanted.name);
-    // NB: A request without a response may have been executed. The command finds that out when it
-    // runs again.
+    // NB: A request that got no response may still have been executed. So advise running the
+    // command again, which re-examines the cluster.
     let failed = |error| {
         let after = format!(". To continue, run: {again}");
         Failure::from(error).with_context("", &after)
     };
     if let Some(id) = id {
-        // Without the old member, its URLs are not in the cluster any more.
+        // Print the full command first, because the old member's URLs cannot be looked up once it
+        // is removed.
         print(format!("If this command is interrupted, continue with: {again}\n").as_bytes())?;
         client.member_remove(MemberRemoveRequest { id }, shell.limit()).await.map_err(failed)?;
     }
@@ -304,8 +310,8 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
             {
                 shell.runtime.sleep(SETTLE_TIME / 10).await
             }
-            // Read replicas have all places for learners. A voter that has not started counts like
-            // the dead one, so the quorum is no weaker than before.
+            // Read replicas occupy all learner slots, so add the successor as a voter. Until it
+            // starts, it counts like the dead voter, so the quorum is no weaker than before.
             Err(error)
                 if was_voter
                     && request.is_learner

@@ -15,8 +15,8 @@
 //! leave neither of the two sides with a majority, unless no order can avoid this. With four
 //! members, for example, two have to be replaced right after one another.
 //!
-//! When Mainstay has the majority, it stops the remaining members of etcd. So from then on, a
-//! member that does not respond is the next one.
+//! When Mainstay has the majority, it stops the remaining etcd members. So from then on, a member
+//! that does not respond is assumed to be one that still needs replacing.
 //!
 //! A replaced member does not serve clients before a majority is replaced. It counts only if its
 //! metrics say that it has converted its data and waits.
@@ -40,7 +40,7 @@ use crate::ctl::{Shell, print};
 /// How long to wait for a member that may be down.
 const PROBE: Duration = Duration::from_secs(2);
 
-/// The least time for the hash of all keys.
+/// The minimum timeout for HashKV.
 const HASH_LIMIT: Duration = Duration::from_secs(60);
 
 /// The number of log entries by which a member may be behind the newest one.
@@ -140,7 +140,8 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
         (0..seen.len()).filter(|place| seen[*place].program == program).collect()
     };
     let (mut etcds, replaced) = (of(Program::Etcd), of(Program::Mainstay));
-    // Only a majority lets a member of Mainstay respond to clients.
+    // Whether Mainstay has taken over. A Mainstay member responds to clients only once a majority
+    // is replaced, so a single response also proves it.
     let has_moved =
         replaced.len() >= quorum || replaced.iter().any(|place| seen[*place].status.is_some());
     if has_moved {
@@ -180,7 +181,7 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
         order.retain(|other| *other != place);
         order.insert(0, place);
     }
-    // After this many members, one of the two sides has a majority.
+    // Find the fewest members to replace so that either etcd or Mainstay has a majority afterwards.
     let serves = |count: &usize| {
         has_moved || etcds.len() - count >= quorum || replaced.len() + count >= quorum
     };
@@ -279,6 +280,7 @@ async fn look_at(shell: &Shell, probed: probe::Seen) -> Outcome<Seen> {
     let mut seen = Seen { member, endpoint, program, status: status.ok(), error: None };
     if seen.status.is_some() {
         let client = shell.client_of(vec![seen.endpoint.clone()])?;
+        // Only Mainstay knows this service name, so a gRPC health check identifies the program.
         let request = HealthCheckRequest { service: PROGRAM.to_owned() };
         seen.program = match client.check(request, Some(PROBE)).await {
             Ok(_) => Program::Mainstay,
@@ -308,7 +310,7 @@ async fn compare_data(shell: &Shell, seen: &[Seen]) -> Outcome {
                 let before = format!("{} does not hash its keys: ", one.name());
                 Failure::from(error).with_context(&before, ". Try again")
             })?;
-        // Members that have not compacted to the same revision have other hashes.
+        // Hashes are comparable only between members with the same compact revision.
         let other = hashes.iter().find(|(compact, hash, _)| {
             *compact == response.compact_revision && *hash != response.hash
         });
@@ -339,7 +341,8 @@ fn advice(command: &CommandLine, seen: &[Seen], step: &Step) -> String {
         }
         Step::Replace { members, pauses } => {
             text += &format!("Replace {} next.{}", names(members), outlook(seen, members, *pauses));
-            // After SIGTERM, etcd refuses connections for 7 s if clients watch.
+            // If the step pauses the cluster, advise SIGKILL to keep the pause short: after
+            // SIGTERM, an etcd with watchers lingers for 7 s and refuses connections.
             text += if *pauses { "Kill (-KILL)" } else { "Stop" };
             text += " etcd there, and start Mainstay with the same settings and directory.\n";
         }

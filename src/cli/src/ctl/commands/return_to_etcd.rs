@@ -6,9 +6,11 @@
 //!      ↑─────abort, if no etcd has served──────────┘
 //! ```
 //!
-//! Invariant: the file has its name only after the cluster has recorded the release, under the same
-//! fence under which the file was saved. So the file has all acknowledged writes, and the cluster
-//! never serves beside an etcd unless an operator says that there is none.
+//! A fenced cluster serves no keys. *Released* means that the saved state may be in use by etcd.
+//!
+//! Invariant: the file gets its final name only after the cluster has recorded the release of the
+//! same fence under which the file was saved. So the file has all acknowledged writes, and the
+//! cluster serves again only if an operator confirms that no etcd has served.
 
 use std::path::Path;
 
@@ -25,7 +27,7 @@ use crate::ctl::text::size;
 use crate::ctl::unfinished::Unfinished;
 use crate::ctl::{Shell, print};
 
-/// The quota of an etcd whose flag is 0.
+/// etcd's quota when `--quota-backend-bytes` is 0.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 const MAY_BE_FENCED: &str = ". The cluster may be fenced: repeat this command, or add --abort";
@@ -39,7 +41,7 @@ pub(super) fn definition() -> Command {
         .arg(switch("etcd-has-not-served", "with --abort: no etcd has used the saved state"))
 }
 
-/// One member with a quorum.
+/// The member that this command talks to. It has confirmed that it has a quorum.
 struct Source<'s> {
     shell: &'s Shell,
     endpoint: &'s str,
@@ -78,6 +80,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     print(advice.as_bytes())
 }
 
+/// Lifts the fence. Once the saved state is released, the user must confirm that no etcd has served
+/// it.
 async fn abort(shell: &Shell, is_confirmed: bool) -> Outcome {
     let (source, fence) = Source::find(shell).await?;
     if fence.is_some_and(|fence| fence.is_released) && !is_confirmed {
@@ -110,6 +114,7 @@ impl<'s> Source<'s> {
         Err(failure)
     }
 
+    /// Changes the cluster's fence from `expected` to `new` with a compare-and-swap.
     async fn replace(&self, expected: Option<Fence>, new: Option<Fence>) -> Outcome {
         match self.client.change_fence(FenceChange { expected, new }, self.shell.limit()).await {
             Ok(response) if response.fence == new => Ok(()),
@@ -119,10 +124,12 @@ impl<'s> Source<'s> {
         }
     }
 
-    /// Checks that etcd could serve the state. Returns the instructions for the rest of the way.
+    /// Checks that the state can be saved at `path` and fits etcd's quota. Returns the instructions
+    /// for restoring it into etcd.
     async fn check(&self, path: &Path, quota: Option<i64>) -> Outcome<String> {
         if path.exists() {
-            // If this command failed later, somebody could restore that file instead.
+            // If this command failed later on, somebody could mistake the old file for the final
+            // state and restore it.
             return Err(failed(format!(
                 "{} exists. Delete it, or use another name",
                 path.display()
@@ -152,7 +159,8 @@ impl<'s> Source<'s> {
             .flat_map(|it| it.peer_urls.iter().map(|url| format!("{}={url}", it.name)));
         let (cluster, file) =
             (quoted(&Vec::from_iter(entries).join(",")), quoted(&path.to_string_lossy()));
-        // With its old ids, the cluster would accept the log of an etcd that was never replaced.
+        // A random token gives the restored cluster new ids. With the old ids, it would accept the
+        // log of a leftover etcd member that was never replaced.
         let token = self.shell.runtime.random_u64();
         let mut text = format!(
             "{file} has the final state, and Mainstay serves nobody. For each member, restore it \

@@ -21,7 +21,7 @@ const HASH_BYTES: usize = 32;
 /// A backup is a multiple of this size, followed by the hash.
 const SECTOR_BYTES: u64 = 512;
 
-/// The free space that a server on the same disk needs.
+/// The space to leave free for a server that may use the same disk.
 const SPARE_BYTES: u64 = 128 << 20;
 
 /// The pause between two lines about the progress.
@@ -82,7 +82,7 @@ pub(super) fn part_of(path: &Path) -> PathBuf {
     part.into()
 }
 
-/// Gives a fetched backup its name.
+/// Durably renames a fetched backup from `PATH.part` to `path`.
 pub(super) fn publish(shell: &Shell, path: &Path) -> Outcome {
     let (disk, part) = (shell.runtime.disk(), part_of(path));
     disk.rename(&part, path).and_then(|()| disk.sync_dir(directory(path))).map_err(|error| {
@@ -107,7 +107,7 @@ pub(super) async fn measure(shell: &Shell, client: &Client, path: &Path) -> Outc
     }
 }
 
-/// The directory that a name is in.
+/// Returns the parent directory of `path`, or `.` for a bare file name.
 fn directory(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -124,7 +124,7 @@ fn log(message: &str, facts: serde_json::Value) {
     eprintln!("{line}");
 }
 
-/// Fetches a backup into [`part_of`] a path, and makes it durable. Returns the server's version.
+/// Downloads a backup to `PATH.part`, verifies it and syncs it. Returns the server's version.
 pub(super) async fn fetch(
     shell: &Shell,
     endpoint: &str,
@@ -145,18 +145,18 @@ pub(super) async fn fetch(
     log("created temporary db file", serde_json::json!({ "path": part.display().to_string() }));
     let mut stream = client.snapshot(shell.globals.command_timeout).await.map_err(interrupted)?;
     log("fetching snapshot", serde_json::json!({ "endpoint": endpoint }));
-    let mut arriving = Arriving { file, bytes: 0, hasher: Sha256::new(), last: Vec::new() };
+    let mut download = Download { file, bytes: 0, hasher: Sha256::new(), last: Vec::new() };
     let began = shell.runtime.now();
-    let mut told = began;
+    let mut logged_at = began;
     let mut version = String::new();
     while let Some(piece) = stream.next().await.map_err(interrupted)? {
-        arriving.take(&piece).map_err(|error| {
+        download.take(&piece).map_err(|error| {
             interrupted(format!("could not write {} ({error})", part.display()))
         })?;
         version = piece.version;
-        tell(&mut told, shell.runtime.now(), arriving.bytes, piece.remaining_bytes);
+        log_progress(&mut logged_at, shell.runtime.now(), download.bytes, piece.remaining_bytes);
     }
-    let bytes = arriving.finish().map_err(interrupted)?;
+    let bytes = download.finish().map_err(interrupted)?;
     let took = shell.runtime.now() - began;
     log(
         "fetched snapshot",
@@ -167,10 +167,10 @@ pub(super) async fn fetch(
     Ok(version)
 }
 
-/// Reports the progress from time to time.
-fn tell(told: &mut Instant, now: Instant, done: u64, left: u64) {
-    if now - *told >= PROGRESS_INTERVAL {
-        *told = now;
+/// Logs the progress, at most once per `PROGRESS_INTERVAL`.
+fn log_progress(logged_at: &mut Instant, now: Instant, done: u64, left: u64) {
+    if now - *logged_at >= PROGRESS_INTERVAL {
+        *logged_at = now;
         let percent = done * 100 / (done + left).max(1);
         log(
             "fetching snapshot",
@@ -179,16 +179,18 @@ fn tell(told: &mut Instant, now: Instant, done: u64, left: u64) {
     }
 }
 
-/// A file that grows, and the hash of all but its last bytes, which are the hash that it should
-/// have.
-struct Arriving {
+/// A backup that is being downloaded. It ends with the SHA-256 of everything before, so the latest
+/// `HASH_BYTES` are held back in `last` instead of being hashed.
+struct Download {
     file: Box<dyn DiskFile>,
     bytes: u64,
     hasher: Sha256,
     last: Vec<u8>,
 }
 
-impl Arriving {
+impl Download {
+    /// Appends a chunk to the file, and hashes the bytes that cannot be part of the trailing
+    /// checksum.
     fn take(&mut self, piece: &SnapshotResponse) -> std::io::Result<()> {
         self.file.write_at(&piece.blob, self.bytes)?;
         self.bytes += piece.blob.len() as u64;
@@ -199,7 +201,7 @@ impl Arriving {
         Ok(())
     }
 
-    /// Makes the file durable if it is complete.
+    /// Verifies the checksum and syncs the file. Returns its size.
     fn finish(self) -> Result<u64, String> {
         if self.bytes % SECTOR_BYTES != HASH_BYTES as u64 {
             return Err(format!("sha256 checksum not found [bytes: {}]", self.bytes));

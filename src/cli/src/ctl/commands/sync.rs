@@ -63,12 +63,14 @@ fn next_step<'a>(
             Some(_) => unhealthy.push(entry.0.as_str()),
         }
     }
-    // The members that do not help the quorum go first.
+    // Pick the unwanted member to remove next. Learners and dead voters go first, because they do
+    // not help the quorum.
     let surplus = members
         .iter()
         .filter(|member| !wanted.iter().any(|entry| is_same(member, entry)))
         .min_by_key(|member| (!member.is_learner, alive.contains(&member.id)));
-    // A surplus learner may hold the only place for one.
+    // Add before removing, except that an unwanted learner must go first: it may occupy the only
+    // learner slot.
     if let Some(entry) = missing.filter(|_| surplus.is_none_or(|member| !member.is_learner)) {
         return Step::Add(entry);
     }

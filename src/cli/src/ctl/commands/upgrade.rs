@@ -9,7 +9,8 @@ use crate::ctl::Shell;
 use crate::ctl::cli::{command, group};
 use crate::ctl::failure::{Outcome, failed};
 
-/// The server waits this long for a silent member, and then names it.
+/// The server waits this long for an unresponsive member before reporting it, so the command's
+/// timeout is extended by as much.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn definition() -> Command {

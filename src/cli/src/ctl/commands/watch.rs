@@ -112,7 +112,7 @@ pub(super) async fn run(
     }
     let keys = keys(matches, args, &environment_keys).map_err(Failure::bad_args)?;
     let wanted = wanted(matches, keys).map_err(Failure::bad_args)?;
-    // Only interactive watches can request progress.
+    // Only interactive watches can request progress, so nothing is ever sent on this channel.
     let (_keep, progress) = broadcast::channel(1);
     let worker = shell.runtime.worker("exec");
     watch(&shell.client()?, wanted, &shell.style, progress, &worker).await?;
@@ -128,7 +128,8 @@ async fn interactive(shell: &Shell, environment_keys: &[Vec<u8>]) -> Outcome<u8>
     while let Some(line) = lines.recv().await {
         let words: Vec<OsString> = words(&line).into_iter().map(OsString::from_vec).collect();
         match words.first().map(|word| word.as_bytes()) {
-            // NB: This reaches existing watches. A watch that is just being created may miss it.
+            // NB: The request goes to all existing watches. One that is still being created may
+            // miss it.
             Some(b"progress") => drop(ask.send(())),
             Some(b"watch") => match wanted_by_line(&words, environment_keys)? {
                 Ok(wanted) => start(shell, &client, wanted, ask.subscribe()),
@@ -146,7 +147,8 @@ async fn interactive(shell: &Shell, environment_keys: &[Vec<u8>]) -> Outcome<u8>
     Err(Failure::new(exit::INVALID_INPUT, "error reading watch request line: EOF"))
 }
 
-/// Parses one line. As in etcdctl, most mistakes end the program, but some lines are only skipped.
+/// Parses one `watch` line. As in etcdctl, most mistakes end the program (the outer error), but
+/// some only skip the line (the inner error).
 fn wanted_by_line(
     words: &[OsString],
     environment_keys: &[Vec<u8>],
@@ -160,6 +162,7 @@ fn wanted_by_line(
     Ok(wanted(&matches, keys))
 }
 
+/// Runs a watch in a background task, which exits the process if it fails.
 fn start(shell: &Shell, client: &Client, wanted: Wanted, progress: broadcast::Receiver<()>) {
     let (client, style) = (client.clone(), shell.style);
     let worker = shell.runtime.worker("exec");
@@ -254,7 +257,8 @@ async fn execute(exec: &[OsString], response: &WatchResponse, worker: &Worker) -
         let mut child = std::process::Command::new(program);
         child
             .args(args)
-            // NB: The quotes are part of the values.
+            // NB: The type, key and value are quoted on purpose: the child sees the quotation
+            // marks.
             .env("ETCD_WATCH_REVISION", revision.to_string())
             .env("ETCD_WATCH_EVENT_TYPE", quote(kind(event).as_bytes()))
             .env("ETCD_WATCH_KEY", quote(&kv.key))

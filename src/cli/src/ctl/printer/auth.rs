@@ -34,6 +34,7 @@ impl Printable for Done {
     }
 
     fn protobuf(&self) -> Result<Vec<u8>, String> {
+        // All these responses have the same encoding, so any of their types will do.
         encoded(&AuthUserAddResponse { header: self.header })
     }
 }
@@ -128,7 +129,8 @@ impl Printable for AuthRoleListResponse {
 /// A role's permissions, with the role's name.
 pub(crate) struct RolePermissions(pub String, pub AuthRoleGetResponse);
 
-/// One range: `key`, `[key, end)` or `[key, <open ended>`, and the prefix if it is one.
+/// Formats a permission's range as `key`, `[key, end)` or `[key, <open ended>`. Appends
+/// `(prefix key)` if the range covers exactly that prefix.
 fn range(permission: &Permission) -> Vec<u8> {
     let (key, end) = (&permission.key[..], &permission.range_end[..]);
     let mut line = b"\t".to_vec();

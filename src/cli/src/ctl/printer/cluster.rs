@@ -116,7 +116,7 @@ impl Printable for MemberAddResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let member = self.member.as_ref();
         let kind = if member.is_some_and(|it| it.is_learner) { " as learner" } else { "" };
-        // NB: `%16x` fills with spaces.
+        // NB: The ids are padded with spaces, not zeros, like etcdctl's `%16x`.
         format!(
             "Member {:16x} added{kind} to cluster {:16x}\n",
             member.map_or(0, |it| it.id),

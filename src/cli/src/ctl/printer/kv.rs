@@ -45,7 +45,7 @@ impl Printable for ValuesOnly {
         self.0.kvs.iter().flat_map(|kv| plain(&kv.value, style)).collect()
     }
 
-    // NB: The command rejects all other formats in this case.
+    // NB: Only here to satisfy the trait. `--print-value-only` rejects all formats but `simple`.
     fn json(&self, style: &Style) -> Value {
         self.0.json(style)
     }
@@ -142,7 +142,8 @@ impl Printable for TxnResponse {
                 Some(Response::ResponseTxn(_)) => "response_txn",
                 None => "",
             };
-            // Go's encoder also shows the type that its generated code uses for the oneof.
+            // Nest the result under `Response`, because Go's JSON encoder exposes the oneof's
+            // wrapper.
             let inside = inner(op).map_or(Value::Null, |response| {
                 Object::default().always(name, response.json(style)).done()
             });

@@ -76,7 +76,7 @@ pub(crate) trait Printable {
     }
 }
 
-/// Prints a response.
+/// Renders a response in the chosen format. Fails if the response does not support that format.
 pub(crate) fn render(response: &(impl Printable + ?Sized), style: &Style) -> Outcome<Vec<u8>> {
     let missing = |name: &str| {
         Failure::new(exit::BAD_FEATURE, format!("{name} not supported as output format"))
@@ -108,7 +108,6 @@ fn json_line(value: &Value) -> String {
     line
 }
 
-/// Encodes a message.
 fn encoded(message: &impl Message) -> Result<Vec<u8>, String> {
     Ok(message.encode_to_vec())
 }
@@ -154,7 +153,7 @@ impl Object {
         self.maybe("header", header.map(|header| Object::default().flat_header(header).done()))
     }
 
-    /// Adds the fields of the header directly.
+    /// Adds the header's fields to this object itself, instead of nesting them under `header`.
     fn flat_header(self, header: &ResponseHeader) -> Self {
         self.number("cluster_id", header.cluster_id)
             .number("member_id", header.member_id)

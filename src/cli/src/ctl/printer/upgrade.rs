@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::{Printable, Style};
 use crate::ctl::text::columns;
 
-/// Tells whether every member can still run with a release that supports only the cluster's level,
-/// although one has a newer release.
+/// Tells whether an upgrade is under way and can still be rolled back: some member supports a
+/// higher format level than the cluster's, but no store uses one yet.
 fn may_roll_back(status: &UpgradeStatusResponse) -> bool {
     let (level, members) = (status.cluster_level, &status.members);
     members.iter().any(|it| it.supported_level > level)

@@ -51,8 +51,8 @@ impl Printable for WatchResponse {
         };
         let events: Vec<Value> = self.events.iter().map(event).collect();
         let header = self.header.unwrap_or_default();
-        // NB: This is a struct of etcd's client, not the message. So the names are those of Go, and
-        // zeros are printed.
+        // NB: etcdctl prints its client's Go struct, not the protobuf message. So the fields have
+        // Go's names, and zeros are included.
         Object::default()
             .always("Header", Object::default().flat_header(&header).done())
             .always("Events", events)

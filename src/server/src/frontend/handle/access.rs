@@ -21,9 +21,9 @@ use crate::frontend::context::Availability;
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(super) credentials: Credentials,
-    /// Where requests have to wait, their origins are served round-robin.
+    /// The client's connection. Fair queues serve origins round-robin.
     pub(in crate::frontend) origin: Origin,
-    /// The memory of the request.
+    /// The claim to which the request's memory is charged.
     pub(crate) claim: Claim,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Admission {
     pub credentials: Credentials,
     /// The connection of the client.
     pub origin: Origin,
-    /// The memory of the request.
+    /// The claim to which the request's memory is charged.
     pub claim: Claim,
 }
 
@@ -65,7 +65,8 @@ impl Handle {
         }
         let authentication = self.local.resources().authentication();
         let (credentials, auth) = (&request.credentials, || self.local.reader().auth());
-        // The store may be ahead of the last entry that the driver has finished.
+        // Use the driver's applied index. The store's may be ahead, but a token is known only once
+        // the driver has processed its entry.
         let finished = || self.local.context().status.borrow().applied.index;
         let is_new = authentication.made_at(credentials).is_some_and(|at| at > finished())
             || authentication.is_ahead(credentials, || auth().revision());
@@ -103,7 +104,7 @@ impl Handle {
         Box::pin(mainstay_runtime::timeout(self.runtime(), left, elected)).await.unwrap_or(false)
     }
 
-    /// Identifies the caller with a table of users.
+    /// Resolves the caller's credentials to a user in `auth`.
     pub(in crate::frontend) fn identify(
         &self,
         caller: &Caller,
@@ -113,8 +114,8 @@ impl Handle {
         authentication.identify(&caller.credentials, auth, self.local.runtime())
     }
 
-    /// Returns a caller that remains the same user for the rest of a long call about a range. A
-    /// token may expire while the call waits. The user's permissions still apply to each operation.
+    /// Returns a caller that is bound to its current user, so that a long call on `range` survives
+    /// the expiry of its token. The user's permissions are still checked for each operation.
     ///
     /// # Errors
     /// When the caller's token is not valid, or the caller may not read the range.
@@ -122,7 +123,8 @@ impl Handle {
         let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
         let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
-        // A certificate does not depend on the password.
+        // Do not pin a caller with a certificate: a password change invalidates a pinned user, but
+        // must not affect a certificate.
         let known = known.filter(|_| !matches!(caller.credentials, Credentials::Certificate(_)));
         let credentials = known.map_or_else(|| caller.credentials.clone(), Credentials::Known);
         Ok(Caller { credentials, ..caller.clone() })
@@ -263,8 +265,8 @@ impl StreamGuard {
         if auth.verify(&self.user).and_then(|who| check(&auth, &who)).is_ok() {
             return Ok(());
         }
-        // A certificate may still identify the caller, for example if authentication was off at the
-        // start.
+        // Fall back to the caller's credentials. A certificate may identify a user even if
+        // authentication was off when the response began.
         self.handle.permit(&self.caller, check).map(drop)
     }
 }

@@ -21,16 +21,17 @@ use crate::common::authentication::Credentials;
 use crate::common::error::ServeError;
 use crate::frontend::proposing;
 
-/// A transaction that reads at most this many keys takes a few milliseconds.
+/// A transaction that reads at most this many keys takes a few milliseconds, so it runs on the
+/// threads for chunks. A larger one runs as a job.
 const CHUNK_KEYS: u64 = 4096;
 
 impl Handle {
     /// Reads a range. A linearizable read first waits until this member has applied everything that
     /// was committed when the read came in.
     ///
-    /// The size of a result is unknown before it is read. So if its first batch does not fit into
-    /// the budget, that is dropped, and read again when there is room. The charge covers the
-    /// result, or the first chunk of a long one.
+    /// The size of a result is unknown until it is read. So this reads first, and if the result
+    /// does not fit into the budget, drops it, waits for memory and reads again. The returned
+    /// charge covers the result, or the first chunk of a long one.
     ///
     /// # Errors
     /// When the store rejects the range, or when the wait fails.
@@ -52,6 +53,7 @@ impl Handle {
         loop {
             let read = match store.try_read(range).transpose() {
                 Some(read) => read,
+                // A deferred deletion must be completed first, which is too slow for this thread.
                 None => {
                     charge.cover(CHUNK_BYTES).await?;
                     let (store, range) = (store.clone(), range.clone());
@@ -61,11 +63,13 @@ impl Handle {
             let read =
                 read.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
             let bytes = match &read {
+                // Count the keys twice: as read, and as encoded in the response.
                 Read::Done(outcome) => 2 * KeyValue::weight(&outcome.kvs),
                 Read::Long(read) => read.working_bytes() + CHUNK_BYTES,
             };
             if charge.try_cover(bytes) {
-                // The result stays at its revision, so later changes of permissions do not matter.
+                // Permissions may have changed during the read. Later changes do not matter,
+                // because even a long read stays at this revision.
                 self.recheck_permission(caller, &auth, check)?;
                 if linearizable && let Read::Done(outcome) = &read {
                     self.push_progress(range, outcome);
@@ -77,9 +81,9 @@ impl Handle {
         }
     }
 
-    /// Recognises the read with which Kubernetes learns the current revision, and reports this
-    /// revision to the watcher that will be awaited next. That watcher may be on any member,
-    /// because clients spread their calls over all endpoints.
+    /// Detects the read with which Kubernetes gets the current revision before a consistent list.
+    /// Kubernetes then waits for its watcher to reach that revision, so push a progress report at
+    /// once. All members do so, because the watcher may be connected to any of them.
     ///
     /// The read asks for one missing key with a limit of 1. Other clients set no limit for one key,
     /// so their reads cost nothing extra.
@@ -127,6 +131,8 @@ impl Handle {
             Box::pin(proposing::afford(&self.local, caller, walk)).await?;
         }
         loop {
+            // Try the fast paths: single keys on this thread, and short ranges as one background
+            // chunk. `None` means that the transaction has to run as a long job.
             let prompt = if txn.has_only_single_keys() {
                 store.try_txn_read_only(&txn)
             } else {
@@ -163,12 +169,13 @@ impl Handle {
         }
     }
 
-    /// Proposes a command and returns its outcome. The machine checks the caller's permissions.
+    /// Proposes a client's command, and returns its outcome once this member has applied it. The
+    /// quota, the disk space and the memory cost are checked before proposing. The state machine
+    /// checks the caller's permissions when it applies the command.
     ///
-    /// Users or roles may change before the command is applied. Then the machine rejects it,
-    /// because the identity in it is outdated. A rejected command has no effect. So if the caller's
-    /// credentials are still valid, the member proposes the command again with the new identity. A
-    /// signed token keeps its identity, so its user has to authenticate again.
+    /// If users or roles change in between, the machine rejects the command without any effect,
+    /// because its auth revision is outdated. This method then identifies the caller again and
+    /// retries. A JWT has a fixed auth revision, so its user has to authenticate again.
     ///
     /// # Errors
     /// As for [`LocalMember::propose`], and when the caller has no permission.
@@ -180,14 +187,15 @@ impl Handle {
         let mut auth = self.local.reader().auth();
         let is_anonymous = matches!(caller.credentials, Credentials::Nothing) && auth.is_enabled();
         if is_anonymous && matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) {
-            // Otherwise, anybody could fill the logs of all members.
+            // Reject anonymous writes before they are proposed. Otherwise, anybody could fill the
+            // logs of all members.
             Box::pin(self.authenticated(caller)).await?;
             auth = self.local.reader().auth();
         }
         let (mut credential, mut who) = identify(&auth)?;
         loop {
-            // A member of an earlier release would take such a command without a user for that of a
-            // member.
+            // Some commands must not enter the log without a user, because an older release would
+            // treat them as a member's own and apply them unchecked.
             auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
             let (of, sender) = (caller.origin, Sender::Client { credential });
             let driver = self.local.driver();
@@ -198,6 +206,7 @@ impl Handle {
                 Err(ServeError::Rejected(why, at)) if is_about_identity(&why) => (why, at),
                 result => return result,
             };
+            // Retry only if identifying the caller again gives a different result.
             auth = self.local.reader().auth();
             let now = identify(&auth)?;
             if now == (credential, who) {
@@ -209,7 +218,8 @@ impl Handle {
     }
 }
 
-/// Tells whether the machine rejected an identity, and not the permissions of its user.
+/// Tells whether a command was rejected for an outdated or missing identity, rather than for a lack
+/// of permission.
 fn is_about_identity(rejection: &Rejection) -> bool {
     matches!(rejection, Rejection::AuthOldRevision | Rejection::UserEmpty)
 }

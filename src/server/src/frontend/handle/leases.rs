@@ -29,8 +29,8 @@ type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Rej
 impl Handle {
     /// Ends a lease and deletes its keys.
     ///
-    /// Renewals of the lease wait until the entry is applied. So a caller without permission must
-    /// not get it into the log.
+    /// The permission is checked before proposing, because a revocation in the log blocks renewals
+    /// of the lease until it is applied, even if it is then rejected.
     ///
     /// # Errors
     /// As for [`Handle::propose`].
@@ -42,7 +42,7 @@ impl Handle {
         let leases = [id];
         let permit = || self.permit_leases(caller, &leases, Auth::permits_lease_end);
         if let Err(ServeError::Rejected(..)) = permit().await {
-            // This member may not know the permission yet.
+            // The permission may have been granted just now, so catch up and check again.
             self.read_barrier(caller).await?;
             permit().await?;
         }
@@ -130,7 +130,7 @@ impl Handle {
         let id = lease.id;
         let auth = self.permit_leases(caller, &[id], Auth::permits_lease_read).await?;
         let reader = self.local.reader().clone();
-        // The keys and their encoded form.
+        // Count each key twice: as read, and as encoded in the response.
         let weight = |len| 2 * (len + KeyValue::OVERHEAD_BYTES);
         let mut bytes = reader.weigh_lease(id, INLINE_LEASE_BYTES, weight);
         let is_short = bytes <= INLINE_LEASE_BYTES;
@@ -141,7 +141,8 @@ impl Handle {
         let charge = caller.claim.reserve(bytes).await?;
         let (who, version) = (self.identify(caller, &auth)?, auth.version());
         let read = move || {
-            // Somebody may have attached another key since the check.
+            // Check the keys that are actually returned, because more may have been attached since
+            // `permit_leases`.
             let keys = reader.lease_keys(id).map_err(|_| Rejection::Damaged)?;
             let key_from =
                 |_, from: &[u8]| keys.get(keys.partition_point(|key| key < from)).cloned();
@@ -150,15 +151,16 @@ impl Handle {
         let found = if is_short { read() } else { self.job(caller, read).await? };
         let found = found.map_err(|rejection| self.rejected(rejection))?;
         if self.local.reader().auth().version() != version {
-            // The read may have returned a key that was added after the change.
+            // Permissions have changed, and the result may have a key that was attached afterwards.
+            // So check again.
             self.permit_leases(caller, &[id], Auth::permits_lease_read).await?;
         }
-        // A lease goes together with its keys, and another one with the same id has another mark.
+        // The keys are valid only if the lease still exists. Comparing `mark`, the log index of the
+        // grant, detects a lease that was revoked and granted again under the same id.
         Ok(self.local.reader().lease(id).filter(|now| now.mark == lease.mark).map(|_| found))
     }
 
-    /// Returns the ids of all leases. The one that ends first comes first, as far as this member
-    /// knows.
+    /// Returns the ids of all leases, ordered by their remaining time as this member knows it.
     ///
     /// # Errors
     /// When no leader responds in time, or the caller may not read all keys that are attached to

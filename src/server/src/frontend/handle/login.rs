@@ -50,7 +50,8 @@ impl Handle {
                     }
                 }
             };
-            // The password may have changed while it was compared.
+            // Start over if the auth revision has moved, because the password may have changed
+            // during the comparison.
             if revision == auth.revision() {
                 return Ok(token);
             }

@@ -31,12 +31,12 @@ use super::watch_stream::WatchStream;
 use crate::common::error::ServeError;
 use crate::common::status::NodeStatus;
 
-/// The memory for one chunk of a long read, as keys and in its encoded form. A chunk ends with the
-/// value that makes it full. If that is a very large one, the rest is charged afterwards.
+/// The memory reserved for one chunk of a long read, covering its keys and their encoding. A very
+/// large last value can exceed this, and the excess is charged afterwards.
 pub(crate) const CHUNK_BYTES: usize = 2 << 20;
 
-/// From this number of alarms on, clients may raise only the known kinds for the cluster's members.
-/// Each status lists all alarms.
+/// Once this many alarms are active, clients may add only NOSPACE and CORRUPT for actual members.
+/// This bounds the `Status` response, which lists all alarms.
 const ALARMS_MAX: usize = 32;
 
 /// The interface for the services that clients call. See the module docs.
@@ -51,7 +51,8 @@ impl Handle {
         Self { local }
     }
 
-    /// Refuses to serve keys that are wrong, or that etcd may have changed since.
+    /// Fails if this member's keys are corrupt, or may be stale because the cluster was fenced for
+    /// a return to etcd.
     ///
     /// # Errors
     /// When the alarm CORRUPT names this member, or the cluster is fenced.
@@ -113,8 +114,8 @@ impl Handle {
         self.local.runtime()
     }
 
-    /// Returns a receiver that is notified of another leader, another role, and the end of this
-    /// member.
+    /// Returns a receiver that is notified when the leader or this member's role changes, and when
+    /// the member stops.
     pub(crate) fn watch_status(&self) -> latest::Receiver<NodeStatus> {
         self.local.watch_status()
     }
@@ -144,7 +145,8 @@ impl Handle {
         self.require_user(caller)?;
         let reader = self.local.reader();
         let store = reader.store();
-        // The caller may have read entries that the driver has not finished yet.
+        // The published status can lag behind the store. Report at least the store's applied index,
+        // because the caller may already have read that state.
         let mut node = self.local.status();
         node.applied = node.applied.max(reader.applied());
         node.commit = node.commit.max(node.applied.index);
@@ -196,7 +198,7 @@ impl Handle {
         caller: &Caller,
         alarm: Alarm,
     ) -> Result<Outcome, ServeError> {
-        // Otherwise, many requests would pass the check together.
+        // Raise one alarm at a time, or concurrent requests could all pass the `ALARMS_MAX` check.
         let _exclusive = self.local.resources().raising_alarms().lock().await;
         let reader = self.local.reader();
         let is_real = matches!(alarm.kind, NOSPACE | CORRUPT)

@@ -58,7 +58,7 @@ const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
 /// message.
 const HEAD_BYTES: usize = 5;
 
-/// A client puts this before the name of a header that is meant for the gRPC service.
+/// The prefix of HTTP headers that are passed to the service as gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// Passes calls to gRPC services.
@@ -70,8 +70,8 @@ struct JsonGateway<G> {
     local: LocalMember,
 }
 
-/// Returns the routes of a gateway to these services. A gRPC message may have `message_bytes_max`
-/// bytes.
+/// Returns the routes of a JSON gateway to `grpc`. `message_bytes_max` limits the size of a gRPC
+/// message.
 pub(crate) fn routes<G, B>(grpc: G, local: &LocalMember, message_bytes_max: usize) -> Router
 where
     G: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
@@ -131,7 +131,7 @@ where
                 copy_headers(&headers, response.headers_mut());
                 response
             }
-            // With an error, all headers of the gRPC response belong to its status.
+            // Copy no headers: in a failed gRPC response, they only carry the status.
             Err(status) => error(&status, streams),
         }
     }
@@ -172,7 +172,7 @@ where
             None if streams => json(Body::empty()),
             None => return Err(Status::internal("the response has no message")),
             Some(first) if first.is_last && !streams => {
-                // A call can still fail after its message.
+                // Read the trailers too, because a call can still fail after its message.
                 poll_fn(|cx| messages.poll_next(cx)).await?;
                 json(first.text)
             }
@@ -186,7 +186,7 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = name.as_str().strip_prefix(METADATA_PREFIX);
-        // gRPC reserves these names.
+        // Drop names that gRPC reserves.
         let name = name.filter(|name| !name.starts_with("grpc-"));
         if let Some(name) = name.and_then(|name| HeaderName::try_from(name).ok()) {
             metadata.append(name, value.clone());
@@ -204,8 +204,8 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     }
     metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     metadata.insert("te", HeaderValue::from_static("trailers"));
-    // With this header, the services know that the call comes from a gateway. Then they do not use
-    // the certificate to identify the caller.
+    // Mark the call as coming from the JSON gateway, so that the services do not identify the
+    // caller by its certificate.
     metadata.insert("grpcgateway-accept", HeaderValue::from_static("application/json"));
     Ok(metadata)
 }

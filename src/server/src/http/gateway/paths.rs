@@ -1,4 +1,4 @@
-//! The paths of the gateway, and the gRPC method behind each one.
+//! The paths of the JSON gateway, and the gRPC method behind each one.
 //!
 //! The descriptors know everything about a method except its path. The paths are those of etcd.
 

@@ -16,7 +16,7 @@ use super::request::Requests;
 use super::writer::write_json;
 use super::{HEAD_BYTES, paths};
 
-/// Translates in the same way as the gateway.
+/// Translates between JSON and protobuf in the same way as the JSON gateway.
 pub struct Translator {
     methods: BTreeMap<&'static str, MethodDescriptor>,
     text_bytes_max: usize,
@@ -33,7 +33,7 @@ impl Translator {
         self.methods.keys().copied()
     }
 
-    /// Turns a body that arrives in these pieces into the messages for the method of a path.
+    /// Converts a JSON body, split into the chunks `pieces`, to the protobuf requests for `path`.
     ///
     /// # Errors
     /// If there is no such path, or if the body cannot be read.
@@ -60,7 +60,7 @@ impl Translator {
     }
 }
 
-/// A body whose pieces are there at once.
+/// A body whose chunks are all in memory, so that it never returns `Pending`.
 struct Pieces(VecDeque<Bytes>);
 
 impl http_body::Body for Pieces {

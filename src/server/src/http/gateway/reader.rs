@@ -2,8 +2,8 @@
 //!
 //! etcd's gateway uses the JSON of Go's protobuf library. It is stricter in some places than
 //! protobuf's documentation, and more lenient in others:
-//! - A field may come only once, also under its other name, and also as null. A message has at most
-//!   one field of a `oneof`.
+//! - A field may appear only once, counting both spellings of its name and null values. A message
+//!   has at most one field of a `oneof`.
 //! - Bytes are base64 with the standard alphabet or the one for URLs, but not with both. The text
 //!   has its whole padding, or none. Line breaks in it are ignored.
 //! - A number may be a string, and may have a fraction or an exponent if its value is an integer.
@@ -29,17 +29,17 @@ use tonic::Status;
 
 use crate::api::status::rejected;
 
-/// The maximum depth of messages. Only transactions can be nested so deep. Each one in another
-/// needs two messages, and its operations need another two.
+/// The maximum nesting depth of messages, which only transactions can reach. Each level of a
+/// transaction takes two messages (`TxnRequest` and `RequestOp`), and the innermost request one.
 const DEPTH_MAX: usize = 2 * TXN_DEPTH_MAX + 1;
 
-/// The maximum depth of objects and lists. It also concerns unknown fields.
+/// The maximum nesting depth of objects and arrays in the value of an unknown field.
 const BRACKETS_MAX: usize = 10_000;
 
 /// Reads a message.
 ///
-/// NB: The error may quote the text. Requests about users contain passwords, so their errors only
-/// name the place.
+/// NB: Errors may quote the input. Auth requests can contain passwords, so their errors give only
+/// the line and column.
 pub(super) fn from_json(kind: &MessageDescriptor, json: &[u8]) -> Result<DynamicMessage, Status> {
     let text = std::str::from_utf8(json)
         .map_err(|_| Status::invalid_argument("proto: syntax error: invalid UTF-8 in string"))?;
@@ -49,7 +49,7 @@ pub(super) fn from_json(kind: &MessageDescriptor, json: &[u8]) -> Result<Dynamic
     Reader { text, at: 0, is_secret }.message(kind, DEPTH_MAX)
 }
 
-/// A part of the text. Commas and colons are left out, because the syntax is known to be valid.
+/// A JSON token. Commas and colons are skipped, because the syntax is known to be valid.
 enum Token<'a> {
     /// The beginning of an object or a list.
     Open,
@@ -60,7 +60,7 @@ enum Token<'a> {
     Word(&'a str),
 }
 
-/// The place in a text whose syntax is valid.
+/// A cursor in JSON text whose syntax has already been validated.
 struct Reader<'a> {
     text: &'a str,
     at: usize,
@@ -115,12 +115,13 @@ impl<'a> Reader<'a> {
         if !inside.contains('\\') {
             return Ok(Cow::Borrowed(inside));
         }
-        // The syntax can be valid although half of a character is missing.
+        // This can fail despite the syntax check, which accepts unpaired UTF-16 surrogates.
         let string = serde_json::from_str::<String>(raw).map(Cow::Owned);
         string.map_err(|_| self.error(self.at, "syntax error ", "invalid escape code in string"))
     }
 
-    /// Returns an error at a place. `before` stands in front of the place.
+    /// Returns an error with the line and column of byte offset `at`. In the message, `before`
+    /// precedes that position.
     fn error(&self, at: usize, before: &str, reason: &str) -> Status {
         let read = &self.text[..at];
         let line = read.matches('\n').count() + 1;
@@ -132,7 +133,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Passes the beginning of an object or of a list.
+    /// Consumes the opening bracket of an object or array.
     fn open(&mut self, bracket: char) -> Result<(), Status> {
         let rest = self.rest();
         if !rest.starts_with(bracket) {
@@ -143,7 +144,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Passes a value that nobody needs.
+    /// Skips one value, including everything nested in it.
     fn skip(&mut self) -> Result<(), Status> {
         let mut depth = 0;
         loop {
@@ -215,7 +216,7 @@ impl<'a> Reader<'a> {
         Ok(list)
     }
 
-    /// Reads one value of a field. Returns `None` if it counts as left out.
+    /// Reads one value of a field. Returns `None` for an unknown enum name, which is ignored.
     fn value(&mut self, field: &FieldDescriptor, depth: usize) -> Result<Option<Value>, Status> {
         let kind = field.kind();
         if let Kind::Message(kind) = &kind {
@@ -255,6 +256,7 @@ fn type_name(kind: &Kind) -> String {
     }
 }
 
+/// Decodes base64 by the rules in the module docs.
 fn bytes(text: &str) -> Option<Vec<u8>> {
     let is_padded = text.len().is_multiple_of(4);
     let padding = if is_padded {
@@ -266,7 +268,8 @@ fn bytes(text: &str) -> Option<Vec<u8>> {
     let config = GeneralPurposeConfig::new()
         .with_decode_allow_trailing_bits(true)
         .with_decode_padding_mode(padding);
-    // NB: The length above includes the line breaks.
+    // NB: Strip line breaks only now. As in etcd, they count towards the length that decides
+    // `is_padded`.
     let breaks = ['\r', '\n'];
     let text =
         if text.contains(breaks) { text.replace(breaks, "").into() } else { Cow::from(text) };
@@ -301,7 +304,8 @@ fn integer(text: &str) -> Option<i128> {
     if significant.is_empty() {
         return Some(0);
     }
-    // The decimal point is behind `positive`, and the exponent moves it.
+    // The value is `significant` padded with zeros up to the decimal point, which the exponent
+    // shifts. A negative number of zeros means that the value is not an integer.
     let point = exponent.parse::<i64>().ok()?.checked_add_unsigned(positive.len() as u64)?;
     let zeros = u32::try_from(point.checked_sub_unsigned(significant.len() as u64)?).ok()?;
     let value = significant.parse::<i128>().ok()?.checked_mul(10_i128.checked_pow(zeros)?)?;

@@ -7,7 +7,7 @@
 //!
 //! A body that cannot be read ends with an error. The service then drops the call without a
 //! response, because it assumes that the client is gone. So [`Requests`] also sends the reason to
-//! the part of the gateway that responds the client.
+//! `response.rs`, which reports it to the client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -100,9 +100,9 @@ pub(super) struct Requests {
     /// The memory for `text`. Twice its length is charged, because it grows by doubling.
     charge: Charge,
     offload: Option<Offload>,
-    /// A wait for the memory of a piece that has arrived.
+    /// The pending memory reservation for the bytes last appended to `text`.
     growing: Option<BoxFuture<'static, Result<Charge, Status>>>,
-    /// A wait for a message.
+    /// The pending conversion of a complete JSON object to a gRPC message.
     parsing: Option<BoxFuture<'static, Result<Bytes, Status>>>,
 }
 
@@ -200,7 +200,8 @@ impl Requests {
         let mut charge = self.charge.split(if self.text.is_empty() { usize::MAX } else { 0 });
         let (kind, offload) = (self.method.input(), self.offload.clone());
         self.parsing = Some(Box::pin(async move {
-            // The text, the parsed bytes, and the encoded ones.
+            // Reserve for three copies of the data: the JSON text, the parsed message and its
+            // protobuf encoding.
             charge.cover(3 * text.len() + values * VALUE_BYTES).await.map_err(no_memory)?;
             let parse = move || {
                 let message = framed(&kind, &text)?;
@@ -215,7 +216,7 @@ impl Requests {
     }
 }
 
-/// Makes a gRPC message with its header.
+/// Converts a JSON object to a length-prefixed gRPC message.
 fn framed(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
     let message = from_json(kind, text)?;
     let length = message.encoded_len();

@@ -19,15 +19,15 @@ use tonic::{Code, Status};
 use super::HEAD_BYTES;
 use super::writer::{Arrived, PIECE_BYTES, Writer};
 
-/// The JSON of a gRPC response. The messages of a stream are lines.
+/// Translates a gRPC response to JSON incrementally. Each message of a stream becomes one line.
 pub(super) struct Messages {
     body: Body,
     kind: MessageDescriptor,
     streams: bool,
     arrived: Arrived,
-    /// The message that is not complete.
+    /// The writer for the message that is being translated.
     message: Option<Writer>,
-    /// The text that is not long enough for a piece.
+    /// JSON output, buffered until it reaches `PIECE_BYTES` or the message ends.
     text: Vec<u8>,
     /// Receives the reason if the body of the request could not be read.
     failed: oneshot::Receiver<Status>,
@@ -35,7 +35,7 @@ pub(super) struct Messages {
     pub(super) claim: Claim,
 }
 
-/// A piece of the JSON of a message.
+/// A chunk of one message's JSON text.
 pub(super) struct Piece {
     pub(super) text: Vec<u8>,
     /// Whether the message is complete.
@@ -94,7 +94,8 @@ impl Messages {
         }
     }
 
-    /// Translates what has arrived. Returns `None` if that is not enough for a piece.
+    /// Translates the bytes received so far. Returns `None` unless the output reaches `PIECE_BYTES`
+    /// or completes a message.
     fn take(&mut self) -> Result<Option<Piece>, Status> {
         if self.message.is_none() {
             if self.arrived.remaining() < HEAD_BYTES {
@@ -120,17 +121,16 @@ impl Messages {
         Ok(Some(Piece { text: std::mem::take(&mut self.text), is_last }))
     }
 
-    /// Tells whether the client has got a part of a message, and not yet its end.
+    /// Tells whether a message is only partly translated.
     fn is_inside(&self) -> bool {
         self.message.is_some()
     }
 }
 
-/// The body of a response that the gateway translates while the client reads it.
+/// A response body that is translated to JSON as the client reads it.
 pub(super) struct Pieces {
     messages: Messages,
-    /// The first piece. The gateway had to read it earlier, because the status of the response
-    /// depends on it.
+    /// The first chunk of JSON. It was read in advance, because the HTTP status depends on it.
     first: Option<Piece>,
     ended: bool,
 }
@@ -151,8 +151,8 @@ impl http_body::Body for Pieces {
     type Data = Bytes;
     type Error = Status;
 
-    /// NB: An error ends the connection. Only this tells the client that it has got a part of a
-    /// message.
+    /// NB: A failure in the middle of a message is returned as a body error, which aborts the
+    /// response. That is the only way to tell the client that its JSON is truncated.
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -178,7 +178,7 @@ impl http_body::Body for Pieces {
 
 fn error_json(status: &Status) -> serde_json::Value {
     let mut json = serde_json::Map::new();
-    // Like all zeros, an empty string is left out. The code of an error is never 0.
+    // Protobuf's JSON omits default values, so omit an empty message. An error's code is never 0.
     json.insert("code".to_owned(), (status.code() as i32).into());
     if !status.message().is_empty() {
         json.insert("message".to_owned(), status.message().into());

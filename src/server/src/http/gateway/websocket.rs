@@ -1,5 +1,5 @@
-//! WebSocket connections to the paths of the gateway, on HTTP/1.1. A browser needs them for
-//! streams, because it cannot send a request in pieces.
+//! WebSocket connections to the paths of the JSON gateway, on HTTP/1.1. A browser needs them for
+//! bidirectional streams, because it cannot stream a request body.
 //!
 //! Each message of the client is one JSON object of the request. Each line of the response is one
 //! message for the client, and a long one has several frames. The connection ends with the
@@ -61,7 +61,7 @@ pub(super) fn is_upgrade(request: &Request) -> bool {
         && upgrade.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// Makes the request for the gateway. Its body consists of the client's messages.
+/// Builds the POST request for the JSON gateway. Its body consists of the client's messages.
 fn inner(request: &Request, messages: mpsc::Receiver<Bytes>) -> Request {
     let mut inner = Request::new(Body::new(Messages(messages)));
     *inner.method_mut() = Method::POST;
@@ -81,7 +81,7 @@ fn inner(request: &Request, messages: mpsc::Receiver<Bytes>) -> Request {
     inner
 }
 
-/// Accepts a WebSocket connection, and serves it with `respond`, which is the gateway.
+/// Accepts a WebSocket connection and serves it with `respond`, the JSON gateway's handler.
 pub(super) fn accept(
     mut request: Request,
     local: &LocalMember,
@@ -98,7 +98,7 @@ pub(super) fn accept(
     let upgrading = hyper::upgrade::on(&mut request);
     let mut member = local.watch_status();
     let task = async move {
-        // The listener counts this connection as long as its `ConnectionInfo` exists.
+        // Hold on to the `ConnectionInfo`, so that the listener keeps counting this connection.
         let caller = request.extensions().get::<Arc<ConnectionInfo>>().cloned().unwrap_or_default();
         let claim = request.extensions().get::<Claim>().cloned().unwrap_or_default();
         let Ok(_read_buffer) = claim.hold(READ_BUFFER_BYTES) else { return };
@@ -122,11 +122,11 @@ pub(super) fn accept(
         };
         let write = async {
             let mut body = respond(inner).await.into_body();
-            // A long line comes in several pieces, which become frames of one message.
+            // A long line arrives in several body chunks, which become the frames of one message.
             let (mut part, mut write_buffer) = (Data::Text, claim.charge(0));
             while let Some(frame) = body.frame().await {
-                // The client has got a part of a message, so the connection must not end in the
-                // usual way.
+                // After a body error, the client has a truncated message. Drop the connection
+                // without a close frame, so that the client notices.
                 let Ok(frame) = frame else { return };
                 let Ok(mut piece) = frame.into_data() else { continue };
                 let ends_line = piece.ends_with(b"\n");
@@ -188,8 +188,8 @@ impl http_body::Body for Messages {
     }
 }
 
-/// Translates between the stream traits of hyper and tokio. It counts the bytes since the last
-/// message, and charges the most that it has seen, because the library keeps its buffers.
+/// Adapts hyper's I/O traits to tokio's. It also counts the bytes read since the last complete
+/// message, and charges for the peak, because the WebSocket library never shrinks its buffers.
 struct Socket(Upgraded, Arc<AtomicUsize>, Charge);
 
 impl AsyncRead for Socket {
@@ -203,7 +203,7 @@ impl AsyncRead for Socket {
         let length = read.filled().len();
         buf.advance(length);
         let unread = self.1.fetch_add(length, Ordering::Relaxed) + length;
-        // The frames, the message, and the previous message.
+        // Charge for three buffers: the raw frames, the assembled message and the previous message.
         let bytes = self.2.bytes().max(3 * unread);
         self.2.set(bytes);
         Poll::Ready(Ok(()))

@@ -1,9 +1,9 @@
 //! Writes an encoded message as JSON, while its bytes arrive.
 //!
-//! A list can have many megabytes, and a watcher may not read its events. If the gateway translated
-//! a message as a whole, it would delay all other requests, and the text would stay in memory until
-//! the client reads it. A [`Writer`] keeps only its place in the message. So the gateway translates
-//! as much as the client reads.
+//! A range response can have many megabytes, and a watcher may not read its events. Translating a
+//! whole message at once would delay all other requests, and the text would stay in memory until
+//! the client reads it. A [`Writer`] keeps only its position in the message, so the JSON gateway
+//! translates only as much as the client reads.
 //!
 //! The JSON has protobuf's standard form. 64-bit integers are strings, bytes are base64, and zeros
 //! are left out.
@@ -24,11 +24,11 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use tonic::Status;
 
-/// A piece of text ends when it has this length. A connection collects several pieces before it
-/// writes to its socket, and keeps them if the client does not read.
+/// The target size of one chunk of JSON output. A connection buffers several chunks before it
+/// writes to its socket, and keeps them while the client does not read.
 pub(super) const PIECE_BYTES: usize = 8 << 10;
 
-/// The maximum length of a field's number, and of the number or length that follows it.
+/// The maximum size of two varints: a field's tag, and the value or length that follows it.
 const FIELD_HEAD_BYTES: usize = 20;
 
 /// Writes a message that is in memory.
@@ -87,7 +87,7 @@ impl Buf for Arrived {
     }
 }
 
-/// The place in a message up to which the JSON is written.
+/// An incremental protobuf-to-JSON translator for one message.
 pub(super) struct Writer {
     /// The messages that are not complete, from the outermost to the innermost one.
     open: Vec<Open>,
@@ -98,18 +98,18 @@ pub(super) struct Writer {
 /// A message that is not complete.
 struct Open {
     kind: MessageDescriptor,
-    /// The number of its bytes that follow.
+    /// How many of the message's bytes are still to be read.
     left: usize,
-    /// The number of its last field, or 0.
+    /// The field number that was written last, or 0.
     last: u32,
     /// Whether the last field is a list.
     in_list: bool,
 }
 
-/// A value with a length.
+/// A length-delimited value that is being written: bytes, a string or a packed list.
 struct Value {
     kind: Kind,
-    /// The number of its bytes that follow.
+    /// How many of the value's bytes are still to be read.
     left: usize,
 }
 
@@ -126,8 +126,8 @@ impl Writer {
         Self { open: vec![open], value: None }
     }
 
-    /// Continues until the piece of text is full, or until more bytes have to arrive. Returns
-    /// `true` at the end of the message.
+    /// Translates until `into` reaches `PIECE_BYTES` or `from` runs out. Returns `true` at the end
+    /// of the message.
     pub(super) fn write(&mut self, from: &mut Arrived, into: &mut Vec<u8>) -> Result<bool, Status> {
         while into.len() < PIECE_BYTES {
             if let Some(value) = &mut self.value {
@@ -190,6 +190,7 @@ impl Writer {
 }
 
 impl Open {
+    /// Writes what precedes a value: the field's name, or just a comma within a repeated field.
     fn write_name(&mut self, field: &FieldDescriptor, into: &mut Vec<u8>) -> Result<(), Status> {
         let number = field.number();
         if self.in_list && self.last == number {
@@ -217,8 +218,8 @@ impl Open {
 }
 
 impl Value {
-    /// Continues to write a value. Returns `false` if the piece of text is full, or if more bytes
-    /// have to arrive.
+    /// Continues to write the value. Returns `false` if `into` reaches `PIECE_BYTES` or `from` runs
+    /// out first.
     fn write(&mut self, from: &mut Arrived, into: &mut Vec<u8>) -> Result<bool, Status> {
         if self.kind == Kind::Bytes {
             return Ok(self.write_base64(from, into));
@@ -232,7 +233,7 @@ impl Value {
             serde_json::to_writer(into, text).expect("memory accepts all bytes");
             return Ok(true);
         }
-        // Numbers of a list, without their field in front of each.
+        // What remains is a packed repeated field: varints without tags.
         while bytes.has_remaining() {
             write_number(&self.kind, decode_varint(&mut bytes).map_err(broken)?, into)?;
             if bytes.has_remaining() {
@@ -246,7 +247,7 @@ impl Value {
     /// [`Self::write`].
     fn write_base64(&mut self, from: &mut Arrived, into: &mut Vec<u8>) -> bool {
         while self.left > 0 {
-            // Three bytes are four characters. Only the last ones may be fewer.
+            // Encode multiples of three bytes, so that base64 padding appears only at the end.
             let group = self.left.min(3);
             if into.len() >= PIECE_BYTES || from.remaining() < group {
                 return false;
@@ -274,7 +275,7 @@ fn append_base64(bytes: &[u8], into: &mut Vec<u8>) {
     BASE64_STANDARD.encode_slice(bytes, &mut into[begin..]).expect("the text has this length");
 }
 
-/// Writes a number, or whatever protobuf encodes as a number.
+/// Writes a varint as the integer, bool or enum that `kind` says it is.
 fn write_number(kind: &Kind, number: u64, into: &mut Vec<u8>) -> Result<(), Status> {
     let small = || i32::try_from(number.cast_signed()).map_err(broken);
     let written = match kind {

@@ -6,9 +6,10 @@ use mainstay_budget::{Budget, Pool, Usage};
 
 use super::page::Page;
 
-/// The number of identities that are listed for each pool. Clients choose how many there are.
+/// How many identities are listed per pool. Without a limit, clients could create any number of
+/// time series.
 const IDENTITIES_MAX: usize = 5;
-/// A longer name is cut off.
+/// Identity names are truncated to this length.
 const NAME_CHARS_MAX: usize = 64;
 
 pub(super) fn budget(page: &mut Page, budget: &Budget) {

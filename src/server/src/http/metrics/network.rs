@@ -94,7 +94,7 @@ pub(super) fn network(page: &mut Page, local: &LocalMember) {
     snapshots(page, &peers, metrics.snapshots_of_nobody.get());
 }
 
-/// Writes the samples for pairs of members, if there are any.
+/// Writes a metric with one sample per peer, labelled `Local` and `Remote`.
 fn pairs(
     page: &mut Page,
     names: (&str, &str, &str),
@@ -149,6 +149,7 @@ fn received(peer: &PeerMetrics) -> &Transfers {
     &peer.snapshots_received
 }
 
+/// Writes the snapshot metrics. `of_nobody` counts failed transfers from unknown senders.
 fn snapshots(page: &mut Page, peers: &Peers<'_>, of_nobody: u64) {
     let help = "Snapshots that members took.";
     each(page, ("etcd_network_snapshot_send_success", "To", help), peers, |p| &sent(p).succeeded);
@@ -195,6 +196,7 @@ fn running(
     page.family((name, "gauge", help), samples);
 }
 
+/// Writes a histogram of transfer durations for each peer.
 fn took(
     page: &mut Page,
     (name, label, help): (&str, &str, &str),

@@ -11,7 +11,7 @@ pub(super) struct Page(String);
 pub(super) type Labels<'l> = &'l [(&'l str, &'l str)];
 
 impl Page {
-    /// Writes the head of a metric. Its samples must follow.
+    /// Writes the `HELP` and `TYPE` lines of a metric. Its samples must follow.
     pub(super) fn begin(&mut self, name: &str, kind: &str, help: &str) {
         self.line(format_args!("# HELP {name} {help}"));
         self.line(format_args!("# TYPE {name} {kind}"));

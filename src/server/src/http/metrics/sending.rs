@@ -11,7 +11,7 @@ use http_body::{Frame, SizeHint};
 use http_body_util::Full;
 use mainstay_metrics::Pages;
 
-/// A response that is being made or sent. It is sent when it is dropped.
+/// A guard that counts a response as in flight, and as sent once it is dropped.
 pub(super) struct Sending(Arc<Pages>);
 
 impl Sending {

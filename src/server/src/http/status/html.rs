@@ -50,7 +50,7 @@ pub(super) fn page(
     include_str!("page.html").replace("<!--content-->", &content.join("\n"))
 }
 
-/// Says at a glance whether the cluster is well.
+/// Renders the errors and warnings at the top of the page, or a "Healthy" banner.
 fn notices(local: &LocalMember, stats: &Stats, verdict: Option<&Verdict>) -> String {
     let (mut all, connected) = (Vec::new(), local.cluster().connected());
     if local.status().leader.is_none() {
@@ -127,6 +127,7 @@ fn members(local: &LocalMember) -> String {
     card("", &table(["Member", "Role", "Connection", "Version", "ID", "Client URLs"], rows))
 }
 
+/// Renders the tables of rates, latencies, store sizes and counts.
 fn cards(it: &Stats) -> String {
     let numbers = |heads, rows: &[(&str, Option<f64>)]| {
         table(heads, rows.iter().map(|(name, n)| [(*name).to_owned(), units::number(*n)]))

@@ -1,9 +1,9 @@
 //! `/status`: the state of this member and its view of the cluster, as one page for people.
 //!
-//! A task looks at the member every [`INTERVAL`], and a background thread makes the page from the
-//! recent looks. A request only gets the finished page, so readers cost almost nothing. The page
-//! needs no quorum, and it loads nothing from elsewhere. Another task compares the keys of the
-//! members, because the page calls a cluster healthy only after that.
+//! Every [`INTERVAL`], a background thread records an observation of the member and renders the
+//! page from the recent observations. A request only gets the finished page, so readers cost almost
+//! nothing. The page needs no quorum, and it loads nothing from elsewhere. Another task compares
+//! the keys of the members, because the page calls a cluster healthy only after that.
 //!
 //! The busiest prefixes come from the store's history, so a write pays nothing for them. The page
 //! hides them while authentication is on, because a metrics port knows no users. It also hides them
@@ -29,7 +29,7 @@ use mainstay_types::Revision;
 use crate::frontend::LocalMember;
 use crate::maintenance::{Periodic, corruption};
 
-/// The time between two looks. The page's script asks as often.
+/// The time between two observations. The page's script refreshes at the same rate.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Forbids the browser to load anything but the page itself.
@@ -39,8 +39,8 @@ const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 
 /// Starts the task that keeps the page current, and returns the routes that serve it. With
 /// `hides_keys`, the page never shows a prefix.
 pub(crate) fn routes(local: &LocalMember, hides_keys: bool) -> Router {
-    let mut looks = Looks::default();
-    let page = Arc::new(Mutex::new(looks.next_page(local, hides_keys, None)));
+    let mut observations = Observations::default();
+    let page = Arc::new(Mutex::new(observations.next_page(local, hides_keys, None)));
     let verdict = Arc::new(Mutex::new(None));
     let published = verdict.clone();
     let publish = move |new| *published.lock().unwrap_or_else(PoisonError::into_inner) = new;
@@ -50,15 +50,16 @@ pub(crate) fn routes(local: &LocalMember, hides_keys: bool) -> Router {
         corruption::observe(Periodic::new(local), publish),
     ));
     let (mut member, current) = (Periodic::new(local), page.clone());
-    // The page matters most when the workers for clients are overloaded, so it has its own.
+    // Use a dedicated worker, because the page matters most when the shared ones are overloaded.
     let worker = local.runtime().worker("status page");
     drop(local.runtime().spawn(Executor::Serve, "status page", async move {
         while let Some(local) = member.after(INTERVAL).await {
             let verdict = verdict.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let made =
-                worker.ask(move || (looks.next_page(&local, hides_keys, verdict.as_ref()), looks));
+            let made = worker.ask(move || {
+                (observations.next_page(&local, hides_keys, verdict.as_ref()), observations)
+            });
             let Some((text, kept)) = made.await else { return };
-            looks = kept;
+            observations = kept;
             *current.lock().unwrap_or_else(PoisonError::into_inner) = text;
         }
     }));
@@ -73,19 +74,20 @@ pub(crate) fn routes(local: &LocalMember, hides_keys: bool) -> Router {
         .route("/", get(|| async { Redirect::temporary("status") }))
 }
 
-/// The looks of the last [`WINDOW`], oldest first.
+/// The observations of the last [`WINDOW`], oldest first.
 #[derive(Default)]
-struct Looks(VecDeque<Look>);
+struct Observations(VecDeque<Observation>);
 
-struct Look {
+struct Observation {
     at: Instant,
     metrics: Scrape,
     revision: Revision,
-    /// The writes since the look before.
+    /// A sample of the writes since the previous observation.
     writes: Prefixes,
 }
 
-impl Looks {
+impl Observations {
+    /// Records a new observation and renders the page.
     fn next_page(
         &mut self,
         local: &LocalMember,
@@ -100,11 +102,11 @@ impl Looks {
             Some(last) if shows_keys => sample(&store, last.revision, revision),
             _ => Prefixes::default(),
         };
-        self.0.retain(|look| at - look.at < WINDOW + INTERVAL);
-        self.0.push_back(Look { at, metrics, revision, writes });
+        self.0.retain(|observation| at - observation.at < WINDOW + INTERVAL);
+        self.0.push_back(Observation { at, metrics, revision, writes });
         let (first, last) = (&self.0[0], &self.0[self.0.len() - 1]);
         let elapsed = at - first.at;
-        let samples = self.0.iter().skip(1).map(|look| &look.writes);
+        let samples = self.0.iter().skip(1).map(|observation| &observation.writes);
         let busiest = shows_keys.then(|| Prefixes::busiest(samples, elapsed.as_secs_f64()));
         let stats = Stats::between(&first.metrics, &last.metrics, elapsed, local.runtime().wall());
         html::page(local, &stats, verdict, busiest).into()
@@ -116,7 +118,7 @@ fn sample(store: &Store, after: Revision, upto: Revision) -> Prefixes {
     let mut sample = Prefixes::default();
     let first = after.next().max(store.compact_revision().unwrap_or_default());
     let mut from = first;
-    // A compaction may overtake this loop. Then the sample is smaller.
+    // If a compaction removes the history meanwhile, the loop ends early with a smaller sample.
     while from <= upto
         && !sample.is_full()
         && let Ok(batch) = store.history(from, Budget::default())

@@ -45,15 +45,16 @@ pub(super) struct Dialer {
     pub(super) urls: Vec<String>,
     pub(super) link: Arc<Mutex<Option<Link>>>,
     pub(super) peer_metrics: Arc<PeerMetrics>,
-    /// An idle bulk lane would notice the restart of its peer only by losing a message. So it ends
-    /// with the control lane.
+    /// Notified when the control stream breaks, so that the bulk stream reconnects too. An idle
+    /// bulk stream would otherwise notice the peer's restart only by losing a message.
     pub(super) control_lost: Arc<Notify>,
     pub(super) messages: queue::Receiver,
-    /// The log lines about failed connections.
+    /// Limits the rate of log lines about failed connections.
     pub(super) problems: LogLimit,
 }
 
 impl Dialer {
+    /// Keeps a stream to the peer open. Redials with backoff, trying the URLs round-robin.
     pub(super) async fn run(mut self) {
         let (mut pause, mut attempt) = (REDIAL.0, 0);
         if self.lane == Lane::Control {
@@ -78,7 +79,8 @@ impl Dialer {
                     self.inner.broken(self.id, self.lane);
                 }
                 Err(status) => {
-                    // If both lanes fail, one line is enough.
+                    // The bulk lane logs only while the control lane is up, so that a failure of
+                    // both lanes is reported once.
                     if is_control || lock(&self.link).is_some() {
                         self.warn(&url, status);
                     }
@@ -91,8 +93,8 @@ impl Dialer {
                     }
                 }
             }
-            // The messages that waited for the lost connection are outdated. Others may wait for
-            // the peer's stream.
+            // Drop the queued messages, which are outdated by now. Keep them only if the dial
+            // failed and they can still go out on a stream that the peer has opened.
             let is_outdated = ended.is_ok() || self.inner.back(self.id, self.lane).is_none();
             while is_outdated && self.messages.discard() {
                 self.peer_metrics.sent_failures.inc();
@@ -210,7 +212,8 @@ impl Dialer {
                     place.send(batch);
                 }
                 () = &mut sign_of_life, if !is_control => {
-                    // If the stream is full, its data is the sign.
+                    // Send an empty batch as a keepalive. If the stream is full, its data serves
+                    // that purpose.
                     let _ = batches.try_send(wire::PeerBatch::default());
                     sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);
                 }
@@ -246,7 +249,7 @@ impl Dialer {
 }
 
 /// Waits until a stream has room and there are messages for it. Returns `None` if the stream or the
-/// queue has ended. The wait can be cancelled without a loss.
+/// queue has ended. Cancel-safe.
 async fn next_batch<'a, T>(
     messages: &mut queue::Receiver,
     stream: &'a mpsc::Sender<T>,
@@ -318,7 +321,8 @@ pub(crate) async fn serve_exchange(
                 biased;
                 () = alive.closed() => break,
                 () = &mut sign_of_life, if lane == Lane::Bulk => {
-                    // If the stream is full, its data is the sign.
+                    // Send an empty batch as a keepalive. If the stream is full, its data serves
+                    // that purpose.
                     let _ = alive.try_send(Ok(wire::PeerBatch::default()));
                     sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
                     continue;
@@ -345,7 +349,7 @@ pub(crate) async fn serve_exchange(
             }
             inner.deliver(&hello, &peer_metrics, batch);
         }
-        // The peer may have opened a newer stream in the meantime.
+        // Unregister only this stream, because the peer may have opened a newer one meanwhile.
         lock(&inner.backs).retain(|_, back| !back.batches.same_channel(&alive));
         inner.broken(from, lane);
         drop(alive);

@@ -111,9 +111,10 @@ struct Inner {
     tls: Option<Arc<ClientTls>>,
     silence: Silence,
     metrics: Arc<Metrics>,
-    /// The log lines about peers that do not follow the protocol.
+    /// Limits the rate of log lines about peers that do not follow the protocol.
     problems: LogLimit,
-    /// The number of changes of the members. After a change, a peer may not be allowed any more.
+    /// Counts membership changes. When it moves, open streams check again that their peer is
+    /// allowed.
     changes: AtomicU64,
     inbox: Arc<dyn Inbox>,
     queues: Arc<Queues>,
@@ -199,7 +200,7 @@ impl Inner {
     fn refused(&self, envelope: Envelope) {
         let Envelope { from, to, term, message } = envelope;
         let Message::Propose { proposals } = message else { return self.inbox.unreachable(to) };
-        // They are certainly in no log, so their clients need not wait for a timeout.
+        // These proposals were never sent, so reject them now instead of letting them time out.
         let rejections = proposals.into_iter().map(|proposal| {
             let message =
                 Message::ProposeRejected { id: proposal.id, reason: Rejection::Overloaded };
@@ -231,7 +232,8 @@ impl Inner {
                         );
                     });
                 }
-                // The leader would repeat this entry forever.
+                // Stop the member. If the entry were just dropped, the leader would resend it for
+                // ever.
                 Err(error @ CodecError::Entry(..)) => self.inbox.unreadable(error.to_string()),
                 // The message may come from a newer release. It counts as lost.
                 Err(error) => {
@@ -368,7 +370,7 @@ impl Transport {
     /// Returns a client with a connection of its own.
     pub(crate) fn dial_again(&self, id: NodeId) -> Result<Client, Status> {
         let Inner { runtime, tls, silence, peers, .. } = &*self.inner;
-        // The control lane may still wait for its next attempt, or it has found a URL that works.
+        // Prefer the URL that the control lane is connected to. If it is down, use the first one.
         let url = lock(peers).get(&id).and_then(|peer| {
             let working = lock(&peer.link).as_ref().map(|link| link.url.clone());
             working.or_else(|| peer.address.urls.first().cloned())
@@ -394,13 +396,13 @@ impl Transport {
         self.inner.own.cluster_id
     }
 
-    /// Returns the data directory of a member, if it is known.
+    /// Returns the store id of a member, if it is known.
     pub(crate) fn store_of(&self, id: NodeId) -> Option<u64> {
         let own = &self.inner.own;
         if id == own.member_id { Some(own.store_id) } else { self.inner.inbox.store_of(id) }
     }
 
-    /// Returns the watermarks that travel with the messages.
+    /// Returns the durable indexes that members exchange to detect a rolled-back data directory.
     pub(crate) fn watermarks(&self) -> &Watermarks {
         &self.inner.watermarks
     }
@@ -446,7 +448,7 @@ pub(crate) fn target(
     match tls {
         _ if !url.is_tls() => Ok((address, None)),
         Some(tls) => Ok((address, Some(tls.clone()))),
-        // NB: Never send anything without TLS instead. Anybody could respond at that address.
+        // NB: Never fall back to plaintext. Anybody could respond at that address.
         None => Err(Status::failed_precondition("this member has no TLS settings for its peers")),
     }
 }
@@ -462,10 +464,11 @@ fn dial(
     let (address, tls) = target(url, tls)?;
     let mut options = ChannelOptions { tls, ..ChannelOptions::new(address) };
     silence.limit(&mut options.http2);
-    // Only this runtime knows from which address this member has to connect.
+    // Use the runtime for peers, because only it knows the source address to connect from.
     Ok(Channel::new(&runtime.for_peers(), options.with_window(window_bytes)))
 }
 
+/// Sets a client's limits on the message size to `PEER_MESSAGE_BYTES_MAX`.
 fn limited(client: Client) -> Client {
     client
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
@@ -479,7 +482,8 @@ pub(crate) async fn describe(
     tls: Option<&Arc<ClientTls>>,
     subject: Option<NodeId>,
 ) -> Result<wire::DescribeResponse, Status> {
-    // A slow name server must not make a running member look absent. The call reuses the answer.
+    // Resolve the name first, with a longer timeout, so that slow DNS does not make a running
+    // member look absent. The call below reuses the result.
     if let (Address::Tcp { host, .. }, _) = target(url, tls)? {
         drop(timeout(runtime, LOOKUP_TIMEOUT, runtime.resolve(&host)).await);
     }
@@ -507,12 +511,13 @@ pub(crate) fn client_at(
     Ok(limited(PeerClient::new(dial(runtime, url, tls, Silence::default(), WINDOW_BYTES_MAX)?)))
 }
 
-/// Shows a member that this one is alive, while it sends a long response. It never completes.
+/// Sends keepalive calls to a peer while that peer streams a long response. Never completes.
 pub(crate) async fn show_life<T>(runtime: &Runtime, client: Client) -> T {
     loop {
         runtime.sleep(SIGN_OF_LIFE_INTERVAL).await;
         let (clock, mut client) = (runtime.clone(), client.clone());
-        // The responses wait behind the data, so the calls overlap.
+        // Spawn each call instead of awaiting it, because its response queues behind the stream's
+        // data.
         drop(runtime.spawn(Executor::Serve, "sign of life", async move {
             drop(
                 timeout(&clock, STALL_MAX, client.describe(wire::DescribeRequest::default())).await,
@@ -544,7 +549,8 @@ impl Transport {
     pub(crate) fn set_peers(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
         self.inner.changes.fetch_add(1, Ordering::Release);
         let mut introduced = lock(&self.inner.introduced);
-        // A member whose URL now belongs to another one was removed or replaced.
+        // Forget an introduced peer once it is in the configuration, or once another member has its
+        // URLs, which means that it was removed or replaced.
         introduced.retain(|id, known| {
             !addresses.contains_key(id) && addresses.values().all(|address| address != known)
         });

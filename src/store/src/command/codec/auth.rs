@@ -13,7 +13,7 @@ impl AuthOp {
             Self::Enable => request.auth_enable = Some(pb::AuthEnableRequest {}),
             Self::Disable => request.auth_disable = Some(pb::AuthDisableRequest {}),
             Self::Authenticate { user: name, token } => {
-                // The token's random part is made of letters.
+                // The token is made of ASCII letters, so the conversion loses nothing.
                 let simple_token = String::from_utf8_lossy(&token.0).into_owned();
                 let password = String::new();
                 request.authenticate =
@@ -62,7 +62,8 @@ impl AuthOp {
         }
     }
 
-    /// Takes all of these operations out of a request; a well-formed one has at most one.
+    /// Takes all auth operations out of a request, each with its field name. A well-formed request
+    /// has at most one.
     pub(super) fn from_wire(
         request: &mut pb::InternalRaftRequest,
     ) -> Result<Vec<(&'static str, Self)>, DecodeError> {
@@ -140,7 +141,7 @@ impl Permission {
         authpb::Permission { perm_type: self.access.number(), key, range_end }
     }
 
-    /// Converts etcd's message; every one has a meaning.
+    /// Converts etcd's message. Every message is valid.
     pub fn from_wire(permission: authpb::Permission) -> Self {
         Self {
             access: Access::from_number(permission.perm_type),

@@ -6,9 +6,10 @@
 //! operation or two operations, or an empty operation in a transaction. This program must not
 //! guess, because other members may know the command.
 //!
-//! Invariant: every encoded command can be decoded, so no client can stop a member. A command has
-//! no place for the unknown fields of a request. It does keep unknown enum values, because etcd
-//! gives them a meaning. Its entry then says that the proposer did not know them either
+//! Invariant: every encoded command can be decoded, so no client can halt a member with an
+//! undecodable entry. A command drops the unknown fields of a request, but keeps unknown enum
+//! values, because etcd gives them a meaning. The entry then records that the proposer did not know
+//! them either, so that they are not mistaken for values of a newer release
 //! (`RequestOrigin::knows_enums`).
 //!
 //! Left out: requests that change nothing. Mainstay never writes them to its log, although etcd
@@ -103,9 +104,9 @@ impl Command {
         request.encode_to_vec().into()
     }
 
-    /// Tells quickly that an entry is a put, a deletion or a transaction. The operation is the
-    /// first field, because fields are stored in the order of their numbers. For entries of etcd,
-    /// the result may be `false` in any case.
+    /// Tells, without decoding it, whether an entry is a put, a delete or a transaction (fields 4
+    /// to 6). Fields are encoded in numeric order, so the operation comes first. Entries that etcd
+    /// wrote can give a false negative.
     pub fn writes_keys(stored: &[u8]) -> bool {
         matches!(prost::encoding::decode_key(&mut &*stored), Ok((4..=6, _)))
     }
@@ -115,7 +116,8 @@ impl Command {
     /// # Errors
     /// If the bytes are not exactly one command that this program knows completely.
     pub fn decode(stored: &Bytes) -> Result<Self, DecodeError> {
-        // NB: The request has a field for each kind of command, so it is too large to move around.
+        // NB: Decode in place. The request has a field for each kind of command, so moving it is
+        // expensive.
         let mut request = pb::InternalRaftRequest::default();
         request.merge(stored.clone()).map_err(|error| DecodeError::Malformed(error.to_string()))?;
         let mut knows_enums = true;
@@ -130,6 +132,7 @@ impl Command {
             return Err(DecodeError::UnknownPart(field));
         }
         let command = Self::from_wire(&mut request)?;
+        // An enum value that the proposer knew and we do not comes from a newer release.
         if knows_enums && command.op.has_unknown_enum() {
             return Err(DecodeError::UnknownPart(format!(
                 "an enum value in {}",
@@ -143,7 +146,8 @@ impl Command {
     pub(super) fn from_wire(request: &mut pb::InternalRaftRequest) -> Result<Self, DecodeError> {
         let header = request.header.take().unwrap_or_default();
         let origin = request.mainstay.as_ref().and_then(|extension| extension.origin.as_ref());
-        // Like an entry of etcd, an origin without a member names nobody.
+        // An origin with member 0 only carries `knows_enums`. Treat the id as anonymous, as in
+        // etcd's entries.
         let origin = origin.filter(|origin| origin.member != 0);
         let id = match origin {
             Some(origin) => RequestId {

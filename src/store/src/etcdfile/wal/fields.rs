@@ -12,7 +12,7 @@ pub(super) struct Fields<'a>(&'a [u8]);
 const VARINT: u64 = 0;
 const LENGTH_DELIMITED: u64 = 2;
 
-/// Returns the number of the field at a place.
+/// Converts a zero-based index to a protobuf field number.
 pub(super) fn number(place: usize) -> u64 {
     place as u64 + 1
 }
@@ -68,7 +68,7 @@ impl<'a> Fields<'a> {
             }
             value |= bits << (7 * place);
             if byte & 0x80 == 0 {
-                // A shorter form exists if the last byte is 0.
+                // Reject an overlong encoding, which ends in a zero byte.
                 return (place == 0 || *byte != 0).then_some(value);
             }
         }

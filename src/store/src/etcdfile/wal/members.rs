@@ -1,9 +1,9 @@
 //! The members of the cluster according to the log.
 //!
 //! etcd stores its members twice: in its database, and in Raft's configuration. In releases of etcd
-//! 3.5, both could differ, because 3.5 itself reads the members from an older store. The database
-//! then still lists a removed member, or it lists a voter as a learner. With the members of the
-//! database, the majority would be wrong. So the log is asked too.
+//! 3.5, the two could differ, because 3.5 itself reads the members from an older store. The
+//! database then still lists a removed member, or it lists a voter as a learner. With the members
+//! of the database, the majority would be wrong. So the log is consulted too.
 //!
 //! A snapshot record contains the whole configuration at its index. Later entries change it.
 
@@ -39,7 +39,8 @@ struct Context {
 }
 
 impl MemberLog {
-    /// Takes an entry of the log. It replaces all entries from its index on.
+    /// Records an entry of the log, with its membership change if it has one. It replaces all
+    /// entries from its index on.
     pub(super) fn entry(&mut self, index: Index, change: Option<&[u8]>) {
         while self.changes.last_key_value().is_some_and(|(last, _)| *last >= index) {
             self.changes.pop_last();
@@ -49,11 +50,12 @@ impl MemberLog {
         }
     }
 
-    /// Takes a snapshot record. Returns `None` if its configuration is invalid.
+    /// Records the configuration of a snapshot record. Returns `None` if its configuration is
+    /// invalid.
     pub(super) fn snapshot(&mut self, index: Index, configuration: &[u8]) -> Option<()> {
         let state = raftpb::ConfState::decode(configuration).ok()?;
         if !state.voters_outgoing.is_empty() || !state.learners_next.is_empty() {
-            // etcd never changes several members at once.
+            // etcd never uses joint consensus, so this configuration is invalid.
             return None;
         }
         if self.snapshot.as_ref().is_none_or(|(last, _)| *last <= index) {
@@ -78,11 +80,11 @@ impl MemberLog {
         self.snapshot.as_ref().map_or(0, |(index, _)| index.0.saturating_add(1))
     }
 
-    /// Returns the configuration after an entry. Returns `None` if the log does not tell it.
+    /// Returns the configuration after an entry. Returns `None` if the log does not determine it.
     ///
     /// etcd checks a change when it applies the entry, and may reject it. An addition was accepted
-    /// if the database lists the member now. The configuration itself tells everything about the
-    /// other changes.
+    /// if the database lists the member now. The outcome of the other changes follows from the
+    /// configuration alone.
     pub fn at(&self, applied: Index, is_listed: impl Fn(NodeId) -> bool) -> Option<RaftMembers> {
         let (begin, mut members) = self.snapshot.clone()?;
         let later = self.changes.iter().filter(|(index, _)| **index > begin && **index <= applied);

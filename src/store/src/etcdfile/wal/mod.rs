@@ -16,8 +16,9 @@
 //!
 //! # What the reader guarantees
 //! - It accepts any bytes. It never panics, and it always ends.
-//! - If a record is damaged, the error names the file and the offset. A *torn* record is no damage.
-//!   It is the last one, and a kill or a power loss has cut it off at the end of a sector.
+//! - If a record is damaged, the error names the file and the offset. A *torn* record does not
+//!   count as damage. It is the last one, and a kill or a power loss has cut it off at the end of a
+//!   sector.
 //! - The checksum does not cover the type of a record. So the reader accepts only the forms that
 //!   etcd writes, and a record with a changed type does not have the form of the other type.
 //! - It keeps only the entries after the given index in memory.
@@ -151,8 +152,8 @@ impl EtcdWal {
         };
         loop {
             let wal = Self::read_segments(disk, dir, &names[first..], after, options.is_live)?;
-            // The last snapshot record and the entries after it tell the members. They can be in an
-            // earlier segment.
+            // The membership follows from the last snapshot record and the entries after it. If
+            // those begin in an earlier segment, read again from there.
             let needed = wal.members.needed_from();
             if !options.since_snapshot || first == 0 || names[first].index <= needed {
                 return Ok(wal);
@@ -161,6 +162,8 @@ impl EtcdWal {
         }
     }
 
+    /// Reads consecutive segments. A bad record in the last one ends the log without an error if it
+    /// is torn, or if etcd is still writing (`is_live`).
     fn read_segments(
         disk: &dyn Disk,
         dir: &Path,
@@ -235,16 +238,18 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, FileError> 
     Ok(names)
 }
 
-/// Tells whether only zeros follow the end of a sector within the record at `offset`.
+/// Tells whether the record at `offset` is a torn write: the file has only zeros from a sector
+/// boundary within the record onwards.
 fn is_torn(disk: &dyn Disk, path: &Path, offset: u64) -> Option<bool> {
-    /// The length of a record, and its fields before the data.
+    /// Enough bytes for a record's length prefix and its fields before the data.
     const HEAD_BYTES: usize = 24;
     let file = disk.open(path, OpenMode::Read).ok()?;
     let (len, mut head) = (file.len().ok()?, [0; HEAD_BYTES]);
     file.read_at(&mut head, offset).ok()?;
     let (size, mut rest) = head.split_first_chunk()?;
     let size = u64::from_le_bytes(*size) & ((1 << 56) - 1);
-    // A damaged length must not hide later records, so the length of the data has to confirm it.
+    // A damaged length prefix could span later records and hide them. So trust it only if it agrees
+    // with the length of the data field, which is the record's sixth varint.
     let data_bytes = (0..6).try_fold(0, |_, _| prost::encoding::decode_varint(&mut rest)).ok();
     let is_confirmed = data_bytes == (size + 8).checked_sub((HEAD_BYTES - rest.len()) as u64);
     let end = offset + if is_confirmed { 8 + size } else { HEAD_BYTES as u64 };
@@ -283,7 +288,8 @@ struct Reading {
     wal: EtcdWal,
     after: Index,
     owner: Option<(NodeId, ClusterId)>,
-    /// Whether the first checksum was read. From then on, the checksums of segments must continue.
+    /// Whether the first checksum was read. From then on, each segment must begin with the previous
+    /// one's final checksum.
     began: bool,
 }
 
@@ -293,6 +299,7 @@ type Why = &'static str;
 const FORM: Why = "a record that etcd does not write";
 
 impl Reading {
+    /// Reads all records of one segment.
     fn segment(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), FileError> {
         let shown = path.display().to_string();
         let io = |error| FileError::Io { path: shown.clone(), error };
@@ -313,6 +320,7 @@ impl Reading {
                 }
                 break;
             }
+            // The low 56 bits are the record's length, and the top byte encodes its padding.
             let size = head & ((1 << 56) - 1);
             let pad = (8 - size % 8) % 8;
             let mark = if pad == 0 { 0 } else { 0x80 | pad };
@@ -396,13 +404,14 @@ impl Reading {
         Ok(())
     }
 
+    /// Reads an entry record, which replaces any earlier entries from its index onwards.
     fn entry(&mut self, data: &[u8]) -> Result<(), Why> {
         let mut fields = Fields::new(data);
         let kind = fields.number(1).ok_or(FORM)?;
         let (term, index) = (fields.number(2).ok_or(FORM)?, fields.number(3).ok_or(FORM)?);
         let data = fields.bytes(4).ok_or(FORM)?.unwrap_or_default();
         fields.end().ok_or(FORM)?;
-        // etcd never writes the third type, a joint change of the membership.
+        // Reject type 2 (`EntryConfChangeV2`) too, because etcd never writes it.
         if term == 0 || index == 0 || kind > 1 || (kind == 1 && data.is_empty()) {
             return Err(FORM);
         }
@@ -413,7 +422,8 @@ impl Reading {
             wal.last_v2_write = position.index;
         }
         if index <= self.after.0 {
-            // A new leader has overwritten everything from here on.
+            // This entry replaces all entries from its index on, which includes all that were
+            // collected so far.
             wal.entries.clear();
             wal.begin = (index == self.after.0).then_some(position);
             return Ok(());
@@ -443,8 +453,8 @@ impl Reading {
         }
         self.wal.snapshot = self.wal.snapshot.max(Index(index));
         self.wal.members.snapshot(Index(index), conf_state.unwrap_or_default()).ok_or(FORM)?;
-        // A snapshot of the member itself ends at an entry of its log. A snapshot from the leader
-        // replaces the log, and the log then does not contain the entry.
+        // A local snapshot ends at an entry of the log. If the log lacks that entry, the snapshot
+        // came from the leader and replaces the log.
         let position = LogPosition::new(Index(index), Term(term));
         let is_own = self.wal.position_at(position.index) == Some(position);
         if index > 0 && index >= self.after.0 && !is_own {

@@ -44,24 +44,24 @@ const DIGESTS: &str = "digests";
 /// A step reads at most about this many bytes of rows.
 const STEP_BYTES: usize = 128 << 20;
 
-/// The revision of a row, its place in that revision, and a hash of its content. All numbers are
+/// The revision of a row, its sub-revision, and a hash of its content. All numbers are
 /// big-endian, so digests are ordered like their rows.
 type Digest = [u8; 20];
 
-/// How far the pass over one source has come.
+/// The progress of the scan over one etcd database.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Pass {
     /// Identifies the content of the source.
     source: String,
     /// The bytes of the rows that were converted.
     pub converted_bytes: u64,
-    /// The bytes of the rows that an earlier conversion had.
+    /// The bytes of the rows that were reused from an earlier conversion.
     pub reused_bytes: u64,
     /// etcd's key of the last finished row.
     done: Vec<u8>,
-    /// The bytes of the file of digests that are compared.
+    /// The offset in the file of digests at which the comparison continues.
     compared_bytes: u64,
-    /// The revision of the row without a key.
+    /// The revision of the empty marker row from `--bump-revision`, if there is one.
     keyless: Option<i64>,
 }
 
@@ -74,7 +74,7 @@ struct Checkpoint {
     digest_bytes: u64,
 }
 
-/// The place and the limits of a conversion.
+/// The working directory and the settings of a conversion.
 #[derive(Clone)]
 pub struct Workspace {
     /// The disk.
@@ -128,6 +128,8 @@ impl Conversion {
         Ok(this)
     }
 
+    /// Reopens an earlier conversion. Returns `None` if it is missing, unreadable or in another
+    /// format.
     fn resume(workspace: &Workspace) -> Option<Self> {
         let Workspace { disk, dir, level, .. } = workspace;
         let digests = disk.open(&dir.join(DIGESTS), OpenMode::Write).ok()?;
@@ -184,6 +186,8 @@ impl Conversion {
         }
     }
 
+    /// Converts the next rows and writes a checkpoint. After the last row, it builds all other
+    /// tables.
     fn try_step(&mut self, image: &Image, member: &EtcdMember) -> Result<(), RestoreError> {
         let (facts, mut digests) = (MetaBucket::read(image)?, Vec::new());
         let has_all_rows = self.take_rows(image, &facts, &mut digests)?;
@@ -195,7 +199,8 @@ impl Conversion {
         if !has_all_rows {
             return Ok(self.loader.checkpoint(&self.at.encode())?);
         }
-        // The other tables are made anew each time, so it does no harm to repeat this.
+        // The rest needs no checkpoints. It rebuilds the other tables from scratch, so it can be
+        // repeated after a crash.
         let (loader, pass) = (&mut self.loader, &self.at.pass);
         loader.end_checkpoints(&self.at.encode())?;
         for table in SMALL_TABLES.into_iter().chain([Table::Counts]) {
@@ -212,7 +217,8 @@ impl Conversion {
         Ok(())
     }
 
-    /// Handles the next rows of etcd, and collects their new digests. Returns whether none is left.
+    /// Converts or reuses the next rows of etcd, and appends the digests of converted rows to
+    /// `digests`. Returns whether all rows are done.
     fn take_rows(
         &mut self,
         image: &Image,
@@ -278,8 +284,8 @@ impl Conversion {
         Ok(false)
     }
 
-    /// Deletes the stored rows before etcd's `next` one. Returns `false` if the step must end
-    /// first.
+    /// Deletes the previously converted rows before `next` that etcd has compacted away since.
+    /// Returns `false` if it had to stop early for a checkpoint.
     fn delete_compacted(
         &mut self,
         stored: &mut StoredRows,
@@ -289,7 +295,8 @@ impl Conversion {
         while let Some(id) = stored.peek(self.loader.storage())?
             && next.is_none_or(|next| id < next)
         {
-            // A compaction deletes the older rows of a key first. Anything else is another history.
+            // Compaction removes a key's rows oldest first, and none above `compact`. If it cannot
+            // explain why etcd lacks this row, the store comes from a different history.
             let row = self.read(id)?;
             let has_older = row.prev().map_or(Ok(false), |it| self.loader.has_row(&row_key(it)))?;
             if has_older || Some(id.main) > compact {
@@ -304,7 +311,8 @@ impl Conversion {
         Ok(true)
     }
 
-    /// Does for a reused row what [`RowImporter`] does for a new one if etcd was still compacting.
+    /// Completes etcd's last compaction for a reused row, as [`RowImporter`] does for a new one.
+    /// Deletes the row that it replaces, and the row itself if it is a compacted tombstone.
     fn finish_compaction(
         &mut self,
         row: &SourceRow<'_>,
@@ -385,6 +393,7 @@ impl StoredRows {
         Self { ids: VecDeque::new(), after: id.or(Some(RowId::new(Revision(0), 0))) }
     }
 
+    /// Returns the next row id without consuming it, and refills the buffer if needed.
     fn peek(&mut self, storage: &Storage) -> Result<Option<RowId>, Corruption> {
         if let Some(after) = self.after.filter(|_| self.ids.is_empty()).map(row_key) {
             let view = storage.view();

@@ -4,8 +4,8 @@
 //! all keys and values. It leaves out three records that may differ between members with the same
 //! data ([`LEFT_OUT`]).
 //!
-//! NB: Members whose compactions are not equally far have different hashes, as in etcd. HashKV has
-//! no such exception.
+//! NB: As in etcd, this hash differs between members whose physical compaction has made different
+//! progress. HashKV does not.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ const LEFT_OUT: [&[u8]; 3] = [rows::CONSISTENT_INDEX, rows::TERM, rows::STORAGE_
 pub struct FullHash {
     backup: Backup,
     hash: u32,
-    /// The buckets that follow the keys.
+    /// The buckets whose names sort after `key`, and which are therefore hashed last.
     after: Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>,
 }
 

@@ -5,9 +5,8 @@
 //! The first pages of the file contain its length. So a backup reads all rows twice: first for
 //! their sizes, which needs no decompression, and then for their bytes. It needs no temporary file.
 //!
-//! **Restoring** ([`restore`]). The rows go to a new store, which stands before the first log
-//! entry. The server then applies the entries of the initial members, which contain the new
-//! members.
+//! **Restoring** ([`restore`]). The rows go to a new store with applied index 0. The server then
+//! applies the bootstrap entries, which add the members of the new cluster.
 //!
 //! | bucket of etcd | saved | restored |
 //! |---|---|---|
@@ -19,7 +18,7 @@
 //! | `meta` | position, compact revision | compact revision |
 //!
 //! **Importing** ([`Conversion`]). The store of an etcd member becomes the store of the same
-//! member. So it keeps everything in the table, and stands at the last entry that etcd had applied.
+//! member. So it keeps all buckets listed above, and etcd's applied position.
 //!
 //! # Invariants
 //! - HashKV has the same result for the file, for the member that saved it, and for a member that

@@ -25,7 +25,7 @@ pub enum RestoreError {
     /// The file is damaged.
     #[error(transparent)]
     File(#[from] FileError),
-    /// A row of a key is impossible.
+    /// A row of bucket `key` is malformed, or contradicts the previous row of its key.
     #[error("{path}: damaged at byte {offset}: {error}")]
     Row {
         /// The file.
@@ -58,7 +58,7 @@ pub struct RestoreOptions {
 
 /// The result of [`restore`].
 pub struct Restored {
-    /// The store. It stands before the first log entry.
+    /// The store. Its applied index is 0.
     pub storage: Storage,
     /// Its revision.
     pub revision: Revision,
@@ -86,7 +86,8 @@ pub fn restore(
         0 => (newest, facts.compact(), keyless),
         bump => {
             let bumped = newest.checked_add(bump).ok_or(RestoreError::TooFar(bump))?;
-            // The new row without a key replaces an older one.
+            // The current revision, the compact revision and etcd's empty marker row all move to
+            // `bumped`. The marker of an earlier bump is dropped.
             (bumped, Some(bumped), Some(bumped))
         }
     };
@@ -98,8 +99,8 @@ pub fn restore(
     Ok(Restored { storage, revision, alarms })
 }
 
-/// Adds the rows of all keys. Returns the newest revision, and the revision of the row without a
-/// key if there is one.
+/// Imports all rows of bucket `key`. Returns the newest revision, and that of the marker row from
+/// `--bump-revision` if there is one.
 fn take_rows(
     image: &Image,
     loader: &mut BulkLoader,
@@ -146,8 +147,7 @@ impl<'i> SourceRow<'i> {
         Ok(Self { image, offset, id: RowId::new(main, sub), is_tombstone: tombstone, key, value })
     }
 
-    /// Tells whether this is the empty row that `--bump-revision` of etcd's tool adds. A later one
-    /// replaces it.
+    /// Tells whether this is the empty marker row that `--bump-revision` of etcd's tool adds.
     pub(crate) fn is_keyless(&self, compact: Option<Revision>) -> bool {
         self.value.is_empty() && !self.is_tombstone && Some(self.id.main) <= compact
     }
@@ -179,7 +179,8 @@ pub(super) fn detach_orphans(
     delete_rows(loader, Table::LeaseKeys, is_orphan)
 }
 
-/// Deletes the chosen rows of a table, as far as they are written.
+/// Deletes the rows of a table that `is_chosen` selects. It does not see rows that the loader still
+/// buffers.
 pub(super) fn delete_rows(
     loader: &mut BulkLoader,
     table: Table,
@@ -199,7 +200,8 @@ pub(super) fn delete_rows(
     }
 }
 
-/// Grants all leases again, in the entry at `mark`, and returns their ids.
+/// Imports all leases with their full TTL, as if granted at the log index `mark`. Returns their
+/// ids.
 pub(super) fn take_leases(
     image: &Image,
     loader: &mut BulkLoader,
@@ -222,6 +224,7 @@ pub(super) fn take_leases(
     Ok(leases.iter().map(|(id, _)| id).collect())
 }
 
+/// Imports the alarms, and returns their number.
 pub(super) fn take_alarms(image: &Image, loader: &mut BulkLoader) -> Result<usize, RestoreError> {
     let mut alarms = Alarms::default();
     let mut walk = image.walk()?;
@@ -236,7 +239,7 @@ pub(super) fn take_alarms(image: &Image, loader: &mut BulkLoader) -> Result<usiz
     Ok(alarms.list(0).len())
 }
 
-/// Copies users and roles. Both stores have the same form.
+/// Copies users and roles unchanged, because Mainstay stores them in etcd's encoding.
 pub(super) fn take_users(image: &Image, loader: &mut BulkLoader) -> Result<(), RestoreError> {
     let mut walk = image.walk()?;
     for (bucket, table) in [

@@ -19,13 +19,13 @@ use crate::machine::tables::ROW_CONF_STATE;
 use crate::mvcc::{self, CompactionGuard, Corruption, EtcdRow, GapCheck, Store, StoredFacts};
 use crate::storage::{Table, View};
 
-/// The most plain rows in one view. Packed rows are read one block at a time.
+/// The maximum number of unpacked rows read in one view. Packed rows are read one block at a time.
 const VIEW_ROWS_MAX: usize = 1000;
 
-/// A view ends after about this many bytes of plain rows.
+/// A view ends after about this many bytes of unpacked rows.
 const VIEW_BYTES: usize = 128 << 10;
 
-/// In table `Cluster`, under etcd's name.
+/// The key of the cluster version in etcd's bucket `cluster`.
 const ROW_VERSION: &[u8] = b"clusterVersion";
 
 /// Why a backup failed.
@@ -49,19 +49,19 @@ pub enum BackupError {
         /// The first bytes of the name.
         start: String,
     },
-    /// The two passes found different rows.
+    /// The measuring pass and the writing pass found different rows.
     #[error(transparent)]
     Changed(#[from] Changed),
 }
 
-/// The result of one step.
+/// The output of one `Backup::step`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Piece {
     /// No bytes yet.
     Nothing,
     /// The next bytes of the file.
     Bytes(Vec<u8>),
-    /// The hash of the file. It is the last piece.
+    /// The SHA-256 hash of the file, which ends the backup.
     Hash([u8; HASH_BYTES]),
 }
 
@@ -74,12 +74,12 @@ pub struct Backup {
     small: Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>,
     /// The last possible key of a row of the backup.
     last: Bytes,
-    /// The row without a key, which is not in table `Rows`.
+    /// The empty marker row from `--bump-revision`, which is not in table `Rows`.
     keyless: Option<EtcdRow<'static>>,
-    /// Whether the current pass still has to take it.
+    /// Whether the current pass still has to emit `keyless`.
     keyless_ahead: bool,
     writer: Option<Writer>,
-    /// The key of the last row that the current pass has taken.
+    /// The key of the last row that the current pass has emitted.
     after: Vec<u8>,
     /// Finds missing revisions in the pass that verifies the rows. A restore would reject such a
     /// file.
@@ -149,7 +149,8 @@ impl Backup {
             writer.bucket(name);
             for (key, value) in rows {
                 if key.len() > NAME_BYTES_MAX {
-                    // The keys of all other buckets have a fixed length.
+                    // Only names of users and roles can be this long. All other buckets have short
+                    // keys.
                     let kind = if *name == rows::AUTH_USERS { "user" } else { "role" };
                     let start = String::from_utf8_lossy(&key[..32]).into_owned();
                     return Err(BackupError::LongName { kind, start });
@@ -167,6 +168,7 @@ impl Backup {
         Ok(self.piece(rest))
     }
 
+    /// Adds output bytes to the hash of the file, and wraps them for the caller.
     fn piece(&mut self, bytes: Vec<u8>) -> Piece {
         if bytes.is_empty() {
             return Piece::Nothing;
@@ -180,8 +182,8 @@ impl Backup {
         std::mem::take(&mut self.small)
     }
 
-    /// Passes the rows of one view to `each`. Returns `false` if there were none. If it only
-    /// `measures`, the rows have no content.
+    /// Reads the next batch of rows and calls `each` for them. Returns `false` if there were none.
+    /// If `measures` is set, the rows have only their key and size.
     pub(super) fn next_rows(
         &mut self,
         measures: bool,
@@ -197,7 +199,7 @@ impl Backup {
         measures: bool,
         mut each: impl FnMut(EtcdRow<'_>),
     ) -> Result<bool, Corruption> {
-        // Rows never change, so it does not matter that the view has later entries.
+        // A newer view is fine, because rows never change and the scan stops at `self.last`.
         let (view, after) = (self.hold.view(), self.after.clone());
         let mut ahead = self.keyless.filter(|_| self.keyless_ahead);
         let mut take = |key: &[u8], row: EtcdRow<'_>| {
@@ -246,7 +248,7 @@ impl Backup {
     }
 }
 
-/// Starts with the keys, because only their number is not limited.
+/// Starts the file with bucket `key`, the only one whose size is unbounded.
 fn begin(mut writer: Writer) -> Writer {
     writer.bucket(rows::KEY);
     writer
@@ -290,6 +292,7 @@ fn small_buckets(
     ])
 }
 
+/// Builds etcd's bucket `meta`.
 fn meta(view: &View<'_>, facts: &StoredFacts) -> Result<BTreeMap<Bytes, Bytes>, Corruption> {
     let LogPosition { index, term } = view.applied();
     let mut meta = BTreeMap::new();

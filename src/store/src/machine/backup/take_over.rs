@@ -15,13 +15,13 @@ use crate::etcdfile::{FileError, Image, MemberLog};
 use crate::machine::tables;
 use crate::storage::{BulkLoader, Table, Write};
 
-/// The versions of a cluster whose data was tried. Data of other versions may contain something
-/// that this program does not know.
+/// The etcd cluster versions whose import has been tested. Data of other versions may contain
+/// something that this program does not know.
 const VERSIONS: [Version; 3] =
     [Version::new(3, 5, 0), Version::new(3, 6, 0), Version::new(3, 7, 0)];
 
-/// Since this version, etcd relies on the members in its database. Before, Raft's configuration
-/// counts.
+/// From this version on, the member list in etcd's database is authoritative. In earlier versions,
+/// Raft's configuration is.
 const MEMBERS_IN_DATABASE: Version = Version::new(3, 7, 0);
 
 /// Why the state of an etcd member cannot be taken over.
@@ -30,7 +30,7 @@ pub enum TakeoverError {
     /// The file is damaged.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The cluster has another version.
+    /// The cluster has an unsupported version.
     #[error(
         "the cluster has version {0}, and this release takes over clusters of version 3.5, 3.6 \
          and 3.7. Upgrade etcd first, or save a snapshot and use `snapshot restore`"
@@ -67,7 +67,7 @@ pub struct EtcdMember {
     pub applied: LogPosition,
     /// The members of its cluster.
     pub membership: Membership,
-    /// The rows in which those members differ from the database.
+    /// The writes that correct the database's stale member list (see `reconcile_members`).
     pub(crate) corrections: Vec<Write>,
 }
 
@@ -130,11 +130,12 @@ impl EtcdMember {
         self.membership.version() >= Some(MEMBERS_IN_DATABASE)
     }
 
-    /// Checks that the log knows the same voters and learners as the database. etcd 3.5 does not
-    /// use that list, and can miss a removal or a promotion there. Such a list is corrected.
+    /// Checks that the log has the same voters and learners as the database. etcd 3.5 does not rely
+    /// on the database's list, which can miss a removal or a promotion, so those are corrected
+    /// first.
     ///
     /// # Errors
-    /// If a member still differs. It would then count for the wrong majority.
+    /// If a member still differs, because quorums would then be computed from the wrong members.
     pub fn reconcile_members(&mut self, log: &MemberLog) -> Result<(), TakeoverError> {
         let is_listed = |id| self.membership.member(id).is_some();
         let Some(known) = log.at(self.applied.index, is_listed) else {
@@ -148,7 +149,8 @@ impl EtcdMember {
                 others.filter(|id| !known.voters.contains(id) && !known.learners.contains(id));
             let promotions = known.voters.iter().copied().map(Change::Promote);
             for change in Vec::from_iter(promotions.chain(gone.map(Change::Remove))) {
-                // The check below reports a change that was needed and has failed.
+                // Ignore errors, such as promoting a voter. The check below reports any remaining
+                // mismatch.
                 let _ = self.membership.apply(&change, &mut self.corrections);
             }
         }
@@ -192,7 +194,8 @@ impl EtcdMember {
         for (bucket, table) in TABLES {
             for row in walk.bucket(bucket)? {
                 let (key, value, _) = row?;
-                // No downgrade is on, so this row says nothing.
+                // Skip the `downgrade` row, because `read` has verified that no downgrade is in
+                // progress.
                 if table != Table::Cluster || &key[..] != b"downgrade" {
                     writes.push(Write::put(table, copy(&key), copy(&value)));
                 }

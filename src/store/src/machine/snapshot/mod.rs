@@ -9,10 +9,9 @@
 //! ```
 //!
 //! **Sending** ([`Sender`]) reads the small tables in one view at the start, and the rows in many
-//! short views. The result is still consistent, because rows never change, and rows that are
-//! written later come after the last row of the start. Only physical compaction could delete rows
-//! that are needed. The sender prevents that as long as it exists, so drop a sender whose transfer
-//! stalls.
+//! short views. The result is still consistent, because rows never change, and the scan stops at
+//! the snapshot's revision. Only physical compaction could delete rows that are needed. The sender
+//! prevents that as long as it exists, so drop a sender whose transfer stalls.
 //!
 //! **Receiving** ([`Receiver`]) builds a store in a separate directory. The index of keys, the
 //! counts and the keys of leases are not sent, because the receiver computes them from the rows.

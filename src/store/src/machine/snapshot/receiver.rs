@@ -61,8 +61,8 @@ pub enum ReceiveError {
     Rejected,
 }
 
-/// A part whose rows are decompressed and verified. That is half of the work and needs no
-/// [`Receiver`], so another thread can do it.
+/// A snapshot chunk whose rows are decompressed and verified. Decoding is half of the work of
+/// receiving and needs no [`Receiver`], so another thread can do it.
 pub struct Decoded {
     chunk: Chunk,
     /// The content of each pair of [`Chunk::Rows`].
@@ -86,8 +86,8 @@ impl From<Chunk> for Decoded {
     fn from(mut chunk: Chunk) -> Self {
         let mut memory = size_of::<Self>();
         let mut detach = |key: &mut Bytes, value: &mut Bytes| {
-            // Slices would keep the buffers of the connection in the batch, and those are up to
-            // four times larger.
+            // Copy the bytes. Slices in the write batch would pin the connection's receive buffers,
+            // which are up to four times larger.
             (*key, *value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
             memory += size_of::<TableRow>() + key.len() + value.len();
         };
@@ -129,7 +129,7 @@ pub struct Receiver {
     begun: Option<Begun>,
 }
 
-/// What a receiver needs to continue between two parts.
+/// The progress that is stored between two chunks, so that `Receiver::resume` can continue there.
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Checkpoint {
     chunks: u64,
@@ -138,6 +138,7 @@ struct Checkpoint {
     last: Option<(i64, u32)>,
 }
 
+/// The state of a receiver once the header has arrived.
 struct Begun {
     header: Header,
     /// The number of parts so far.
@@ -245,7 +246,8 @@ impl Receiver {
         };
         let contents = contents?;
         if matches!(chunk, Chunk::Trailer(_)) {
-            // Only the counts follow, and a second attempt writes the same ones.
+            // This is the last checkpoint. Only the key counts remain to be written, and a retry
+            // after a crash writes the same ones.
             loader.end_checkpoints(&begun.checkpoint())?;
         } else if loader.needs_checkpoint(matches!(contents.first(), Some(Content::Row(_)))) {
             loader.checkpoint(&begun.checkpoint())?;
@@ -344,15 +346,15 @@ impl Begun {
     }
 }
 
-/// Counts the keys of the finished store. It uses short views, although nobody waits for them. A
-/// long view would prevent LMDB from using pages again that the writes of the counts free.
+/// Builds table `Counts` from the finished index. It uses short views, because a long one would
+/// keep LMDB from reusing the pages that writing the counts frees.
 pub(in crate::machine) fn count_keys<E: From<Corruption> + From<StorageError>>(
     loader: &mut BulkLoader,
 ) -> Result<(), E> {
     let mut counts = CountsBuilder::default();
     let mut next: Bound<Bytes> = Bound::Unbounded;
-    // The counts have a table of their own. So the keys are written once, and not before each view,
-    // because each write waits for the disk.
+    // Flush the loader only once, not before each view, because a flush waits for the disk. The
+    // loop writes only `Counts`, so `Keys` stays complete.
     let storage = loader.written()?.clone();
     loop {
         let mut writes = Vec::new();

@@ -17,14 +17,14 @@ use crate::storage::{Damage, SentBlock, Table};
 /// The approximate size of a part in bytes. A part with one large row may be larger.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// The rows of a part are at most about this many times as large without compression. The receiver
-/// keeps their keys in memory.
+/// A chunk decompresses to at most about this many times `CHUNK_BYTES`. This bounds the memory of
+/// the receiver, which keeps the keys of all its rows.
 const GROWTH_MAX: usize = 16;
 
 /// The maximum number of rows that are read in one view.
 const VIEW_ROWS_MAX: usize = 1000;
 
-/// How many parts a sender can go back. Far fewer fit into the buffers of a connection.
+/// How many chunks a sender can rewind. Far fewer can be in flight on a connection.
 const REWIND_CHUNKS_MAX: usize = 4096;
 
 /// The size of a row in addition to its bytes.
@@ -40,11 +40,11 @@ pub struct Sender {
     /// The last possible key of a row of the snapshot.
     last: Bytes,
     cursor: Cursor,
-    /// The beginnings of the latest parts.
+    /// The cursors at the start of the latest chunks, for `rewind`.
     earlier: VecDeque<Cursor>,
 }
 
-/// The beginning of a part.
+/// The sender's position at the start of a chunk.
 #[derive(Clone)]
 struct Cursor {
     /// The number of parts before it.
@@ -74,9 +74,9 @@ impl Sender {
         let (conf_state, cluster_id) = (state.conf_state.clone(), state.membership.cluster_id());
         let level = state.membership.level();
         drop(state);
-        // NB: Take the hold before the view. Otherwise, physical compaction could delete some rows
-        // of a compaction in between. The small tables need not wait for a running step, because
-        // the receiver can repeat it.
+        // NB: Pause physical compaction before opening the view, or it could delete rows in
+        // between. The small tables are read without waiting for a compaction step that is already
+        // running, because the receiver can repeat that step.
         let hold = store.hold_compaction();
         let header = Header {
             format: FORMAT,
@@ -163,7 +163,8 @@ impl Sender {
         loop {
             match self.cursor.stage {
                 Stage::Header => {
-                    // The receiver computes new digests, which would hide a stale page for ever.
+                    // Verify the digests of the small tables first. The receiver computes new
+                    // digests, so data from a stale page could never be detected there.
                     let storage = self.store.storage();
                     let verify = |table| storage.verify_digest(table, u64::MAX);
                     if let Err(damage) = SMALL_TABLES.into_iter().try_for_each(verify) {
@@ -207,7 +208,8 @@ impl Sender {
             self.cursor.table_rows += 1;
             bytes += row.key.len() + row.value.len() + ROW_OVERHEAD;
             self.cursor.tally.add(&row.key, &row.value);
-            // The receiver must reject this snapshot, as if it had been damaged on its way.
+            // Fault injection: drop a row that the checksum includes. The receiver must reject the
+            // snapshot.
             if buggify!("snapshot_loses_a_table_row") {
                 continue;
             }
@@ -231,8 +233,8 @@ impl Sender {
         }
     }
 
-    /// Returns the next whole blocks. If there are none, it also returns the last row before the
-    /// next chance.
+    /// Returns the next blocks that can be sent whole. If there are none, the second result is the
+    /// key up to which rows must be sent one by one.
     fn next_blocks(&mut self) -> Result<(Vec<(Bytes, Bytes)>, Bytes), Corruption> {
         let view = self.hold.view();
         let (mut blocks, mut bytes) = (Vec::new(), 0);
@@ -256,9 +258,10 @@ impl Sender {
         Ok((blocks, self.last.clone()))
     }
 
+    /// Reads and verifies the next chunk of individual rows, up to the key `last`.
     fn next_plain_rows(&mut self, last: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
         let from = self.cursor.next.as_ref().map(|key| &key[..]);
-        // Rows never change, so it does not matter that the view has later entries.
+        // A newer view is fine, because rows never change and the scan stops at `last`.
         let view = self.hold.view();
         let mut rows = Vec::new();
         let mut bytes = 0;

@@ -1,9 +1,10 @@
 //! Counts the keys of a range without a walk over all of them.
 //!
-//! *Fences* divide the key space into *buckets* of about 64 keys at most. The number of existing
-//! keys in each bucket is known exactly. To count a range, the code adds up the buckets that are
-//! completely in the range, and walks the keys of the buckets at its two ends. Buckets are combined
-//! in groups with a sum for each group, so adding up takes microseconds for any number of keys.
+//! The key space is divided into *buckets* of about 64 keys at most. The lower bound of a bucket is
+//! its *fence* key. The number of existing keys in each bucket is known exactly. To count a range,
+//! the code adds up the buckets that are completely in the range, and walks the keys of the buckets
+//! at its two ends. Buckets are combined in groups with a sum for each group, so adding up takes
+//! microseconds for any number of keys.
 //!
 //! Only the fences and counts are in memory, with one fence for about fifty keys. When an entry
 //! changes a count, its change set also contains the new count (table `Counts`). So after a
@@ -34,17 +35,17 @@ use super::count_check::CountCheck;
 use super::read_view::{Corruption, Direction};
 use crate::command::RangeEnd;
 
-/// A bucket is split if it has more keys than this, including dead ones.
+/// A bucket is split if it has more keys than this, including tombstones.
 pub(super) const BUCKET_KEYS_MAX: usize = 64;
 
-/// The most buckets whose keys one batch of a walk must find. The next ones are not verified,
-/// because they have few keys, or only dead ones.
+/// The maximum number of buckets whose counts one batch of a read verifies. A batch only reaches
+/// this limit if its buckets have very few live keys.
 const COUNT_CHECK_BUCKETS_MAX: usize = 256;
 
 /// A group with this many buckets is split.
 const GROUP_BUCKETS_MAX: usize = 512;
 
-/// The exact numbers of existing keys between fences.
+/// The exact number of existing keys in each bucket of the key space.
 #[derive(Debug)]
 pub(super) struct Counts {
     groups: Vec<Group>,
@@ -77,13 +78,13 @@ impl Sizes {
     }
 }
 
-/// The work on the fences that the writer still has to do.
+/// The bucket splits and merges that the writer still has to do.
 #[derive(Debug, Default)]
 struct PendingFences {
     /// The fences of buckets that may be too large.
     large: BTreeSet<Bytes>,
-    /// The fence of the last bucket that was split. The next one comes from behind it, so that
-    /// every bucket has its turn.
+    /// The fence of the last bucket that was split. The search for the next large bucket starts
+    /// after it, so that buckets are split round-robin.
     split: Bytes,
     /// The place where the search for buckets to merge continues, or `None` if there is no search.
     sweep: Option<Bytes>,
@@ -95,6 +96,7 @@ struct Group {
     buckets: Vec<Bucket>,
 }
 
+/// The keys from `fence` up to the next bucket's fence. `dead` estimates how many are tombstones.
 #[derive(Clone, Debug)]
 struct Bucket {
     fence: Bytes,
@@ -102,16 +104,16 @@ struct Bucket {
     dead: u32,
 }
 
-/// The new numbers of a bucket, or its removal. The change is applied in memory and also stored.
+/// The new counts of a bucket, or its removal. The change is applied in memory and also stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Change {
     /// The fence of the bucket.
     pub fence: Bytes,
-    /// The new numbers, or `None` if the bucket was merged into another one.
+    /// The new counts, or `None` if the bucket was merged into another one.
     pub now: Option<Numbers>,
 }
 
-/// The numbers of a bucket.
+/// How many existing (`live`) and tombstoned (`dead`) keys a bucket has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Numbers {
     pub live: u32,
@@ -181,7 +183,7 @@ impl Counts {
         let mut plan = Plan { whole: 0, edges: Vec::new() };
         let (group, bucket) = self.locate(start);
         let mut at = (group, bucket);
-        // No key is empty, and `"\0"` is the first possible key.
+        // `"\0"` is the smallest valid key, so treat it like the empty fence of the first bucket.
         let least: &[u8] = if start[..] == [0] { &[] } else { start };
         if *self.groups[group].buckets[bucket].fence != *least {
             let next = self.after(at);
@@ -214,7 +216,7 @@ impl Counts {
         plan
     }
 
-    /// Estimates how many keys a walk from `start` up to `end` passes, including dead ones.
+    /// Estimates how many keys a walk from `start` up to `end` visits, including tombstones.
     pub(super) fn estimate_keys(&self, start: &Bytes, end: &RangeEnd) -> u64 {
         let from = self.locate(start);
         let to = match end {
@@ -227,8 +229,8 @@ impl Counts {
         if to <= from {
             return 0;
         }
-        // The number of dead keys is unknown after a restart, but a bucket usually has as many keys
-        // as this.
+        // The number of tombstones is unknown after a restart. So count the buckets, and assume
+        // that they are at least half full.
         let buckets = if from.0 == to.0 {
             to.1 - from.1
         } else {
@@ -252,7 +254,8 @@ impl Counts {
         // The first bucket that begins within the range, and the bucket that contains the end of
         // the range.
         let first = match from {
-            // No key is empty, and `"\0"` is the first possible key.
+            // `"\0"` is the smallest valid key, so such a range includes the start of the first
+            // bucket.
             Bound::Unbounded | Bound::Included([] | [0]) => Some((0, 0)),
             Bound::Included(key) => self.begins_at(key, true),
             Bound::Excluded(key) => self.begins_at(key, false),
@@ -322,8 +325,8 @@ impl Counts {
             + live(&self.groups[to.0].buckets[..to.1])
     }
 
-    /// Returns the new numbers of the buckets after changes of some keys. The keys must be in
-    /// ascending order, with one change for each.
+    /// Returns the new counts of the buckets that `deltas` affect. The keys must be in ascending
+    /// order, with one delta for each.
     pub(super) fn changes<'a>(
         &self,
         deltas: impl Iterator<Item = (&'a Bytes, Delta)>,
@@ -351,7 +354,7 @@ impl Counts {
         Ok(changes)
     }
 
-    /// Returns the new numbers of the buckets after the deletion of a range, and the number of
+    /// Returns the new counts of the buckets after the deletion of a range, and the number of
     /// deleted keys. `count` counts the existing keys of a part of a bucket. `start` must be before
     /// `end`.
     pub(super) fn without(
@@ -360,7 +363,7 @@ impl Counts {
         end: &RangeEnd,
         count: impl Fn(&Bytes, &RangeEnd) -> Result<u64, Corruption>,
     ) -> Result<(Vec<Change>, u64), Corruption> {
-        // No key is empty, and `"\0"` is the first possible key.
+        // `"\0"` is the smallest valid key, so treat it like the empty fence of the first bucket.
         let least: &[u8] = if start[..] == [0] { &[] } else { start };
         let (mut changes, mut deleted) = (Vec::new(), 0);
         let mut at = Some(self.locate(start));
@@ -371,7 +374,7 @@ impl Counts {
             at = self.after(here);
             let next =
                 at.map_or(RangeEnd::Open, |next| RangeEnd::Before(self.bucket(next).fence.clone()));
-            // Whether the range goes on behind this bucket, or to its end.
+            // Whether the range extends at least to the end of this bucket.
             let covers_end = match (&next, end) {
                 (_, RangeEnd::Open) => true,
                 (RangeEnd::Open, RangeEnd::Before(_)) => false,
@@ -466,6 +469,7 @@ impl Counts {
         (group, self.groups[group].buckets.len() - 1)
     }
 
+    /// Returns the key range of a bucket.
     fn stretch(&self, at: (usize, usize)) -> (Bytes, RangeEnd) {
         let end = match self.after(at) {
             Some(next) => RangeEnd::Before(self.bucket(next).fence.clone()),
@@ -474,6 +478,8 @@ impl Counts {
         (self.bucket(at).fence.clone(), end)
     }
 
+    /// Sets the counts of the bucket at `fence`, and inserts the bucket if it is new. Splits a full
+    /// group at once, and queues an oversized bucket for a later split.
     fn set(&mut self, fence: &Bytes, now: Numbers) {
         let (at, bucket) = self.locate(fence);
         let group = &mut self.groups[at];

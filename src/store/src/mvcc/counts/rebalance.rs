@@ -8,15 +8,15 @@ use super::{Change, Counts, Numbers};
 use crate::command::RangeEnd;
 use crate::mvcc::read_view::Corruption;
 
-/// One split looks at the keys of this many full buckets at most. The rest stays one bucket, which
-/// is split next.
+/// One split reads at most this many full buckets' worth of keys. The remaining keys stay in one
+/// bucket, which is split next.
 const SPLIT_BUCKETS_MAX: usize = 16;
 
 /// The most buckets that one entry splits.
 const SPLITS_MAX: usize = 16;
 
-/// An entry may split one bucket more for this many keys that it writes. So buckets are split
-/// faster than they grow, also if each key goes to another bucket.
+/// An entry may split one extra bucket per this many written keys. So buckets are split faster than
+/// they grow, even if every key goes to a different bucket.
 const KEYS_PER_SPLIT: usize = 16;
 
 impl Counts {
@@ -43,11 +43,10 @@ impl Counts {
     /// Splits the bucket with this fence and adds the result to `changes`. `keys` must contain the
     /// first [`split_look`](Self::split_look) keys of the bucket after `changes` in ascending
     /// order, each with whether it exists. If the bucket has more keys, returns the fence of the
-    /// last piece, which may be too large.
+    /// last new bucket, which may still be too large.
     ///
     /// # Errors
-    /// If the count of the bucket cannot be the number of its existing keys. Then the counts were
-    /// wrong.
+    /// If the bucket's count contradicts the existing keys that were found in it.
     pub(in crate::mvcc) fn split(
         &self,
         changes: &mut Vec<Change>,
@@ -55,11 +54,14 @@ impl Counts {
         keys: &[(Bytes, bool)],
     ) -> Result<Option<Bytes>, Corruption> {
         let before = self.take_numbers(changes, fence);
-        // The last key may have others behind it. Its bucket gets all that were not looked at.
+        // If `keys` was cut off at the limit, its last key becomes the fence of a remainder bucket,
+        // which gets all unread keys.
         let (keys, rest) = match keys.split_last() {
             Some(((last, _), keys)) if keys.len() + 1 >= self.split_look() => (keys, Some(last)),
             _ => (keys, None),
         };
+        // If the keys overflow one bucket, spread them evenly over buckets that are at most 3/4
+        // full.
         let size = if keys.len() <= self.sizes.bucket {
             keys.len().max(1)
         } else {
@@ -96,8 +98,8 @@ impl Counts {
         self.sizes.bucket * SPLIT_BUCKETS_MAX
     }
 
-    /// Removes the change of a bucket from `changes` and returns its numbers. If there is no
-    /// change, it returns the current numbers.
+    /// Removes the change of a bucket from `changes` and returns its counts. If there is no change,
+    /// it returns the current counts.
     fn take_numbers(&self, changes: &mut Vec<Change>, fence: &Bytes) -> Numbers {
         if let Some(at) = changes.iter().position(|change| change.fence == *fence) {
             return changes.remove(at).now.expect("the bucket is there");

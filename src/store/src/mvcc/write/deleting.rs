@@ -74,6 +74,8 @@ impl Writer<'_> {
             if at % BATCH_KEYS == 0 {
                 self.rest();
             }
+            // A key that is out of order may be a duplicate, so make the earlier deletions visible
+            // first.
             if written.last().is_some_and(|(last, _)| last >= key) {
                 self.buffer_states(std::mem::take(&mut written));
             }
@@ -94,6 +96,7 @@ impl Writer<'_> {
         Ok((key, PendingKey { state, before }))
     }
 
+    /// Adds new key states, given in ascending key order, to the pending writes.
     fn buffer_states(&mut self, written: Vec<(Bytes, PendingKey)>) {
         if written.len() < self.pending.keys.len() / 8 {
             self.pending.keys.extend(written);
@@ -104,7 +107,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Finds the next keys to delete. Returns the last key that it has passed if there may be more.
+    /// Appends the next batch of existing keys to `live_keys`. Returns the key after which to
+    /// resume, or `None` at the end of the range.
     fn next_live_keys(
         &self,
         range: &KeyRange,

@@ -22,7 +22,7 @@ use super::Writer;
 use crate::command::Event;
 use crate::mvcc::read_view::PendingKey;
 
-/// The maximum number of entries and of rows before the last entry of a group. Readers wait for the
+/// A group accepts no further entry once it has this many entries or rows. Readers wait for the
 /// commit, which takes about a microsecond per row.
 const GROUP_MAX: usize = 64;
 
@@ -32,9 +32,10 @@ pub(super) struct Group {
     pub(super) first: LogPosition,
     /// The revision before the first entry.
     pub(super) base: Revision,
-    /// The number of their rows.
+    /// The number of rows that the earlier entries have written.
     pub(super) rows: usize,
-    /// Their states of the keys that the current entry has written again.
+    /// The key states from earlier entries that the current entry has overwritten, for
+    /// `undo_entry`.
     pub(super) replaced: Vec<(Bytes, PendingKey)>,
     entries: usize,
 }

@@ -1,8 +1,8 @@
-//! Deletes the many keys of a range without a look at each of them.
+//! Deletes a large range without visiting each key while the entry is applied.
 //!
 //! The counts say how many keys there are, so the outcome is known at once. The rows and the new
 //! states of the keys follow from the state before, so their computation is deferred (see
-//! `storage/deferred.rs`). Everybody else goes on meanwhile.
+//! `storage/deferred.rs`). Reads and writes of other keys continue meanwhile.
 //!
 //! Invariants:
 //! - The rows and states are those of an ordinary deletion ([`Writer::delete_range`]).
@@ -27,7 +27,7 @@ pub struct LazyDeleted {
     pub keys: u64,
 }
 
-/// A deletion whose rows are not computed.
+/// A deletion whose tombstone rows are not computed yet.
 pub(super) struct LazyDelete {
     pub(super) lazily_deleted: LazyDeleted,
     pub(super) counts: Vec<counts::Change>,
@@ -40,7 +40,7 @@ pub(super) struct LazyDelete {
 
 impl Writer<'_> {
     /// Deletes a range of keys. Defers the work for each key if this is the only change of the
-    /// entry, and the machine wants it.
+    /// entry, and the `defer` callback agrees.
     pub(super) fn delete_now_or_lazily(
         &mut self,
         delete: &DeleteRange,
@@ -82,7 +82,7 @@ impl Writer<'_> {
         Ok(keys)
     }
 
-    /// Returns the counts without the keys of a range, and the number of these keys.
+    /// Returns the bucket counts after the deletion of a range, and the number of deleted keys.
     fn count_out(
         &self,
         start: &Bytes,

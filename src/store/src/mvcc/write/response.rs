@@ -23,14 +23,14 @@ use crate::mvcc::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 type Position = (Revision, u32);
 
 impl Writer<'_> {
-    /// Says whether a client of this member waits for the outcome of the current entry. Otherwise,
-    /// the outcome has no keys.
+    /// Sets whether a client of this member waits for the outcome of the current entry. If none
+    /// does, no key-value pairs are read for the outcome.
     pub fn respond(&mut self, is_awaited: bool) {
         self.allowance = is_awaited.then(Allowance::new);
     }
 
-    /// Leaves all keys of the current entry's outcome for later, because earlier entries have read
-    /// enough.
+    /// Postpones all reads for the current entry's response until after the commit. Call this when
+    /// earlier entries have used up the allowance for inline reads.
     pub fn respond_later(&mut self) {
         self.allowance.iter_mut().for_each(Allowance::spend_all);
     }
@@ -47,7 +47,8 @@ impl Writer<'_> {
         let position = match request.revision {
             1.. => (Revision(request.revision), ALL_ROWS),
             _ if rest.changes(&request.range) => self.position(),
-            // With a whole revision, the read can use the counts.
+            // No later operation changes the range, so the read may see the whole revision. That
+            // lets it use the bucket counts.
             _ => (self.revision(), ALL_ROWS),
         };
         if self.reads_later(&request.range) {
@@ -93,6 +94,7 @@ impl Writer<'_> {
         Ok(OpOutcome::DeleteRange { revision: self.revision(), deleted, prevs })
     }
 
+    /// Returns the position at which a read sees exactly the writes made so far.
     fn position(&self) -> Position {
         match self.own_rows().len() {
             0 => (self.base, ALL_ROWS),
@@ -100,12 +102,15 @@ impl Writer<'_> {
         }
     }
 
+    /// Tells whether reading `range` for the response must wait until after the commit.
     fn reads_later(&self, range: &KeyRange) -> bool {
         matches!(range, KeyRange::Span { .. }) || self.allowance.is_some_and(Allowance::is_spent)
     }
 
+    /// Returns an outcome that reads `request` after the commit, as of the given position.
     fn later(&self, request: Range, (at, rows): Position, of: LaterOf) -> OpOutcome {
-        // A compaction at the new revision would remove the rows that this entry replaces.
+        // Protect the revision before this entry too. A compaction at the new revision would remove
+        // the rows that this entry replaces, and the read may need them.
         let reading = self.store.reading(at.min(self.base));
         let read = LongRead::new(self.store.clone(), request, at, self.revision(), reading);
         OpOutcome::Later(Later::new(read.within(rows), of))

@@ -20,14 +20,14 @@ pub(in crate::storage) struct Cursor<'t> {
     table: Table,
     txn: &'t RoTxn<'t>,
     top: Level<'t>,
-    /// The layers that the scan is currently in. The innermost one is the last.
+    /// The layers of long keys that the scan is currently in. The innermost one is the last.
     layers: Vec<Level<'t>>,
     layers_db: Db,
     map: Map,
-    /// The addresses that were read ahead, if this scan does that. The rows of the history mostly
-    /// follow each other in the file.
+    /// The address range that was last prefetched, or `None` if this scan does not prefetch. It
+    /// pays off for `Table::Rows`, which is mostly sequential in the file.
     ahead: Option<std::ops::Range<usize>>,
-    /// The current list, and its entries that the scan has not returned yet.
+    /// The current list of long keys, and its entries that the scan has not returned yet.
     open: Option<(LongKeyList<'t>, std::ops::Range<usize>)>,
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
@@ -37,18 +37,18 @@ pub(in crate::storage) struct Cursor<'t> {
 /// A scan of the physical rows of a table or of one layer.
 struct Level<'t> {
     tree: Tree<'t>,
-    /// The rows from the start of the scan to the end of the tree. So the first row beyond the scan
-    /// can be verified.
+    /// The rows from the start of the scan to the end of the tree, so that the first row beyond
+    /// `end` can be verified.
     rows: Rows<'t>,
     /// The physical key where the scan ends.
     end: Bound<Vec<u8>>,
-    /// The latest row, until its checksum is verified here.
+    /// The last returned row, if its checksum has not been verified yet.
     unchecked: Option<Entry<'t>>,
     /// The physical key of the previous row.
     before: Option<&'t [u8]>,
     /// The number of rows that must still follow, if the scan covers all rows.
     missing: Option<u64>,
-    /// The rows that contain the bounds of the scan, if there are such rows.
+    /// The rows that would contain the scan's lower and upper bound, for bounds that are long keys.
     ends: [Option<Place>; 2],
 }
 
@@ -158,7 +158,8 @@ impl<'t> Cursor<'t> {
         }
     }
 
-    /// Opens the content of a row of long keys.
+    /// Descends into a row of long keys, which holds either a list or a reference to a nested
+    /// layer.
     fn open_row(&mut self, key: &'t [u8], stored: &'t [u8]) -> Result<(), StorageError> {
         let layer = match Node::parse(strip_checksum(self.table, key, stored)?)? {
             Node::List(list) => {
@@ -167,8 +168,8 @@ impl<'t> Cursor<'t> {
             }
             Node::Layer(layer) => layer,
         };
-        // A bound in this row also limits the layer. Any other bound has the whole layer on one
-        // side.
+        // Only a bound that falls within this row restricts the nested layer. Any other bound is
+        // before or after all of the layer's keys.
         let outer = &self.layers.last().unwrap_or(&self.top).ends;
         let end = |place: &Option<Place>, bound| match (place, key_of(bound)) {
             (Some(place), Some(bound)) if place.key == key => place.below(layer, bound).map(Some),
@@ -188,6 +189,7 @@ impl<'t> Cursor<'t> {
         Ok(())
     }
 
+    /// Returns the next entry of the open list of long keys that is within the bounds.
     fn next_in_list(&mut self) -> Result<Option<Entry<'t>>, StorageError> {
         let Some((list, left)) = &mut self.open else { return Ok(None) };
         loop {
@@ -259,7 +261,8 @@ impl<'t> Level<'t> {
                 self.check_place(key, order)?;
                 return Ok(row);
             }
-            // A damaged key must not end the scan.
+            // Verify the first row beyond the bound, so that a damaged key cannot silently end the
+            // scan early.
             self.tree.check_row(key, stored)?;
             self.rows = Rows::Nothing;
         }
@@ -301,7 +304,8 @@ fn physical(bound: Bound<&[u8]>) -> Bound<&[u8]> {
     }
 }
 
-/// Returns the bound if it can be within a row of long keys. A short key never is.
+/// Returns the bound for filtering within rows of long keys. A short key never splits such a row,
+/// so it becomes `Unbounded`.
 fn long_bound(bound: Bound<&[u8]>) -> Bound<Vec<u8>> {
     match bound {
         Bound::Included(key) if key.len() > PLAIN_KEY_MAX => Bound::Included(key.to_vec()),

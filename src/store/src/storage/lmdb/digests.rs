@@ -6,8 +6,9 @@
 //! difference stays even if the stale row is overwritten.
 //!
 //! The digests are one record in LMDB's list of tables, whose page each commit writes anyway. Older
-//! releases ignore the record. It names its transaction, so it is void after one of their commits,
-//! and our next commit computes it anew. `pages.rs` tells that case from a stale list of tables.
+//! releases ignore the record. It holds the id of its transaction, so it is invalid after one of
+//! their commits, and our next commit computes it anew. `pages.rs` distinguishes that case from a
+//! stale list of tables.
 //!
 //! ```text
 //!   transaction u64 │ a digest u64 for each table        (little-endian)
@@ -26,7 +27,8 @@ use crate::storage::schema::{DIGESTS, SUMMARY, Table};
 pub(super) struct Digests([u64; Table::COUNT]);
 
 impl Digests {
-    /// Tells whether a row counts. The summary of a packed store does, as it names the journal.
+    /// Tells whether a row is part of its table's digest. In `Rows`, only the summary of a packed
+    /// store is, because it holds the bounds of the journal.
     pub(crate) fn covers(table: Table, key: &[u8]) -> bool {
         match table {
             Table::Rows => key == SUMMARY,
@@ -47,7 +49,7 @@ impl Digests {
         Ok(digests)
     }
 
-    /// Reads the record, if this commit has written it.
+    /// Reads the stored digests. Returns `None` unless transaction `commit` wrote them.
     fn stored(lmdb: &Lmdb, txn: &RoTxn<'_>, commit: usize) -> Result<Option<Self>, StorageError> {
         let record = lmdb.main.get(txn, DIGESTS)?.unwrap_or_default();
         let digests = record.strip_prefix(&(commit as u64).to_le_bytes()).unwrap_or_default();
@@ -55,7 +57,7 @@ impl Digests {
         Ok(digests.ok().map(|digests| Self(digests.map(u64::from_le_bytes))))
     }
 
-    /// Replaces the share of one row.
+    /// Updates a table's digest for a row that changes from `old` to `new`.
     pub(crate) fn replace(
         &mut self,
         table: Table,
@@ -100,6 +102,7 @@ impl Lmdb {
     }
 }
 
+/// Computes the digest of a table from its rows.
 fn compute(lmdb: &Lmdb, txn: &RoTxn<'_>, table: Table) -> Result<u64, StorageError> {
     match table {
         Table::Rows => Ok(share(SUMMARY, lmdb.db(table).get(txn, SUMMARY)?)),

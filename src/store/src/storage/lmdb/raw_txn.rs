@@ -1,4 +1,4 @@
-//! Writes to the trees. Each write first verifies its place (`neighbours.rs`).
+//! Writes to the trees. Each write first verifies the rows around its key (`neighbours.rs`).
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -21,20 +21,21 @@ use crate::storage::overlay::Memtable;
 use crate::storage::schema::Table;
 use crate::storage::writeback::in_steps;
 
-/// The pages of a transaction that has written more go to the disk in small steps.
+/// A transaction that writes more than this many bytes uses incremental writeback (`writeback.rs`).
 const LARGE_BYTES: usize = 64 << 10;
 
-/// A write transaction on the trees as they are. It stores its first error, like
-/// [`WriteTxn`](crate::storage::WriteTxn).
+/// A write transaction on the physical trees, below the packed format. It stores its first error,
+/// like [`WriteTxn`](crate::storage::WriteTxn).
 pub(in crate::storage) struct RawTxn<'e> {
     lmdb: &'e Lmdb,
     txn: RwTxn<'e>,
     failed: OnceCell<StorageError>,
     /// A buffer for a value with its checksum.
     checksummed: Vec<u8>,
-    /// All changes through its methods, if somebody needs them.
+    /// A copy of all writes, recorded only while a defragmentation needs them.
     changes: Option<Memtable>,
-    /// The pages of the last commit from which rows were deleted.
+    /// The committed pages from which rows were deleted, so that their siblings are verified only
+    /// once.
     deleted_in: BTreeSet<u64>,
     /// The size of the written keys and values.
     written_bytes: usize,
@@ -80,7 +81,7 @@ impl<'e> RawTxn<'e> {
         std::iter::from_fn(move || self.keep(cursor.as_mut()?.next())?)
     }
 
-    /// Returns the result, unless this transaction has failed.
+    /// Records the first error. Returns the value only if no step of this transaction has failed.
     pub(crate) fn keep<T>(&self, result: Result<T, StorageError>) -> Option<T> {
         match result {
             Ok(value) if self.failed.get().is_none() => Some(value),
@@ -98,7 +99,7 @@ impl<'e> RawTxn<'e> {
         self.attempt(|txn| txn.set(table, key, Some(value)));
     }
 
-    /// Removes a key. Returns whether it has existed.
+    /// Removes a key. Returns whether it existed.
     pub(crate) fn delete(&mut self, table: Table, key: &[u8]) -> bool {
         let exists = self.get(table, key).is_some();
         if exists {
@@ -108,17 +109,18 @@ impl<'e> RawTxn<'e> {
         exists
     }
 
-    /// Begins to remember all changes.
+    /// Starts recording all writes, for a running defragmentation.
     pub(crate) fn remember_changes(&mut self) {
         self.changes = Some(Memtable::default());
     }
 
-    /// Returns the changes that this transaction remembers.
+    /// Takes the writes recorded since `remember_changes`.
     pub(crate) fn changes(&mut self) -> Option<Arc<Memtable>> {
         self.changes.take().map(Arc::new)
     }
 
-    /// Accounts for a write, before it happens.
+    /// Updates the byte count, the digest and the recorded changes. Call it before the write,
+    /// because the digest needs the old value.
     fn remember(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         self.written_bytes += key.len() + value.map_or(0, <[u8]>::len);
         if Digests::covers(table, key)
@@ -137,7 +139,7 @@ impl<'e> RawTxn<'e> {
         table: Table,
         entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone,
     ) {
-        // A key that came twice would count twice in the digest.
+        // Keys must be unique too, because a duplicate would count twice in the digest.
         assert!(entries.clone().is_sorted_by(|a, b| a.0 < b.0), "{table:?} gets unsorted keys");
         entries.clone().for_each(|(key, value)| self.remember(table, key, value));
         self.attempt(|txn| txn.set_sorted(table, entries));
@@ -145,7 +147,8 @@ impl<'e> RawTxn<'e> {
 
     /// Stores and syncs everything. If this or any earlier step failed, it stores nothing.
     pub(crate) fn commit(mut self) -> Result<(), StorageError> {
-        // LMDB skips a commit without changes, so the last digests stay valid then.
+        // LMDB skips an empty commit and keeps its transaction id, so the stored digests need no
+        // update then.
         if self.written_bytes > 0 {
             self.attempt(|txn| txn.digests.store(txn.lmdb, &mut txn.txn));
         }
@@ -158,6 +161,7 @@ impl<'e> RawTxn<'e> {
         }
     }
 
+    /// Runs `work` unless an earlier step has failed, and records its error.
     fn attempt(&mut self, work: impl FnOnce(&mut Self) -> Result<(), StorageError>) {
         if self.failed.get().is_none() {
             let result = work(self);
@@ -178,7 +182,7 @@ impl<'e> RawTxn<'e> {
         }
     }
 
-    /// Verifies the place of a physical key before a write, and returns its database.
+    /// Verifies the rows around a physical key before a write, and returns its database.
     fn checked(&self, table: Option<Table>, key: &[u8]) -> Result<Db, StorageError> {
         let tree = self.lmdb.tree(table, &self.txn);
         tree.check_place(key)?;
@@ -188,7 +192,8 @@ impl<'e> RawTxn<'e> {
     /// Deletes a physical row.
     fn remove(&mut self, table: Option<Table>, key: &[u8]) -> Result<(), StorageError> {
         let db = self.checked(table, key)?;
-        // Only the pages of the last commit are in the map.
+        // Only pages in the map can be verified, and this transaction's dirty pages are not there.
+        // So check the siblings through a read transaction.
         let committed = self.lmdb.env.read_txn()?;
         self.lmdb.tree(table, &committed).check_siblings(key, &mut self.deleted_in)?;
         db.delete(&mut self.txn, key)?;
@@ -216,7 +221,7 @@ impl<'e> RawTxn<'e> {
             let mut cursor = self.lmdb.db(table).iter_mut(&mut self.txn)?;
             while let Some((key, Some(value))) = entries.next_if(appends) {
                 let value = stored(table, key, value, &mut self.checksummed);
-                // SAFETY: key and value are in memory of their own, because this transaction is
+                // SAFETY: key and value cannot point into this transaction's pages, because it is
                 // borrowed mutably.
                 unsafe { cursor.put_current_with_options::<Raw>(PutFlags::APPEND, key, value)? };
             }

@@ -1,9 +1,8 @@
-//! A block: a run of rows in one value of LMDB. It never changes, and it needs nothing outside
-//! itself.
+//! A block: consecutive rows in one LMDB value. It is immutable and self-contained.
 //!
 //! ```text
 //!   block  crc │ number of rows u16 │ widths u16 │ size of the rows u64 │ first revision u64 │ an entry for each row │ the payloads
-//!   entry  revision │ place in that revision │ end of the payload │ base u16
+//!   entry  revision │ sub-revision │ end of the payload │ base u16
 //! ```
 //!
 //! An entry counts its revision from the block's first revision.
@@ -14,7 +13,7 @@
 //! that does not shrink stays *raw*, and readers borrow it from LMDB's map. If it is short, it may
 //! be *spliced* instead: it lacks the part of its user key that a raw base has too.
 //!
-//! `widths` has the bytes of an entry's first three numbers, in four bits each.
+//! `widths` has the byte widths of an entry's first three numbers, in four bits each.
 //!
 //! The first two numbers of an entry are big-endian, and all others are little-endian. `crc` is the
 //! CRC-32C of the block's key in LMDB and of all that follows the crc.
@@ -37,47 +36,49 @@ const HEADER_BYTES: usize = 24;
 const RAW: u16 = u16::MAX;
 const ALONE: u16 = u16::MAX - 1;
 
-/// Marks the `base` of a spliced row. Its payload begins with three bytes: the offset of the
-/// missing part in the row, its offset in the base, and its length.
+/// The flag in `base` for a spliced row, which omits key bytes that its base row has too. Its
+/// payload begins with three bytes: the offset of the missing part in the row, its offset in the
+/// base, and its length.
 const SPLICED: u16 = 1 << 14;
 
-/// A row is spliced only if that saves about this many bytes.
+/// A row omits the key bytes that it shares with its base (is *spliced*) only if there are at least
+/// this many.
 const SPLICE_BYTES_MIN: usize = 8;
 
 /// A longer row is not spliced, because it would gain little and could not be borrowed.
 const SPLICED_ROW_BYTES_MAX: usize = 2048;
 
-/// The most rows that a lookup decompresses before the wanted one.
+/// The longest chain of base rows that a lookup must decompress before the requested row.
 const DEPTH_MAX: u8 = 5;
 
-/// A search of a row becomes a binary one after this many guesses.
+/// The interpolation search for a row falls back to binary search after this many probes.
 const GUESSES_MAX: usize = 6;
 
 const ROWS_MAX: usize = 2048;
 
-/// A block has at most this many times its usual size before compression. That limits the work for
-/// one block.
+/// The uncompressed rows of a block take at most this many times the target block size. That bounds
+/// the work for one block.
 const GROWTH_MAX: usize = 16;
 
-/// A block of large rows has at least this many, so that the unused part of its last page matters
-/// little. More rows would make it expensive to remove one.
+/// A block of large rows has at least this many rows, so that the unused part of its last page
+/// matters little. More rows would make it expensive to remove one.
 const ROWS_MIN: usize = 4;
 
 /// Compression is not tried for shorter rows.
 const COMPRESSED_BYTES_MIN: usize = 96;
 
-/// While rows do not compress, only one in this many is tried.
+/// After repeated failures to compress, compression is tried on only one in this many rows.
 const RETRY_ROWS: u32 = 16;
 
 /// The size of the header that LMDB puts before a value in overflow pages.
 pub(super) const PAGE_HEADER_BYTES: usize = 16;
 
-/// The levels of zstd without and with a Huffman code for the bytes that repeat nothing.
+/// The zstd levels without and with Huffman coding of literals.
 const FAST_LEVEL: i32 = -1;
 const HUFFMAN_LEVEL: i32 = 1;
 
-/// A shorter frame with a dictionary gets no Huffman code. Each write and each read would spend
-/// most of its time on the code's table.
+/// If a row compresses to less than this with a dictionary, Huffman coding is skipped. Building the
+/// Huffman table would dominate each write and read.
 const HUFFMAN_BYTES_MIN: usize = 512;
 
 thread_local! {
@@ -111,22 +112,22 @@ pub(super) fn decompress(frame: &[u8], dictionary: &[u8], bytes_max: u64) -> Opt
     Some(data)
 }
 
-/// Returns the part of a row that serves as a dictionary. Its checksum could be zstd's magic
-/// number, and its flags cannot.
+/// Returns the part of a row that serves as a dictionary. It skips the leading checksum, which
+/// could equal zstd's dictionary magic number. The flags that follow cannot.
 fn dictionary_of(row: &[u8]) -> &[u8] {
     row.get(4..).unwrap_or_default()
 }
 
-/// Finds the user key within a row. It only guides the compression, so a wrong part does no harm.
+/// Finds the user key within a row. It only guides the compression, so a wrong result does no harm.
 pub type UserKey = fn(&[u8]) -> Option<&[u8]>;
 
-/// Returns the number of bytes with which both begin.
+/// Returns the length of the common prefix.
 #[inline]
 pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// Returns the revision of a row, and its place in that revision.
+/// Splits a row key into its revision and sub-revision.
 #[inline]
 pub(super) fn numbers(&[main @ .., a, b, c, d]: &RowKey) -> (u64, u32) {
     (u64::from_be_bytes(main), u32::from_be_bytes([a, b, c, d]))
@@ -147,9 +148,10 @@ fn number<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
     number
 }
 
-/// Keeps decompressed rows, by their places in one block.
+/// A cache of decompressed rows, keyed by their index in one block.
 pub(super) trait Memo {
-    /// Whether it also keeps the rows between a wanted one and the first of its chain of bases.
+    /// Whether to cache the intermediate rows of a dictionary chain too, and not only its root and
+    /// the requested row.
     const KEEPS_LINKS: bool;
 
     fn get(&self, at: usize) -> Option<Bytes>;
@@ -174,7 +176,7 @@ impl Memo for Vec<Option<Bytes>> {
 pub(super) struct Block<'t> {
     rows: usize,
     first_revision: u64,
-    /// The numbers of the first row.
+    /// The revision and sub-revision of the first row.
     first: (u64, u32),
     /// The offsets of the fields in an entry, without the first one, which is 0. The last one is
     /// the length of an entry.
@@ -216,7 +218,7 @@ impl<'t> Block<'t> {
         self.rows
     }
 
-    /// Returns the four fields of an entry.
+    /// Returns the fields of entry `at`: revision, sub-revision, end of the payload, and base.
     #[inline(always)]
     fn fields(&self, at: usize) -> [&'t [u8]; 4] {
         let [sub, end, base, len] = self.offsets;
@@ -224,6 +226,7 @@ impl<'t> Block<'t> {
         [&entry[..sub], &entry[sub..end], &entry[end..base], &entry[base..]]
     }
 
+    /// Returns the revision and sub-revision of row `at`.
     #[inline]
     fn numbers(&self, at: usize) -> (u64, u32) {
         let [main, sub, ..] = self.fields(at);
@@ -257,7 +260,8 @@ impl<'t> Block<'t> {
         left.start
     }
 
-    /// Returns the place of a row. The caller passes the block's `name`, which saves a cache miss.
+    /// Returns the index of the row with `key`. `name` is the key of the block's last row, which
+    /// the caller passes to save a CPU cache miss.
     #[inline]
     pub(crate) fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
         // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a
@@ -315,12 +319,13 @@ impl<'t> Block<'t> {
             && self.rows() < ROWS_MAX * 3 / 8
     }
 
+    /// Returns row `at`, decompressed if necessary.
     #[inline]
     pub(super) fn row(&self, at: usize, memo: &mut impl Memo) -> Result<Data<'t>, StorageError> {
         self.row_within(at, memo, DEPTH_MAX)
     }
 
-    /// Completes a spliced row.
+    /// Reassembles a spliced row by inserting the omitted key bytes from row `base`.
     #[inline]
     fn splice(&self, payload: &[u8], base: usize) -> Option<Vec<u8>> {
         let (&[at, from, len], rest) =
@@ -330,6 +335,7 @@ impl<'t> Block<'t> {
         Some([before, self.entry(base).ok()?.0.get(from..from + len)?, after].concat())
     }
 
+    /// Decodes row `at`, after recursively decoding at most `depth` base rows as dictionaries.
     fn row_within<M: Memo>(
         &self,
         at: usize,
@@ -365,7 +371,7 @@ impl<'t> Block<'t> {
     }
 }
 
-/// A row of the open block.
+/// A row of the block that is being built.
 struct Added {
     key: RowKey,
     row: Bytes,
@@ -382,10 +388,10 @@ impl Added {
     }
 }
 
-/// The places of rows in the open block, by their user keys.
+/// Maps user keys to row indexes in the block that is being built.
 type Bases = BTreeMap<Bytes, u16>;
 
-/// Returns the user key that has the longest common prefix with this one, and the place of its row.
+/// Returns the user key that has the longest common prefix with `key`, and the index of its row.
 fn nearest<'b>(bases: &'b Bases, key: &[u8]) -> Option<(&'b Bytes, u16)> {
     let before = bases.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
     let after = bases.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
@@ -393,7 +399,8 @@ fn nearest<'b>(bases: &'b Bases, key: &[u8]) -> Option<(&'b Bytes, u16)> {
     Some((other, *at))
 }
 
-/// Returns the offset of a part in a row, if a spliced row can state it.
+/// Returns the offset of the subslice `part` in `row`, if it fits the one-byte field of a spliced
+/// row.
 fn offset_in(row: &[u8], part: &[u8]) -> Option<u8> {
     u8::try_from(part.as_ptr().addr().wrapping_sub(row.as_ptr().addr())).ok()
 }
@@ -406,13 +413,14 @@ pub(super) struct Builder {
     /// The keys and values of the complete blocks.
     blocks: Vec<(Vec<u8>, Vec<u8>)>,
     payloads: Vec<u8>,
-    /// The highest place of a row in its revision.
+    /// The highest sub-revision in the current block.
     sub_max: u32,
     row_bytes: usize,
     rows: Vec<Added>,
-    /// The newest row of each user key that has a value.
+    /// The candidates for dictionaries: for each user key, the newest row with a value that is not
+    /// tiny.
     bases: Bases,
-    /// The short raw rows.
+    /// The short uncompressed rows, from which spliced rows can take key bytes.
     raw: Bases,
     /// The number of rows since the last one that was compressed.
     misses: u32,
@@ -428,13 +436,15 @@ impl Builder {
         self.user_key.and_then(|find| find(row)).unwrap_or_default()
     }
 
-    /// Splices a row into `frame`, and returns its base.
+    /// Writes `row` to `frame` without the key prefix or suffix that it shares with a raw row.
+    /// Returns its `base` field, or `None` if the row should stay raw.
     fn splice(&mut self, row: &[u8], key: &[u8]) -> Option<u16> {
         let (other, base) = nearest(&self.raw, key)?;
         let head = common_prefix(key, other);
         let tail = key.iter().rev().zip(other.iter().rev()).take_while(|(a, b)| a == b).count();
         let len = head.max(tail).min(u8::MAX.into());
-        // The first row of a new kind of keys stays raw, as a base for the next ones.
+        // If the key is much closer to the previous row's than to any raw row's, a new key prefix
+        // has begun. Keep this row raw, as a better base for the next ones.
         let previous = self.user_key(&self.rows.last()?.row);
         if len < SPLICE_BYTES_MIN
             || common_prefix(key, previous).min(u8::MAX.into()) >= len + SPLICE_BYTES_MIN
@@ -452,7 +462,8 @@ impl Builder {
         Some(SPLICED + base)
     }
 
-    /// Compresses a row into `frame`, and returns its base.
+    /// Compresses a row into `frame`. Returns its `base` field, which is `RAW` if compression is
+    /// skipped or saves less than an eighth.
     fn compress(&mut self, row: &[u8], key: &[u8]) -> u16 {
         let nearest = nearest(&self.bases, key).map(|it| it.1);
         let is_hopeless = self.misses >= 2
@@ -467,7 +478,8 @@ impl Builder {
         });
         let added = self.rows.get(usize::from(base));
         compress(row, added.map_or(&[], |it| dictionary_of(&it.row)), &mut self.frame);
-        // The first row of a new kind needs room for the rows that will build on it.
+        // Poor compression suggests a new kind of object. Unless it costs over 50 % more, compress
+        // the row without a dictionary, so that later rows can chain from it up to the full depth.
         if added.is_some_and(|it| it.depth > 0) && self.frame.len() > row.len() / 4 {
             let delta = self.frame.clone();
             compress(row, &[], &mut self.frame);
@@ -484,6 +496,7 @@ impl Builder {
         base
     }
 
+    /// Appends a row in compressed, spliced or raw form, and closes the block if it is full.
     pub(crate) fn add(&mut self, key: &RowKey, row: Bytes) {
         let user_key = self.user_key(&row);
         let is_tried = row.len() >= COMPRESSED_BYTES_MIN;
@@ -497,7 +510,8 @@ impl Builder {
         }
         let payload = if base == RAW { &row[..] } else { &self.frame };
         self.payloads.extend_from_slice(payload);
-        // The next row is probably as large, and it should not begin a further page.
+        // Estimate the block's size with another row like this one, so that the block is closed
+        // before it spills into an extra page.
         let next_bytes = PAGE_HEADER_BYTES + HEADER_BYTES + self.payloads.len() + payload.len();
         self.row_bytes += row.len();
         self.sub_max = self.sub_max.max(numbers(key).1);
@@ -518,7 +532,8 @@ impl Builder {
         }
     }
 
-    /// Returns the bytes of an entry's first three numbers. The open block must have a row.
+    /// Returns the byte widths of an entry's revision, sub-revision and payload end. The open block
+    /// must have a row.
     fn widths(&self) -> [usize; 3] {
         let revision = |at: usize| numbers(&self.rows[at].key).0;
         let end = u32::try_from(self.payloads.len()).expect("a row is far smaller");
@@ -529,6 +544,7 @@ impl Builder {
         ]
     }
 
+    /// Encodes the current block, if it has rows, and starts a new one.
     fn close(&mut self) {
         let Some(last) = self.rows.last() else { return };
         let (key, first_revision) = (physical(BLOCKS, &last.key), numbers(&self.rows[0].key).0);

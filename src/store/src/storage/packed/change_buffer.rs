@@ -1,9 +1,10 @@
 //! The *change buffer* has the committed changes of the indexes that their trees do not have yet.
 //!
-//! Clients choose the keys, so each write would change another page of a large index. Instead, a
-//! commit appends its changes to a *journal*, and merges them into this sorted buffer in memory. It
-//! also *sweeps*: it moves the next part of the buffer into the trees, in the order of the keys. So
-//! a page gets many changes when its turn comes, and each commit does a similar amount of work.
+//! Clients choose the keys, so each write would dirty a different page of a large index. Instead, a
+//! commit appends its changes to a *journal*, in records called *pieces*, and merges them into this
+//! sorted buffer in memory. It also *sweeps*: it moves the next part of the buffer into the trees,
+//! in the order of the keys. So each page write carries many changes, and each commit does a
+//! similar amount of work. A *round* is one sweep over the whole buffer.
 //!
 //! ```text
 //!   commit ──→ journal: [ piece │ piece │ piece │ new ]      a piece is deleted when the buffer has nothing of it any more
@@ -33,17 +34,18 @@ const HEADER_BYTES: usize = 9;
 /// The length that stands for a deletion.
 const DELETION: u32 = u32::MAX;
 
-/// A piece of the journal ends after this many bytes of changes.
+/// A journal record ends after this many bytes of changes.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// A piece counts as this much longer than its changes. That limits the number of small ones.
+/// Added to the length of each journal record when the journal's size is counted. That limits the
+/// number of small records.
 const PIECE_OVERHEAD: u64 = 1024;
 
-/// A journal with more rounds of changes delays the next commit until the sweep has caught up.
+/// If the journal exceeds this multiple of `Pace::round_bytes`, the next commit waits until the
+/// sweep has caught up.
 const ROUNDS_MAX: f64 = 1.5;
 
-/// The filter has at most this many bytes for each change. Then it passes 3 to 6 % of the absent
-/// keys.
+/// The Bloom filter has at most this many bytes per change, which gives 3 to 6 % false positives.
 const FILTER_BYTES_PER_CHANGE: usize = 4;
 
 /// A table, a key, and the new value if there is one.
@@ -54,7 +56,7 @@ struct Slot {
     /// The offset of the change.
     at: u32,
     hash: u32,
-    /// The position in the journal of the piece that has it.
+    /// The position of the journal record that contains the change.
     piece: u64,
 }
 
@@ -64,7 +66,7 @@ pub(in crate::storage) struct ChangeBuffer {
     /// The changes, in the order of tables and keys.
     bytes: Vec<u8>,
     slots: Vec<Slot>,
-    /// Most lookups need nothing else.
+    /// Answers most lookups of absent keys without a search.
     filter: BloomFilter,
 }
 
@@ -149,6 +151,8 @@ impl ChangeBuffer {
         Changes { buffer: self, left: first..end }
     }
 
+    /// Appends a change, which must sort after all others. `piece` is the position of its journal
+    /// record.
     fn push(&mut self, (table, key, value): Change<'_>, piece: u64) {
         self.slots.push(Slot { at: offset(self.bytes.len()), hash: BloomFilter::hash(key), piece });
         self.bytes.extend_from_slice(&offset(key.len()).to_le_bytes());
@@ -158,12 +162,12 @@ impl ChangeBuffer {
         self.bytes.extend_from_slice(value.unwrap_or_default());
     }
 
-    /// Returns the offset of a change, or the end.
+    /// Returns the byte offset of change `at`, or the total length if there is no such change.
     fn start(&self, at: usize) -> usize {
         self.slots.get(at).map_or(self.bytes.len(), |slot| slot.at as usize)
     }
 
-    /// Appends a run of another buffer's changes.
+    /// Appends a range of another buffer's changes.
     fn extend(&mut self, other: &Self, run: Range<usize>) {
         if !run.is_empty() {
             let (from, to) = (other.start(run.start), offset(self.bytes.len()));
@@ -202,7 +206,7 @@ impl ChangeBuffer {
         let mut next = 0;
         for (at, slot) in newer.slots.iter().enumerate() {
             let (table, key, _) = newer.change(slot);
-            // The place is usually near, so the search doubles its reach.
+            // The insertion point is usually near, so use an exponential search.
             let mut reach = 8;
             while name(next + reach).is_some_and(|own| own < (table, key)) {
                 reach *= 2;
@@ -216,6 +220,7 @@ impl ChangeBuffer {
         merged.with_filter()
     }
 
+    /// Writes a range of the buffered changes to the indexes.
     fn sweep(&self, txn: &mut WriteTxn<'_>, run: Range<usize>) {
         txn.write_indexes(&Vec::from_iter(self.slots[run].iter().map(|slot| self.change(slot))));
     }
@@ -235,10 +240,10 @@ impl<'b> Changes<'b> {
     }
 }
 
-/// The speed of the sweep.
+/// How fast commits move buffered changes into the indexes.
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
-    /// One round takes about this many bytes of changes.
+    /// The sweep passes over the whole buffer once for about this many bytes of new changes.
     pub round_bytes: usize,
     /// The most changes that one commit sweeps. Each of them may cause a dirty page, which the
     /// transaction keeps in memory.
@@ -255,10 +260,10 @@ impl Pace {
 /// The state of the journal and the sweep.
 #[derive(Clone, Default)]
 pub(super) struct Journal {
-    /// The position of its first piece, and that of the next one. Each piece advances the position
-    /// by its length.
+    /// The position of the oldest journal record, and that of the next one to be written. Each
+    /// record advances the position by its uncompressed length plus `PIECE_OVERHEAD`.
     pub positions: Range<u64>,
-    /// The place in the buffer where the sweep continues.
+    /// The index in the buffer where the sweep continues.
     sweep_at: usize,
 }
 
@@ -267,7 +272,7 @@ fn piece_key(position: u64) -> Vec<u8> {
 }
 
 impl Journal {
-    /// Reads the pieces between two positions.
+    /// Rebuilds the change buffer from the journal records in `positions`.
     pub(crate) fn load(
         physical: PhysicalRows<'_>,
         positions: Range<u64>,
@@ -284,7 +289,8 @@ impl Journal {
             let next = position + PIECE_OVERHEAD + piece.len() as u64;
             pieces.push((std::mem::replace(&mut position, next), piece));
         }
-        // Newest first, so that the stable sort leaves the right change of a key in front.
+        // Newest first, so that the stable sort and the deduplication keep the latest change of
+        // each key.
         let mut changes = Vec::new();
         for (position, piece) in pieces.iter().rev() {
             let mut rest = &piece[..];
@@ -302,13 +308,13 @@ impl Journal {
         Ok((Self { positions, sweep_at: 0 }, buffer.with_filter()))
     }
 
-    /// Returns its length in rounds.
+    /// Returns the journal's length as a multiple of `Pace::round_bytes`.
     fn rounds(&self, pace: Pace) -> f64 {
         (self.positions.end - self.positions.start) as f64 / pace.round_bytes as f64
     }
 
-    /// Tells whether the sweep needs a commit of its own, before one with this many bytes of
-    /// changes.
+    /// Tells whether the sweep must catch up in a separate commit before `bytes` of new changes are
+    /// committed.
     pub(crate) fn is_behind(&self, buffer: &ChangeBuffer, bytes: usize, pace: Pace) -> bool {
         buffer.len() > pace.swept_max && (pace.is_direct(bytes) || self.rounds(pace) > ROUNDS_MAX)
     }
@@ -332,8 +338,9 @@ impl Journal {
             ChangeBuffer::default()
         } else {
             let newer = self.append(&mut txn.raw, changes);
-            // Where the sweep arrives, the changes are twice as dense as on average. It hurries if
-            // the journal is too long.
+            // The fraction of the buffer to sweep now. The keys just ahead of the sweep have waited
+            // longest and have twice the average density of changes, hence the factor 2. The last
+            // factor speeds up the sweep if the journal is too long.
             let share = 2.0 * (bytes as f64 + PIECE_OVERHEAD as f64) / pace.round_bytes as f64
                 * self.rounds(pace).max(1.0).powi(2);
             let wanted =
@@ -355,7 +362,7 @@ impl Journal {
         buffer
     }
 
-    /// Writes changes as new pieces, and returns them as a buffer without a filter.
+    /// Writes changes as new journal records, and returns them as a buffer without a filter.
     fn append(&mut self, txn: &mut RawTxn<'_>, changes: &[Change<'_>]) -> ChangeBuffer {
         let (mut buffer, mut written, mut frame) = (ChangeBuffer::default(), 0, Vec::new());
         for (at, change) in changes.iter().enumerate() {
@@ -372,7 +379,7 @@ impl Journal {
         buffer
     }
 
-    /// Deletes the pieces before a position.
+    /// Deletes the journal records before position `first`.
     fn trim(&mut self, txn: &mut RawTxn<'_>, first: u64) {
         if first > self.positions.start {
             let (from, to) = (piece_key(self.positions.start), piece_key(first));

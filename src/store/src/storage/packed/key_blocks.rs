@@ -1,4 +1,4 @@
-//! A *key block* has a run of entries of [`Table::Keys`] in one page. Neighbouring keys mostly
+//! A *key block* holds consecutive entries of [`Table::Keys`] in one page. Neighbouring keys mostly
 //! begin alike, so each entry stores only the rest of its key. The first entry stores its whole
 //! key.
 //!
@@ -62,6 +62,7 @@ struct Decoded<'t> {
 }
 
 impl<'t> Decoded<'t> {
+    /// Verifies and decodes the key block stored under `name`, reusing the buffers.
     fn read(&mut self, name: &[u8], stored: &'t [u8]) -> Result<(), StorageError> {
         let (mut rest, mut last) = (unseal(name, stored)?, 0..0);
         self.keys.clear();
@@ -91,17 +92,17 @@ impl<'t> Decoded<'t> {
 /// The result of a search in one key block.
 enum Search<'t> {
     Found(&'t [u8]),
-    /// The key would be the first one.
+    /// The key is absent, and sorts before the first entry.
     Before,
-    /// The key would be between two entries.
+    /// The key is absent, and sorts between two entries.
     Between,
 }
 
-/// Searches without assembling any key. Returns `None` if the entries are damaged or end before the
-/// key.
+/// Searches prefix-compressed entries without reconstructing their keys. Returns `None` if the
+/// entries are damaged or end before the key.
 #[inline]
 fn search<'t>(mut entries: &'t [u8], key: &[u8]) -> Option<Search<'t>> {
-    // The previous entry is less than the key, and shares this many bytes with it.
+    // Invariant: the previous entry is less than `key`, and shares `matched` bytes with it.
     let (mut matched, mut absent) = (0, Search::Before);
     loop {
         let (shared, suffix, value) = take_entry(&mut entries)?;
@@ -123,8 +124,8 @@ fn search<'t>(mut entries: &'t [u8], key: &[u8]) -> Option<Search<'t>> {
 }
 
 impl<'t> PhysicalRows<'t> {
-    /// Looks up a key in the key blocks. It verifies an absence, and the caller verifies the
-    /// checksum of a value.
+    /// Looks up a key in the key blocks. On a miss, it verifies that damage does not hide the key.
+    /// On a hit, the caller verifies the value's checksum.
     pub(in crate::storage) fn key(self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
         if key.len() > KEY_BYTES_MAX {
             return Ok(None);
@@ -148,7 +149,8 @@ impl<'t> PhysicalRows<'t> {
         to: Bound<&[u8]>,
         order: Order,
     ) -> Result<Cursor<'t>, StorageError> {
-        // The names have a limited length, so a further byte decides each comparison with them.
+        // No key in a key block exceeds `KEY_BYTES_MAX`, so truncating `from` to one byte more
+        // changes no comparison.
         let from = physical(KEY_BLOCKS, &from[..from.len().min(KEY_BYTES_MAX + 1)]);
         Ok(self.tree.cursor(Bound::Included(&from), to, order)?.without_read_ahead())
     }
@@ -160,6 +162,8 @@ impl<'t> PhysicalRows<'t> {
         to: Bound<&[u8]>,
         order: Order,
     ) -> Result<KeyScan<'t>, StorageError> {
+        // Key blocks are stored under their last key, so a descending scan must start at the first
+        // one that ends at or after `to`.
         let last = match (order, bound_key(to)) {
             (Order::Descending, Some(to)) => self.key_blocks(to, END, Order::Ascending)?.next()?,
             _ => None,
@@ -221,14 +225,14 @@ impl KeyBytes {
     }
 }
 
-/// Makes the key blocks that replace a *streak*, which is a run of neighbouring key blocks.
+/// Rebuilds a sequence of adjacent key blocks with changes applied.
 #[derive(Default)]
 struct Streak {
     /// The most bytes of entries in a key block, unless it has only one.
     bytes_max: usize,
-    /// The names of the replaced key blocks.
+    /// The LMDB keys of the replaced key blocks.
     old: Vec<Vec<u8>>,
-    /// The names and values of the complete key blocks.
+    /// The LMDB keys and values of the complete key blocks.
     new: Vec<(Vec<u8>, Vec<u8>)>,
     /// The entries of the open key block, and its last key.
     entries: Vec<u8>,
@@ -237,6 +241,7 @@ struct Streak {
 }
 
 impl Streak {
+    /// Appends an entry. If it does not fit, it starts a new key block.
     fn add(&mut self, key: &[u8], value: &[u8]) {
         let (before, shared) = (self.entries.len(), common_prefix(&self.last, key));
         assert!(key.len() <= KEY_BYTES_MAX, "a key of {} bytes in a key block", key.len());
@@ -253,6 +258,7 @@ impl Streak {
         self.size.expanded += KeyBytes::of_entry(key, value);
     }
 
+    /// Appends the puts among `changes`. Deletions produce no entry.
     fn apply(&mut self, changes: &[Change<'_>]) {
         for (_, key, value) in changes {
             value.iter().for_each(|value| self.add(key, value));
@@ -270,8 +276,9 @@ impl Streak {
         }
     }
 
-    /// Takes the key block of the first change, and the following ones while that is worth it.
-    /// Returns the remaining changes.
+    /// Merges changes into the key block of the first change. It continues with the following
+    /// blocks while they have changes too, or fit into the unfinished block. Returns the remaining
+    /// changes.
     fn merge<'c, 'a>(
         &mut self,
         physical: PhysicalRows<'_>,
@@ -315,8 +322,8 @@ impl Streak {
 
 /// Writes ascending changes of short keys into key blocks of `page_bytes`.
 ///
-/// Neighbouring key blocks that change are divided anew, which leaves full pages. The rest is small
-/// enough to share a page.
+/// Adjacent changed key blocks are refilled together, so that all but the last fill a page. A small
+/// last block can share its page.
 pub(super) fn write_keys(
     txn: &mut RawTxn<'_>,
     mut changes: &[Change<'_>],

@@ -4,7 +4,8 @@
 //! format:
 //! - Rows are packed into compressed blocks (`block.rs`).
 //! - The entries of [`Table::Keys`] are packed into key blocks (`key_blocks.rs`).
-//! - Changes of the indexes reach their trees late and in order (`change_buffer.rs`).
+//! - Changes of the indexes are buffered, and written to their trees in key order
+//!   (`change_buffer.rs`).
 //!
 //! All of it is in the tree of [`Table::Rows`]. The first byte of a key tells what it holds:
 //!
@@ -73,49 +74,54 @@ pub(super) const BUFFERED: [Table; 4] =
 /// The usual size of a block.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
 
-/// A block has the size of this many key blocks, so that a key block usually fills one page.
+/// The ratio of the size of a block to that of a key block. With the default size, a key block
+/// fills one page.
 const KEY_BLOCKS_PER_BLOCK: usize = 16;
 
 /// Plain rows are packed when they would fill this many blocks without compression.
 const PLAIN_BLOCKS: usize = 8;
 
-/// An index with at most the size of this many blocks is written directly.
+/// While the indexes are no larger than this many blocks, their changes bypass the change buffer.
 const DIRECT_BLOCKS: usize = 16;
 
-/// One step of a conversion or of [`WriteTxn::repack`] reads rows with the size of this many
-/// blocks.
+/// The amount of rows, measured in blocks, that one step of a conversion or of [`WriteTxn::repack`]
+/// reads.
 const STEP_BLOCKS: usize = 64;
 
-/// The same for a repack while the disk is nearly full.
+/// Replaces `STEP_BLOCKS` in a repack while the disk is nearly full.
 const SMALL_STEP_BLOCKS: usize = 4;
 
-/// A commit may sweep this many changes, however small the caches are.
+/// A commit may always move this many buffered changes into the indexes, however small the caches
+/// are.
 const SWEPT_MIN: usize = 16;
 
-/// The longest round of the sweep, in bytes of changes. A start reads about this much.
+/// The most bytes of changes that are journaled during one full sweep of the change buffer. This
+/// bounds the journal that a start has to read.
 const ROUND_BYTES_MAX: usize = 64 << 20;
 
-/// A deleted row of this size that is not compressed frees its space at once. That writes three
-/// other rows anew, about as in etcd.
+/// A single deleted, uncompressed row of at least this size makes a repack rewrite its block. That
+/// copies about three other rows, much as etcd would.
 const FREED_ROW_BYTES_MIN: u64 = 16 << 10;
 
-/// The same size in a store that uses more than two thirds of its quota. With smaller rows, etcd
-/// frees no pages either.
+/// Replaces `FREED_ROW_BYTES_MIN` above two thirds of the quota. etcd frees no pages for smaller
+/// rows either.
 const URGENTLY_FREED_ROW_BYTES_MIN: u64 = 2000;
 
 /// A backup needs this many additional bytes for each row.
 const BACKUP_ROW_BYTES: u64 = 24;
 
+/// Returns the LMDB key of a packed record: the byte for its kind, followed by `name`.
 fn physical(kind: u8, name: &[u8]) -> Vec<u8> {
     [&[kind], name].concat()
 }
 
-/// Joins the parts of a value, after their checksum.
+/// Concatenates `parts`, prefixed with a checksum over `key` and the parts.
 fn seal(key: &[u8], parts: &[&[u8]]) -> Vec<u8> {
     let crc = parts.iter().fold(crc32c::crc32c(key), |crc, part| crc32c::crc32c_append(crc, part));
     [&[&crc.to_le_bytes()[..]], parts].concat().concat()
 }
 
+/// Verifies and strips the checksum that `seal` has added.
 fn unseal<'v>(key: &[u8], stored: &'v [u8]) -> Result<&'v [u8], StorageError> {
     match has_own_checksum(key, stored) {
         true => Ok(&stored[4..]),
@@ -131,11 +137,12 @@ fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
     key.ok_or_else(|| StorageError::Corruption("table rows has a key that is no revision".into()))
 }
 
-/// The in-memory state of a packed store. It belongs to one commit.
+/// The in-memory state of a packed store as of one commit.
 #[derive(Clone, Default)]
 pub(super) struct Packed {
     pub buffer: Arc<ChangeBuffer>,
-    /// All commits share it. A snapshot does not, as another member's rows can have other links.
+    /// Shared by all commits. An installed snapshot gets a new cache, because another member's copy
+    /// of a row can link to different earlier rows.
     pub cache: Arc<RowCache>,
     journal: Journal,
     /// The size of the packed rows that are not deleted, as in a backup.
@@ -143,14 +150,14 @@ pub(super) struct Packed {
     pub key_bytes: KeyBytes,
     /// Whether further plain rows wait to be packed.
     pub has_plain_rows: bool,
-    /// The key from which the tree of [`Table::Keys`] may have entries that belong into key blocks.
+    /// The key from which the tree of [`Table::Keys`] may have entries that belong in key blocks.
     plain_keys_from: Option<Vec<u8>>,
-    /// Whether the store has its new format version.
+    /// Whether the packed format version has been written to `Table::Meta`.
     pub is_stored: bool,
 }
 
 impl Packed {
-    /// Returns the state of a plain store that its next commit makes a packed one.
+    /// Returns the initial state for a plain store that becomes packed with its next commit.
     pub(crate) fn wanted() -> Self {
         Self { has_plain_rows: true, plain_keys_from: Some(Vec::new()), ..Self::default() }
     }
@@ -160,15 +167,17 @@ impl Packed {
         self.has_plain_rows || self.plain_keys_from.is_some()
     }
 
+    /// Computes how fast commits must sweep the change buffer into the indexes.
     fn pace(&self, Sizes { block_bytes, cache_bytes, index_bytes, .. }: Sizes) -> Pace {
         let (index_bytes, memory) = (index_bytes + self.key_bytes.stored as usize, cache_bytes / 2);
-        // Each round writes the whole index. So this costs about two bytes of pages for each byte
-        // of changes.
+        // One full sweep rewrites the whole index. Spreading it over changes of half the index's
+        // size gives a write amplification of about two.
         let round_bytes = match index_bytes > DIRECT_BLOCKS * block_bytes || !self.buffer.is_empty()
         {
             true => (index_bytes / 2).min(memory).clamp(16 << 10, ROUND_BYTES_MAX),
             false => 0,
         };
+        // Each swept change may dirty a page, so limit them if the index exceeds the memory.
         let swept_max = if index_bytes > memory {
             SWEPT_MIN.max(memory / machine_page_bytes())
         } else {
@@ -208,6 +217,7 @@ impl Packed {
         })
     }
 
+    /// Encodes the summary record that `load` reads.
     fn summary(&self) -> Vec<u8> {
         let (journal, keys) = (&self.journal.positions, self.key_bytes);
         let has_plain_keys = self.plain_keys_from.is_some().into();
@@ -241,7 +251,7 @@ fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8
 pub struct Space {
     /// The quota, if there is one.
     pub quota_bytes: Option<u64>,
-    /// Whether the disk is nearly full. New blocks need runs of free pages, so the file may grow
+    /// Whether the disk is nearly full. New blocks need contiguous free pages, so the file may grow
     /// although it has many free pages.
     pub is_disk_tight: bool,
 }
@@ -272,6 +282,7 @@ pub struct WriteTxn<'e> {
     sizes: Sizes,
     /// The changes of [`BUFFERED`] tables that the journal does not have yet.
     pending: Memtable,
+    /// Whether this transaction has already done its step of packing plain rows.
     has_packed: bool,
     pub(super) user_key: Option<UserKey>,
     pub(super) outcome: TxnOutcome,
@@ -305,6 +316,7 @@ impl<'e> WriteTxn<'e> {
         self.packed.as_mut().expect("the store is packed")
     }
 
+    /// Runs `work` and records its error. Returns the default value if the transaction has failed.
     fn attempt<T: Default>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, StorageError>,
@@ -381,7 +393,7 @@ impl<'e> WriteTxn<'e> {
         self.remove(table, key);
     }
 
-    /// Removes a key. Returns whether it has existed.
+    /// Removes a key. Returns whether it existed.
     pub fn remove(&mut self, table: Table, key: &[u8]) -> bool {
         match (table, self.is_packed()) {
             (Table::Rows, true) => self.attempt(|txn| txn.delete_row(&row_key(key)?)),
@@ -400,6 +412,7 @@ impl<'e> WriteTxn<'e> {
         let entries = |table| {
             let mut entries =
                 Vec::from_iter(layers.iter().rev().flat_map(|layer| layer.table(table)));
+            // The sort is stable and the newest layer comes first, so its value survives.
             if layers.len() > 1 {
                 entries.sort_by_key(|entry| entry.0);
                 entries.dedup_by_key(|entry| entry.0);
@@ -433,6 +446,7 @@ impl<'e> WriteTxn<'e> {
         self.advance_journal(&[]);
     }
 
+    /// Journals `changes`, sweeps a part of the change buffer, and installs the new buffer.
     fn advance_journal(&mut self, changes: &[Change<'_>]) {
         let Some(packed) = &self.packed else { return };
         let (mut journal, old, pace) =
@@ -451,6 +465,7 @@ impl<'e> WriteTxn<'e> {
             if !other.is_empty() {
                 self.raw.write_sorted(table, other.iter().map(|change| (change.1, change.2)));
             }
+            // During a conversion, delete the plain entries, so that no key is in both places.
             if self.packed().plain_keys_from.is_some() {
                 short.iter().for_each(|change| _ = self.raw.delete(table, change.1));
             }
@@ -473,7 +488,7 @@ impl<'e> WriteTxn<'e> {
         let (mut entries, mut bytes, mut next) = (Vec::new(), 0, None);
         while let Some((key, value)) = plain.next()? {
             plain.check_current()?;
-            // Keys are slower to move than rows of the same size.
+            // Keys are slower to move than rows of the same size, so do only an eighth of a step.
             if bytes >= STEP_BLOCKS / 8 * self.sizes.block_bytes {
                 next = Some(key.to_vec());
                 break;
@@ -536,8 +551,11 @@ impl<'e> WriteTxn<'e> {
         let step_bytes = STEP_BLOCKS * block_bytes;
         let (old_bytes, last_plain) = plain_bytes(self.raw.physical(), step_bytes)?;
         let is_enough = old_bytes + new_bytes >= PLAIN_BLOCKS * block_bytes;
-        // Only a conversion has so many old rows.
+        // So many plain rows mean that a conversion is under way. It pauses while the disk is
+        // nearly full.
         let must_wait = self.sizes.space.is_disk_tight && old_bytes >= PLAIN_BLOCKS * block_bytes;
+        // New rows go straight into blocks only if all plain rows precede them and are packed in
+        // this step too. Otherwise, store them as plain rows.
         if !is_enough
             || must_wait
             || old_bytes >= step_bytes
@@ -545,7 +563,7 @@ impl<'e> WriteTxn<'e> {
         {
             self.write_plain(&std::mem::take(&mut new));
         }
-        // A conversion must be faster than the writes.
+        // Pack one step more than this batch adds, so that a conversion outpaces the writes.
         self.packed().has_plain_rows =
             must_wait || (is_enough && self.pack(step_bytes + new_bytes, new)?);
         self.has_packed = true;
@@ -561,8 +579,8 @@ impl<'e> WriteTxn<'e> {
         }
     }
 
-    /// Packs about `bytes_max` of plain rows, and then rows that follow them all. Returns whether
-    /// plain rows are left.
+    /// Packs about `bytes_max` of plain rows, and then `new`, which must sort after all plain rows.
+    /// Returns whether plain rows are left.
     fn pack(&mut self, bytes_max: usize, new: Vec<(RowKey, Bytes)>) -> Result<bool, StorageError> {
         let mut plain =
             self.raw.physical().plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
@@ -587,6 +605,7 @@ impl<'e> WriteTxn<'e> {
         Ok(is_left)
     }
 
+    /// Deletes the `old` blocks with their deletion bitmaps, and writes the blocks of `new`.
     fn replace_blocks(&mut self, old: &[RowKey], new: Builder) {
         for name in old {
             self.raw.delete(Table::Rows, &physical(BLOCKS, name));
@@ -597,7 +616,8 @@ impl<'e> WriteTxn<'e> {
         }
     }
 
-    /// Returns the name and the remaining rows of the first block that ends at or after a row.
+    /// Reads the first block that ends at or after `from`. Returns its last row's key, under which
+    /// it is stored, and its live rows.
     fn read_block(
         &self,
         from: &RowKey,
@@ -613,7 +633,7 @@ impl<'e> WriteTxn<'e> {
         Ok(Some((block.name(), rows)))
     }
 
-    /// Writes one row. If it belongs into a block, that block is written anew.
+    /// Writes one row. If it belongs in an existing block, that block is rewritten.
     fn put_row(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
         self.delete_row(key)?;
         self.packed().cache.forget(key);
@@ -629,6 +649,8 @@ impl<'e> WriteTxn<'e> {
         Ok(())
     }
 
+    /// Deletes a plain row, or marks a packed row in its block's bitmap. Returns whether the row
+    /// existed.
     fn delete_row(&mut self, key: &RowKey) -> Result<bool, StorageError> {
         let rows = self.raw.physical();
         let Some((block, at)) = rows.locate(key)? else {
@@ -674,13 +696,14 @@ impl<'e> WriteTxn<'e> {
     /// Frees the space of deleted rows, and joins small blocks. It does one step, which begins at
     /// the row `from`, and it returns where the next one begins.
     ///
-    /// A block is worth writing anew when a third of it is deleted, or a large row that is not
-    /// compressed. With `is_thorough`, or above nine tenths of the quota, any deleted row is
+    /// A block is rewritten when a third of it is deleted, or when a large uncompressed row in it
+    /// is deleted. With `is_thorough`, or above nine tenths of the quota, any deleted row is
     /// enough.
     pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
         self.packed.as_ref()?;
         self.attempt(|txn| {
             let (found, next) = txn.survey(from, is_thorough)?;
+            // Rewrite adjacent candidates together. A small block on its own has nothing to join.
             for run in found.chunk_by(|a, b| a.1 != Worth::Nothing && b.1 != Worth::Nothing) {
                 if run.len() == 1 && run[0].1 != Worth::Rewriting {
                     continue;
@@ -699,7 +722,8 @@ impl<'e> WriteTxn<'e> {
         })
     }
 
-    /// Returns the names of the blocks of one step, and that of the next block.
+    /// Decides what one repack step does with each block, starting at `from`. Also returns where
+    /// the next step begins.
     fn survey(
         &self,
         from: &RowKey,
@@ -735,7 +759,8 @@ impl<'e> WriteTxn<'e> {
                 () if block.is_small(block_bytes) => Worth::Joining,
                 () => Worth::Nothing,
             };
-            // Compression takes about as long for a row as the disk takes for a quarter of it.
+            // Estimate the cost of a rewrite in bytes of I/O. Compressing four bytes takes about as
+            // long as writing one.
             let read = usize::try_from(block.row_bytes / 4).unwrap_or(0).max(block.bytes());
             work += if worth == Worth::Nothing { block_bytes / 16 } else { read };
             found.push((name, worth));
@@ -748,7 +773,8 @@ impl<'e> WriteTxn<'e> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Worth {
     Nothing,
-    /// Writing it anew together with a neighbour.
+    /// The block is small, so merge it with an adjacent block that is small or rewritten too.
     Joining,
+    /// Rewrite the block to drop its deleted rows.
     Rewriting,
 }

@@ -25,7 +25,7 @@ impl Weighter<RowKey, Bytes> for RowWeight {
     }
 }
 
-/// The decompressed rows that lookups have needed. A scan passes it by.
+/// A cache of decompressed rows for point lookups. Scans bypass it.
 pub(in crate::storage) struct RowCache(
     Cache<RowKey, Bytes, RowWeight, BuildHasherDefault<DefaultHasher>>,
 );
@@ -91,7 +91,8 @@ impl<'t> PhysicalRows<'t> {
         Ok(self.tree.seek(&start)?.filter(|(name, _)| name.first() == Some(&BLOCKS)))
     }
 
-    /// Returns the block with a row, and the row's place. The row may be marked as deleted.
+    /// Returns the block that contains a row, and the row's index in it. The row may be marked as
+    /// deleted.
     #[inline]
     pub(super) fn locate(self, key: &RowKey) -> Result<Option<(Block<'t>, usize)>, StorageError> {
         Ok(self.find_block(key)?.and_then(|(name, block)| Some((block, block.find(key, &name)?))))
@@ -163,8 +164,9 @@ impl<'t> PhysicalRows<'t> {
         to: Bound<&[u8]>,
         order: Order,
     ) -> Result<RowScan<'t>, StorageError> {
-        // An ascending scan ends at the first row beyond its bound, and a descending one must begin
-        // with that block.
+        // Blocks are stored under their last row, so a descending scan must start at the first
+        // block that ends at or after `to`. An ascending scan just stops at the first row beyond
+        // `to`.
         let last = match bound_key(to)
             .filter(|_| order == Order::Descending)
             .map(|to| physical(BLOCKS, to))
@@ -247,6 +249,7 @@ impl<'t> RowScan<'t> {
         }
     }
 
+    /// Returns the next live row from the blocks. Each block is verified when the scan enters it.
     fn next_packed(&mut self) -> Result<Option<Row<'t>>, StorageError> {
         loop {
             if let Some(open) = &mut self.open
@@ -282,7 +285,8 @@ impl<'t> RowScan<'t> {
     }
 }
 
-/// A block on its way to another member. Only 0.2.0 sends blocks with marks for deleted rows.
+/// A block that is transferred in a snapshot. Only release 0.2.0 sends a bitmap of deleted rows
+/// with it.
 pub struct SentBlock {
     pub(super) stored: Bytes,
     pub(super) deleted: Bytes,
@@ -337,8 +341,8 @@ impl<'t> PhysicalRows<'t> {
         if deleted.is_empty() {
             return Ok(Some(sent(key, stored)));
         }
-        // A compacted value may be a secret, so it must not reach another member. The other rows
-        // fit into one block, because the builder's size is beyond any real one.
+        // Rebuild the block without its deleted rows: a compacted value may be a secret, and must
+        // not reach another member. The huge size limit keeps the remaining rows in one block.
         let (mut rows, mut builder) =
             (OpenBlock::new(block, deleted), Builder::new(usize::MAX >> 5, Some(user_key)));
         while let Some((key, row)) = rows.next(Order::Ascending)? {

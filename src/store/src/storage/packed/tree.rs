@@ -13,10 +13,10 @@ use super::{RowKey, row_key};
 /// A read transaction remembers at most this many blocks.
 const KNOWN_BLOCKS_MAX: usize = 2048;
 
-/// The blocks that lookups in one read transaction have found, by their names. A list needs them
-/// again and again, and a search here takes a fraction of the time of one in LMDB.
+/// A cache of the blocks that one read transaction has found, keyed by their last row. A range read
+/// hits the same blocks repeatedly, and this map is much faster to search than LMDB.
 ///
-/// NB: They borrow from the transaction, whatever their type says.
+/// NB: The blocks borrow from the transaction, despite the `'static` lifetime.
 #[derive(Default)]
 struct KnownBlocks(RefCell<BTreeMap<(u64, u32), (RowKey, Block<'static>)>>);
 

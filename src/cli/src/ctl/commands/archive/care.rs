@@ -1,4 +1,4 @@
-//! `archive keygen`, `verify`, `expire` and `acknowledge`: the care of an archive.
+//! The maintenance commands: `archive keygen`, `verify`, `expire` and `acknowledge`.
 
 use std::io::Write;
 use std::path::Path;
@@ -46,7 +46,7 @@ pub(super) fn keygen(matches: &ArgMatches) -> Outcome {
     let path = Path::new(&*name);
     let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
     let write = || {
-        // Only its owner can read such a file.
+        // `NamedTempFile` uses mode 0600, so only the owner can read the key.
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.write_all(Keys::generate().as_bytes())?;
         file.as_file().sync_all()?;
@@ -59,6 +59,8 @@ pub(super) fn keygen(matches: &ArgMatches) -> Outcome {
     print(format!("Wrote a secret key to {name}.\n{advice}\n").as_bytes())
 }
 
+/// Runs `archive verify`. The exit code is 0 if all is well, 1 if something could not be compared,
+/// and 2 if the restore fails or differs.
 pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     let wants_json = shell.wants_json()?;
     let work = async {

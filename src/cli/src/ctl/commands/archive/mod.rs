@@ -55,7 +55,7 @@ fn url(name: &'static str) -> Arg {
     .value_name("URL")
 }
 
-/// Makes a flag for a duration that may have days.
+/// Defines a duration flag that, unlike Go's syntax, also accepts days, as in `30d`.
 fn period(name: &'static str, help: &'static str) -> Arg {
     let read = |text: &str| match humantime::parse_duration(text) {
         Ok(period) if (10..1 << 42).contains(&period.as_millis()) => Ok(period),
@@ -65,8 +65,8 @@ fn period(name: &'static str, help: &'static str) -> Arg {
     text(name, help).value_parser(read).value_name("duration")
 }
 
-/// Writes metrics in the text format of Prometheus. Each has the end of its name, its help text and
-/// its value.
+/// Renders metrics in the Prometheus text format. Each tuple has the name after
+/// `mainstay_archive_`, the help text and the value.
 fn prometheus(url: &str, metrics: &[(&str, &str, u64)]) -> String {
     let url =
         url.trim_end_matches('/').replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");

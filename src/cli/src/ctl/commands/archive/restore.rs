@@ -58,7 +58,7 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
         (point, None) => point.unwrap_or(RestorePoint::Latest),
     };
     let unfinished = Unfinished::new(runtime)?;
-    // The download can take minutes, so the checks come first.
+    // Validate the flags and the destinations first, because the download can take minutes.
     let output = output(matches)?;
     let members = if output.is_some() { Vec::new() } else { members(matches)? };
     for member in &members {
@@ -105,11 +105,13 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
     print(format!("{text}\n").as_bytes())
 }
 
+/// Abbreviates a hash to its first 16 hex digits.
 fn digits(hash: &[u8; 32]) -> String {
     hex(&hash[..8]).replace("\\x", "")
 }
 
-/// Returns the backup file, if the user wants one.
+/// Validates `--format` and `--output`. Returns the path of the backup file to write, or `None` if
+/// the user wants data directories.
 fn output(matches: &ArgMatches) -> Outcome<Option<&Path>> {
     let changes_data = matches.number("bump-revision") != 0 || matches.flag("mark-compacted");
     match (matches.string("format"), matches.string("output")) {
@@ -131,7 +133,8 @@ fn output(matches: &ArgMatches) -> Outcome<Option<&Path>> {
     }
 }
 
-/// Returns the flags that differ between the members.
+/// Returns the flag overrides for each member to restore. Without `--all-members`, there is one
+/// member, with no overrides.
 fn members(matches: &ArgMatches) -> Outcome<Vec<Overrides>> {
     if !matches.flag("all-members") {
         return Ok(vec![Overrides::new()]);
@@ -161,6 +164,7 @@ fn members(matches: &ArgMatches) -> Outcome<Vec<Overrides>> {
     Ok(urls.into_iter().map(flags).collect())
 }
 
+/// Writes `state` to a temporary backup, and restores each member's data directory from it.
 fn make_directories(
     shell: &Shell,
     matches: &ArgMatches,
@@ -182,7 +186,7 @@ fn make_directories(
     Ok(written)
 }
 
-/// Writes a backup file. It gets its name only when it is complete and durable.
+/// Writes a backup to a temporary file, and renames it to `path` once it is complete and durable.
 fn save(state: &State, path: &Path, unfinished: &Unfinished) -> std::io::Result<Written> {
     let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
     let mut removals = unfinished.hold();

@@ -59,8 +59,8 @@ pub(super) fn definitions() -> [Command; 2] {
     ]
 }
 
-/// Makes an archiver. Wrong settings end the command here, while later failures are tried again for
-/// ever.
+/// Validates the settings and creates an archiver. A misconfiguration must fail here, because a
+/// running archiver would retry it forever.
 async fn prepare(shell: &Shell, url: &str, options: Options) -> Outcome<Archiver> {
     let (keys, scratch) = (archives::keys(shell, url)?, archives::scratch());
     let bucket = buckets::open(&shell.runtime, url, options.may_init)?;

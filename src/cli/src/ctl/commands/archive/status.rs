@@ -45,7 +45,7 @@ pub(super) async fn status(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     let now_ms = millis(shell.runtime.wall());
     let report = match archives::examine(shell, url, depth, lag_max).await {
         Ok(report) => report,
-        // A program that reads the output must learn of the failure there.
+        // Put the failure into the report, so that programs that parse the output see it.
         Err(failure) if wants_json || matches.flag("prometheus") => Report {
             problems: vec![Problem { is_error: true, text: failure.text }],
             ..Report::default()
@@ -63,6 +63,7 @@ pub(super) async fn status(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     Ok(Problem::code(&report.problems))
 }
 
+/// Maps the timestamp 0, which means "unknown", to `None`.
 fn known(time_ms: u64) -> Option<u64> {
     (time_ms > 0).then_some(time_ms)
 }

@@ -1,9 +1,9 @@
 //! The check of the backups. The newest one must be recent, complete, undamaged, and of this
 //! cluster.
 //!
-//! A backup file does not name its cluster. It counts as one of this cluster if the two have a
-//! member in common, and if its last write does not contradict the cluster's history. The ids alone
-//! prove little, because clusters with the same URLs have the same.
+//! A backup file contains no cluster id. It counts as a backup of this cluster if the two have a
+//! member id in common, and if its last write does not contradict the cluster's history. Member ids
+//! alone prove little, because clusters with the same URLs have the same ids.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
@@ -40,10 +40,11 @@ const PACKED: [&[u8]; 7] = [
 /// How far the clock of a file server may be ahead.
 const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(600);
 
-/// An archive that is older has no working archiver, whatever `--max-backup-age` allows.
+/// If an archive lags by more than this, its archiver is not working, whatever `--max-backup-age`
+/// allows.
 const ARCHIVE_LAG_MAX: Duration = Duration::from_secs(600);
 
-/// What is wrong with the backups at a place.
+/// The result of examining the backups at `place`, the path or URL from `--backups`.
 #[derive(Default)]
 pub(super) struct Backups {
     place: String,
@@ -61,6 +62,7 @@ pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     gap.clone().map_or(Ok(()), Err)
 }
 
+/// Adds a finding about the backups at `place`, with advice for an archive, a file or a directory.
 fn report(facts: &Facts, check: &mut Check, severity: Severity, problem: &str, place: &str) {
     let (is_archive, is_file, place) =
         (place.contains("://"), Path::new(place).is_file(), quoted(place));
@@ -73,13 +75,14 @@ fn report(facts: &Facts, check: &mut Check, severity: Severity, problem: &str, p
     let save = "Save a backup now, and check the job that should do it";
     let here = facts.command("snapshot save backup-$(date +%s).db");
     if is_archive {
-        // A new archiver could hide an emptied bucket, or lack the key.
+        // Do not advise starting a new archiver: it could hide that the bucket was emptied, or run
+        // without the encryption key.
         let status = facts.command(&format!("archive status --from {place}"));
         finding
             .step("Save a backup now", here)
             .step("See what is left, with the archive's key if it has one", status);
     } else if is_file {
-        // The old file may be the only backup of this cluster, or of another one.
+        // Copy the old file before overwriting it, because it may be some cluster's only backup.
         let command = facts.command(&format!("snapshot save {place}"));
         finding.step(save, format!("cp -p {place} {place}.$(date +%s) && {command}"));
     } else {
@@ -87,7 +90,8 @@ fn report(facts: &Facts, check: &mut Check, severity: Severity, problem: &str, p
     }
 }
 
-/// Without `--backups`, the members can only prove that there is no recent backup.
+/// The fallback without `--backups`. The members' metrics can prove that no recent backup was
+/// taken, but not that a good one exists, so this either warns or skips the check.
 fn by_metrics(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let ages = facts.now.members.iter().map(|seen| seconds_without_backup(facts, seen));
     let age = ages.reduce(f64::min).filter(|age| *age > facts.backup_age_max.as_secs_f64());
@@ -97,8 +101,9 @@ fn by_metrics(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     Ok(())
 }
 
-/// Returns for how long a member has certainly sent no backup. A member only remembers the time
-/// since its start. etcd only counts its backups.
+/// Returns a lower bound for the time since a member last sent a backup. Metrics reset at a
+/// restart, so the uptime caps the result. etcd reports only a count of backups, which helps only
+/// if it is 0.
 fn seconds_without_backup(facts: &Facts, seen: &Seen) -> f64 {
     let now = seen.metric("mainstay_time_seconds").unwrap_or(facts.time.as_secs_f64());
     let uptime = seen.metric("process_start_time_seconds").map_or(0.0, |start| now - start);
@@ -130,6 +135,8 @@ impl Backups {
         found
     }
 
+    /// Checks the age, the checksum and the origin of the newest backup file, and records any
+    /// problems.
     async fn files(
         &mut self,
         shell: &Shell,
@@ -186,7 +193,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Takes the verdict of `archive status`.
+    /// Examines an archive as `archive status` does, and records its problems.
     async fn archive(&mut self, shell: &Shell, age_max: Duration) -> Result<(), Gap> {
         let url = &self.place;
         let examined =
@@ -212,7 +219,7 @@ impl Backups {
     }
 }
 
-/// What tells the backups of different clusters apart.
+/// The parts of a backup that show which cluster it came from.
 struct Content {
     /// The ids of the members, in hex.
     members: Vec<String>,
@@ -243,6 +250,7 @@ impl Content {
         Ok(Some(content))
     }
 
+    /// Returns why the backup must be from another cluster, or `None` if nothing suggests that.
     async fn why_foreign(
         self,
         shell: &Shell,
@@ -279,6 +287,7 @@ impl Content {
     }
 }
 
+/// Tells whether a file is compressed or encrypted, judging by its magic number.
 fn is_packed(path: &Path) -> io::Result<bool> {
     let mut start = Vec::new();
     io::Read::read_to_end(&mut io::Read::take(fs::File::open(path)?, 8), &mut start)?;

@@ -42,7 +42,8 @@ fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
         finding.step("It repairs itself. Watch the progress", facts.command("top"));
         return;
     }
-    // A repaired member gets the leader's keys.
+    // A repaired member copies the leader's keys. So if the leader's keys are wrong, move the
+    // leadership to a healthy voter first.
     if let Some((leader, sound)) =
         facts.now.leader().filter(|it| facts.is_wrong(it)).zip(facts.sound_voter())
         && !facts.is_wrong(sound)
@@ -77,7 +78,8 @@ fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
 pub(super) fn alarms(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     facts.now.newest().ok_or_else(|| Gap::unknown("No member responds."))?;
     let alarms = facts.now.alarms();
-    // NB: `alarm disarm` clears all alarms. A member with wrong keys would serve them again.
+    // NB: Suggest `alarm disarm` only if all alarms are NOSPACE. It would also clear CORRUPT, and a
+    // member with wrong keys would then serve them again.
     let may_disarm = alarms.iter().all(|(kind, _)| kind == "NOSPACE");
     for (kind, name) in &alarms {
         let problem = format!("The alarm {kind} is on for {name}.");

@@ -48,8 +48,8 @@ pub(super) struct Facts {
     /// Why a request through the log has failed.
     pub failed_write: Option<Silence>,
     pub comparison: Option<Comparison>,
-    /// The certificates that the members have shown, or why they have not, by the name of the
-    /// member and the flag for the file.
+    /// The validity of each certificate that a member presented in a TLS handshake, or the error.
+    /// The map's key is the member's name and the flag that configures the certificate.
     pub shown: BTreeMap<(String, &'static str), Result<Validity, String>>,
     /// The certificates of this client, by their flag.
     pub own: Vec<(&'static str, Validity)>,
@@ -90,8 +90,8 @@ impl Facts {
         ];
         let duration = |name| matches.get_one::<Duration>(name).copied().unwrap_or_default();
         let mut now = prober.probe().await;
-        // etcd does not report when its leader changed. If that has just happened, the doctor looks
-        // for longer.
+        // etcd counts leader changes, but does not report when they happened. If there was one
+        // between the probes and it is unclear whether they are frequent, observe for longer.
         let is_unclear = |seen: &Seen| {
             seen.stats([&before])
                 .elections
@@ -137,7 +137,8 @@ impl Facts {
         Ok(facts)
     }
 
-    /// Returns a gap unless the probe has all members.
+    /// Fails with a `Gap` if no member returned the member list, so that the probe may be
+    /// incomplete.
     pub(crate) fn listed(&self) -> Result<(), Gap> {
         if self.now.is_listed { Ok(()) } else { Err(Gap::unknown("No member lists the members.")) }
     }
@@ -150,11 +151,12 @@ impl Facts {
         })
     }
 
-    /// Returns one metric of a member. `meaning` is for the gap.
+    /// Returns one metric of a member. If it is missing, `meaning` describes it in the `Gap`.
     pub(crate) fn metric(seen: &Seen, name: &str, meaning: &str) -> Result<f64, Gap> {
         Self::scrape(seen)?.value(name).ok_or_else(|| Self::unreported(seen, meaning))
     }
 
+    /// Returns the `Gap` for a member that does not respond.
     pub(crate) fn silent(seen: &Seen) -> Gap {
         Gap::unknown(format!("{} does not respond.", seen.name()))
     }
@@ -164,13 +166,14 @@ impl Facts {
         Gap::skipped(format!("{} does not report {fact}.", seen.name()))
     }
 
-    /// Returns the shell's word for a flag of a member. If the member does not report it, that is
-    /// the flag's variable.
+    /// Returns the value of a member's flag, quoted for a shell. If the member does not report it,
+    /// returns a reference to the flag's environment variable, such as `"${ETCD_DATA_DIR:?}"`.
     pub(crate) fn flag(seen: &Seen, name: &str) -> String {
         seen.flag(name).map_or_else(|| variable(&variable_of(name)), quoted)
     }
 
-    /// Returns the shell's word for a file of this client.
+    /// Returns the path in one of this client's TLS flags, quoted for a shell. If the flag is not
+    /// set, returns a shell variable as a placeholder.
     pub(crate) fn own_file(&self, flag: &str) -> String {
         let path = self.own_files.get(flag);
         path.map_or_else(|| variable(&flag.to_uppercase()), |it| quoted(&it.to_string_lossy()))
@@ -183,7 +186,8 @@ impl Facts {
             || self.now.alarms().contains(&("CORRUPT".to_owned(), seen.name()))
     }
 
-    /// Returns the member that is best suited for requests.
+    /// Picks the member to send requests to: the most up-to-date one, or, if its keys are known to
+    /// be wrong, preferably another working voter.
     pub(crate) fn sound_voter(&self) -> Option<&Seen> {
         let newest = self.now.newest()?.0;
         let working = self.now.responding().filter(|(_, it)| it.leader != 0 && !it.is_learner);
@@ -191,8 +195,8 @@ impl Facts {
         Some(candidates.find(|seen| !self.is_wrong(seen)).unwrap_or(newest))
     }
 
-    /// Tells whether a member may be working while the cluster has no voter to spare, because
-    /// others are missing.
+    /// Tells whether stopping `seen` could cost the quorum because other voters are already
+    /// missing.
     pub(crate) fn depends_on(&self, seen: &Seen) -> bool {
         let others = || {
             self.now
@@ -240,7 +244,7 @@ impl Facts {
 pub(crate) struct CommandLine {
     /// The flags for TLS and authentication, each with a space before it.
     pub access_flags: String,
-    /// Whether the endpoints come from the environment. Then the flag would be an error.
+    /// Whether `ETCDCTL_ENDPOINTS` is set, in which case passing `--endpoints` is an error.
     pub endpoints_in_environment: bool,
 }
 
@@ -260,8 +264,8 @@ impl CommandLine {
     }
 }
 
-/// Repeats the flags for TLS and the user. NB: Reports end in mails and tickets, so passwords and
-/// tokens stay out.
+/// Returns this invocation's TLS and user flags, for use in suggested commands. NB: Passwords and
+/// tokens are left out, because reports end up in emails and tickets.
 fn access_flags(matches: &ArgMatches) -> String {
     let names = ["cacert", "cert", "key", "user", "insecure-transport", "insecure-skip-tls-verify"];
     let flag = |name| match name {
@@ -281,6 +285,7 @@ fn access_flags(matches: &ArgMatches) -> String {
         .collect()
 }
 
+/// Sends a linearizable read to each voter that has a leader. Returns the failures by member id.
 async fn read_everywhere(
     shell: &Shell,
     prober: &Prober<'_>,
@@ -297,7 +302,8 @@ async fn read_everywhere(
     join_all(reads).await.into_iter().flatten().collect()
 }
 
-/// Returns the reason if a request through the log fails.
+/// Makes the members sync their WALs for `OBSERVATION` by repeatedly listing the alarms, a request
+/// that goes through the Raft log. Returns the first failure, if any.
 async fn write_for_a_while(shell: &Shell, prober: &Prober<'_>, probe: &Probe) -> Option<Silence> {
     let (runtime, (seen, status)) = (&shell.runtime, probe.newest()?);
     let (client, end) = (prober.client(&seen.endpoint)?, runtime.now() + OBSERVATION);

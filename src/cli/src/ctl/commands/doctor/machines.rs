@@ -42,7 +42,8 @@ pub(super) fn certificates(facts: &Facts, check: &mut Check) -> Result<(), Gap> 
     listed
 }
 
-/// Checks a certificate of a member, or else of this client.
+/// Adds a finding if a certificate is unreadable, not valid now, or about to expire. `owner` is
+/// `None` for this client's own certificates.
 fn certificate(
     facts: &Facts,
     check: &mut Check,
@@ -84,7 +85,8 @@ fn certificate(
     let path =
         |flag: &str| owner.map_or_else(|| facts.own_file(flag), |seen| Facts::flag(seen, flag));
     let file = path(flag);
-    // The copy keeps the owner and the mode, and the rename shows no half-written file.
+    // Write to a copy made with `cp -p`, which keeps the owner and the mode. Then rename it, so
+    // that nobody reads a half-written file.
     let replace = |make: String| {
         format!("cp -p {file} {file}.new && {make} -out {file}.new && mv {file}.new {file}")
     };
@@ -111,7 +113,8 @@ fn certificate(
             "date -u",
         );
     } else if in_kubeadm.is_none() {
-        // openssl reads only the first certificate of a file.
+        // openssl reads only the first certificate of a file, so the command refuses to rewrite a
+        // bundle with several.
         let renew = replace(format!("openssl x509 -in {file} -signkey ca.key -days 3650"));
         finding.step_at(
             owner,
@@ -153,6 +156,8 @@ fn same_key(file: &str) -> String {
 /// Compares each clock with the median of all clocks. So a wrong clock of this machine does not put
 /// the blame on the members.
 pub(super) fn clocks(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    // Each clock is a range of possible offsets from this machine's clock, which is listed as
+    // `None`.
     let mut clocks = vec![(None, (0.0, 0.0))];
     let listed = check.each_member(facts, |_, seen| {
         Facts::scrape(seen)?;
@@ -167,6 +172,7 @@ pub(super) fn clocks(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let (reference, median) =
         if middle(lower.1).abs() < middle(upper.1).abs() { lower } else { upper };
     for (seen, clock) in clocks {
+        // Warn only if even the smallest possible difference exceeds the limit.
         if (clock.0 - median.1).max(median.0 - clock.1) > CLOCK_DIFFERENCE_MAX {
             let ahead = middle(clock) - middle(median);
             let (by, side) =
@@ -222,10 +228,12 @@ pub(super) fn disk(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     })
 }
 
+/// Adds a finding if a member's disk hangs, or if its WAL syncs are slow for its election timeout.
 fn latency(facts: &Facts, check: &mut Check, seen: &Seen) -> Result<(), Gap> {
     let (name, stats, timeout) = (seen.name(), facts.stats(seen), facts.election_seconds(seen));
     let ever = Facts::scrape(seen)?.latency("etcd_disk_wal_fsync_duration_seconds", None);
-    // By default, a tenth of the election timeout is one heartbeat interval.
+    // Warn if the mean sync exceeds a tenth of the election timeout, which by default is one
+    // heartbeat interval.
     let (severity, state) = match (stats.disk_hangs, stats.sync, ever) {
         (Some(seconds), ..) => {
             (Error, format!("has not finished a write for {}", units::time(seconds)))
@@ -289,7 +297,7 @@ pub(super) fn files(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     check.each_member(facts, |check, seen| {
         let open = Facts::metric(seen, "process_open_fds", "its open files")?;
         let limit = Facts::metric(seen, "process_max_fds", "its file limit")?;
-        // 1024 is the limit of a process that nobody has configured.
+        // Also warn about a limit of 1024 or less, the default when nobody has configured one.
         if open >= 0.8 * limit || limit <= 1024.0 {
             let problem =
                 format!("{} may open only {limit} files, and has {open} open.", seen.name());

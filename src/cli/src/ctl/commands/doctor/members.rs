@@ -16,6 +16,8 @@ const LAG_ENTRIES: u64 = 1000;
 /// The longest election timeout that a member accepts, in milliseconds.
 const ELECTION_MILLIS_MAX: f64 = 50_000.0;
 
+/// Checks that the cluster commits requests, and that each member responds, serves linearizable
+/// reads and keeps up.
 pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     repairs(facts, check);
     let probe = &facts.now;
@@ -172,10 +174,11 @@ fn no_leader(facts: &Facts, check: &mut Check) {
     }
 }
 
+/// Adds the finding for a member that did not report its status, with advice for the likely cause.
 fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
     let (probe, name, url, reason) = (&facts.now, seen.name(), &seen.endpoint, &silence.reason);
     if probe.foreign_endpoints.contains(url) {
-        // The check of the membership has the advice.
+        // Record only a gap here, because the `membership` check reports the other cluster.
         return check.attempt(|_| {
             Err(Gap::unknown(format!("Another cluster responds at the URL of {name}.")))
         });
@@ -229,7 +232,8 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
     let problem = format!("{name} does not respond at {url}: {reason}.");
     let reached: Vec<_> =
         probe.responding().filter_map(|(from, _)| reaches(probe, from, seen)).collect();
-    // Only members with a quorum can testify that another one takes no part in the cluster.
+    // `reached` tells whether each responding member is connected to this one. Rely on that only if
+    // they have a leader, because otherwise they may be the ones that are cut off.
     if !probe.has_leader() {
         check
             .add(Error, runbook::LOST_QUORUM, problem)
@@ -275,13 +279,15 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
     }
 }
 
-/// Tells whether one member can open connections to another one, if the first one reports that.
+/// Tells whether `from` can open connections to `to`. Returns `None` if `from` has no metrics.
 fn reaches(probe: &Probe, from: &Seen, to: &Seen) -> Option<bool> {
     let scrape = probe.member(from.member.id)?.scrape()?;
     let about = |name| scrape.sum(name, Some(("Remote", &[&to.id()])));
     Some(about("mainstay_peer_dialled").or_else(|| about("etcd_network_active_peers")) > Some(0.0))
 }
 
+/// Reports the peer links that were down in both probes, and the slowest link if its round trip
+/// exceeds a fifth of the election timeout.
 pub(super) fn network(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let mut slowest: Option<(f64, String)> = None;
     let listed = check.each_member(facts, |check, from| {
@@ -321,6 +327,7 @@ pub(super) fn network(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     listed
 }
 
+/// Adds the advice for a member `from` that cannot connect to its peer `to`.
 fn unreachable(facts: &Facts, finding: &mut Finding, from: &Seen, to: &Seen) {
     let update =
         |urls: &str| facts.command(&format!("member update {} --peer-urls={urls}", to.id()));
@@ -393,6 +400,7 @@ pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     listed
 }
 
+/// Checks for split clusters, unfinished membership changes, and an even number of voters.
 pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let probe = &facts.now;
     let mut split = |problem: String, url: &str| {

@@ -42,7 +42,7 @@ use crate::ctl::probe::metrics_flag;
 use crate::ctl::supervisor::Supervisor;
 use crate::ctl::{Shell, print};
 
-/// The checks by their names. Causes come before their effects.
+/// All checks with their names, ordered so that the report lists causes before their effects.
 const CHECKS: [(&str, fn(&Facts, &mut Check) -> Result<(), Gap>); 14] = [
     ("certificates", machines::certificates),
     ("clocks", machines::clocks),
@@ -130,7 +130,7 @@ pub(super) fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''"))
 }
 
-/// Returns the shell's word for a value that the user has to supply.
+/// Returns `"${NAME:?}"`, a placeholder that makes a shell command fail until the user sets it.
 fn variable(name: &str) -> String {
     format!("\"${{{name}:?}}\"")
 }

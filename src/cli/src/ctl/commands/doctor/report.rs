@@ -40,7 +40,7 @@ impl Severity {
     }
 }
 
-/// The result of a check. The worst one comes last.
+/// The result of a check, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Status {
     Passed,
@@ -93,6 +93,7 @@ pub(super) struct Finding {
     pub steps: Vec<Step>,
 }
 
+/// One step of a finding's remedy: an instruction and its shell command.
 #[derive(PartialEq)]
 pub(super) struct Step {
     instruction: String,
@@ -102,6 +103,7 @@ pub(super) struct Step {
 }
 
 impl Finding {
+    /// Sets the explanation of why the problem matters.
     pub(crate) fn why(&mut self, why: &'static str) -> &mut Self {
         self.why = why;
         self
@@ -131,8 +133,8 @@ impl Finding {
         self
     }
 
-    /// Adds a step whose command depends on the members' supervisor. It withholds a command that
-    /// could cost the quorum.
+    /// Adds a step that performs `action` on a member, with a command for each possible supervisor.
+    /// If the action could cost the quorum, it advises bringing back the other voters instead.
     pub(crate) fn act(
         &mut self,
         facts: &Facts,
@@ -176,7 +178,8 @@ impl Check {
         self.findings.last_mut().expect("just added")
     }
 
-    /// Runs a part of the check, and notes its gap. The other parts go on.
+    /// Runs one part of the check. A `Gap` is recorded instead of returned, so the other parts
+    /// still run.
     pub(crate) fn attempt(&mut self, part: impl FnOnce(&mut Self) -> Result<(), Gap>) {
         if let Err(gap) = part(self)
             && !self.gaps.contains(&gap)
@@ -185,8 +188,8 @@ impl Check {
         }
     }
 
-    /// Runs a part of the check for each member that has ever started. It is a gap if there may be
-    /// more members.
+    /// Runs `part` for each member that has ever started. Returns a `Gap` if the member list is
+    /// unknown, because members may have been missed.
     pub(crate) fn each_member<'f>(
         &mut self,
         facts: &'f Facts,
@@ -208,6 +211,7 @@ impl Check {
 pub(super) struct Report(pub Vec<Check>);
 
 impl Report {
+    /// Returns the worst status among the checks that were not skipped.
     fn status(&self) -> Status {
         let ran = self.0.iter().map(Check::status).filter(|it| *it != Status::Skipped);
         ran.max().unwrap_or(Status::Unknown)
@@ -243,7 +247,7 @@ impl Report {
             findings.iter().enumerate()
         {
             text += &format!("{} [{check}] {problem}\n", severity.name().to_uppercase());
-            // Findings with the same advice share it.
+            // If consecutive findings have the same advice, print it only after the last one.
             if findings
                 .get(at + 1)
                 .is_some_and(|(_, next)| next.why == *why && next.steps == *steps)

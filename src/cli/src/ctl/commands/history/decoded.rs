@@ -15,7 +15,7 @@ use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
 
-/// A changed value is cut to this many characters. JSON has all of it.
+/// Text output truncates a changed value to this many characters. JSON output does not.
 const VALUE_CHARS_MAX: usize = 100;
 
 pub(in crate::ctl) fn with_decoding(command: Command) -> Command {
@@ -24,7 +24,7 @@ pub(in crate::ctl) fn with_decoding(command: Command) -> Command {
         .arg(switch("show-secrets", "with --decode, also show the data of Secrets"))
 }
 
-/// The wishes of a user who has asked for `--decode`.
+/// Shows values as Kubernetes objects, for `--decode`.
 #[derive(Clone, Copy)]
 pub(in crate::ctl) struct Decoder {
     shows_secrets: bool,
@@ -65,6 +65,7 @@ impl Decoder {
         Ok(())
     }
 
+    /// Renders a value as a YAML document, with its key and metadata in leading comments.
     fn document(self, kv: &KeyValue) -> String {
         let content = decode(&kv.value);
         let facts = format!(
@@ -85,7 +86,7 @@ impl Decoder {
                 }
                 let mut tree =
                     if self.shows_secrets { object.tree.clone() } else { object.redacted() };
-                // kubectl hides them too.
+                // Hide `managedFields`, as kubectl does.
                 tree["metadata"].as_object_mut().and_then(|it| it.shift_remove("managedFields"));
                 text + &yaml(&tree)
             }
@@ -170,9 +171,11 @@ impl Step {
     }
 }
 
+/// Formats a field as added (`+`), removed (`-`) or changed (`~`).
 fn field_line(FieldChange { field, values }: &FieldChange) -> String {
     let text = |value: &Value| match value.as_str() {
-        // Quotes tell the string "1" from the number.
+        // Omit a string's quotes only where that is unambiguous: "1" must not look like the number
+        // 1.
         Some(text)
             if !text.is_empty()
                 && text.trim() == text

@@ -61,7 +61,7 @@ struct Usage {
 }
 
 impl Usage {
-    /// Counts the next version of one key.
+    /// Records the next version of one key. The previous live version becomes history.
     fn record(&mut self, is_deletion: bool, bytes: u64) {
         self.old_versions += std::mem::take(&mut self.keys);
         self.history_bytes += std::mem::take(&mut self.live_bytes);
@@ -122,7 +122,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     if keys.is_empty() {
         super::named::check_exists(shell, &source, &selection).await?;
     }
-    // A user without the role root may not ask for it.
+    // Status may require the role root. If it fails, the report just omits the file size.
     let status = client.status(StatusRequest {}, shell.limit()).await.ok();
 
     let prefix = matches.arguments().pop().unwrap_or_default();
@@ -183,6 +183,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     print(parts.join("\n").as_bytes())
 }
 
+/// Reads the whole history of the selected keys, and sums up each key's usage. Starts over if a
+/// compaction interferes.
 async fn scan(shell: &Shell, source: &Source, selection: &Selection) -> Outcome<Keys> {
     let mut attempt = 1;
     loop {

@@ -133,7 +133,8 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
         })
     };
     if decoder.is_some() {
-        // An archive knows exact times. Otherwise, the object may know one.
+        // Prefer an exact time from the archive. Failing that, use the time that the object
+        // records, if any.
         let time = |it: &Change, step: &Step| {
             known(step.author.time.clone().filter(|_| !it.is_exact).or(time(it)))
         };
@@ -207,7 +208,8 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
                 && last != first + 1
                 && (first == 0 || step.author.is_partial)
             {
-                // After several writes, the object may name only some of the authors.
+                // The diff spans several writes, and the object may name only some of their
+                // authors. Show none rather than a misleading list.
                 step.author = Default::default();
             }
             (change, key, sides.each_ref().map(Option::as_ref), step)

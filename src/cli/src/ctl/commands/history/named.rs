@@ -30,7 +30,9 @@ pub(in crate::ctl) async fn object_key(
     let read = async |selection| {
         Ok::<_, Failure>(source.keys(shell, &selection, RestorePoint::Latest).await?.kvs)
     };
-    // A user with rights to some keys only is not looking at Kubernetes.
+    // Without `--namespace`, the argument is an ordinary key if the store has no `default`
+    // namespace, or has keys under `TYPE/`. A failure to read that namespace counts as its absence,
+    // because a user with access to only some keys is not working with Kubernetes.
     if namespace.is_none()
         && (read(one(format!("{DEFAULT_ROOT}namespaces/default")))
             .await
@@ -76,8 +78,8 @@ fn one(key: String) -> Selection {
     Selection::all_of(KeyRange::One(key.into()))
 }
 
-/// Fails if a key or a namespace without any change does not exist either. An empty result would
-/// hide a typing error.
+/// Fails if the selected key or namespace does not exist. Called after a search found nothing,
+/// because an empty result would hide a typo.
 pub(super) async fn check_exists(shell: &Shell, source: &Source, selection: &Selection) -> Outcome {
     let what = match (&selection.range, &selection.namespace) {
         (KeyRange::One(key), _) => format!("the key {} is not", lossy(key)),

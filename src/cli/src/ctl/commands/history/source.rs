@@ -21,8 +21,8 @@ use crate::ctl::cli::Args;
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, archives};
 
-/// The first response of the server has this many keys. Later ones have up to the second number,
-/// and about [`PAGE_BYTES`].
+/// The number of keys in the first page of a range, and the maximum for later pages, which aim for
+/// `PAGE_BYTES`.
 const PAGE_KEYS: (usize, usize) = (50, 5000);
 const PAGE_BYTES: usize = 4 << 20;
 
@@ -32,12 +32,13 @@ const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 /// How far back a search in an archive goes, unless the user says otherwise.
 const LOOK_BACK: Duration = Duration::from_secs(86_400);
 
-/// How often a search in the server's history asks whether it is complete, and how long it may get
-/// nothing.
+/// How often an idle watch on the server's history requests a progress notification, to find out
+/// whether it has caught up.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// A search of the server's history fails if its watch receives nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// The characters of a progress bar.
+/// The width of a progress bar, in characters.
 const BAR_WIDTH: usize = 40;
 
 /// The keys that a command looks at.
@@ -68,7 +69,8 @@ impl Selection {
                 Ok(Self { namespace, ..Self::prefix(DEFAULT_ROOT.as_bytes()) })
             }
             [] => Ok(Self::prefix(&[])),
-            // The API server's --etcd-prefix has no slash at its end.
+            // Append a slash, so that users can pass the API server's `--etcd-prefix`, which has
+            // none.
             [root] if namespace.is_some() && root_of(root).is_none() => {
                 Ok(Self { namespace, ..Self::prefix(&[&root[..], b"/"].concat()) })
             }
@@ -94,6 +96,7 @@ impl Selection {
     }
 }
 
+/// Where the history comes from.
 pub(super) enum Source {
     Server(Client),
     Archive(Archive),
@@ -108,9 +111,10 @@ impl Source {
         })
     }
 
-    /// Fails if an archive may lack the latest changes, so that no script takes an old result for a
-    /// current one. It waits for changes that are on their way. `client` is for a command that
-    /// needs the cluster anyway. Others wait only briefly for it.
+    /// Fails if an archive may lack the latest changes, so that no script mistakes a stale result
+    /// for a current one. It waits briefly for changes that are still being archived. Commands that
+    /// need the cluster anyway pass `client`. Without it, an unreachable cluster is tolerated if
+    /// the archive is recent.
     pub(crate) async fn check_end(
         &self,
         shell: &Shell,
@@ -120,7 +124,8 @@ impl Source {
     ) -> Outcome {
         let Self::Archive(archive) = self else { return Ok(()) };
         let ending = |(revision, ms)| format!("ends with revision {revision} at {}", date(ms));
-        // NB: The cluster is asked afterwards, so it must have this revision.
+        // NB: Read the archive's end before asking the cluster. Then a lower revision in the
+        // cluster means that it was rolled back, not that the archive advanced in between.
         let end = archive.end().await.map_err(failed)?;
         if matches.flag("allow-stale") {
             eprintln!("Note: the archive {}", ending(end));
@@ -196,10 +201,10 @@ impl Source {
     }
 
     /// Calls `each` with the changes of the selected keys from `from` on, and with their values.
-    /// The changes of one key come oldest first. The versions that existed before `from` may come
-    /// too, and with `needs_state` they do.
+    /// The changes of one key come oldest first. Each key's last version before `from` is included
+    /// if `needs_state` is set, and may be included otherwise.
     ///
-    /// Returns a sentence for each part of the history that it has not seen.
+    /// Returns a message for each part of the history that was not available.
     pub(crate) async fn changes(
         &self,
         shell: &Shell,
@@ -243,6 +248,7 @@ pub(super) fn revision_of(point: RestorePoint) -> Outcome<i64> {
     }
 }
 
+/// Converts a client error, and suggests `--archive` if the revision was compacted.
 pub(super) fn explained(error: client::Error) -> Failure {
     match error.rejection() {
         Some(Rejection::Compacted) => {
@@ -304,7 +310,8 @@ pub(super) async fn server_pages(
         if request.revision == 0 {
             request.revision = header.revision;
         }
-        // The next keys may have larger values, so the pages grow slowly.
+        // Aim for `PAGE_BYTES`, but at most double the limit, because the next values may be
+        // larger.
         let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         limit = (limit * PAGE_BYTES / bytes.max(1))
             .clamp(1, (2 * limit).min(if keys_only { PAGE_KEYS.1 } else { PAGE_KEYS.1 / 10 }));
@@ -331,7 +338,8 @@ async fn server_values(
     if selection.namespace.is_none() {
         return server_pages(shell, client, selection, revision, false, each).await;
     }
-    // The first and the last key of each resource.
+    // List the keys alone to find the namespace's first and last key of each resource. Then fetch
+    // values only for those spans.
     let mut spans = Vec::<[Vec<u8>; 2]>::new();
     let parent = |key: &[u8]| key.rsplitn(2, |byte| *byte == b'/').nth(1).map(<[u8]>::to_vec);
     let note = |kv: KeyValue| match spans.last_mut() {
@@ -354,6 +362,8 @@ async fn server_values(
     Ok(header)
 }
 
+/// Implements `Source::changes` for a server: replays its history with a watch, up to the current
+/// revision.
 async fn server_changes(
     shell: &Shell,
     client: &Client,
@@ -374,7 +384,8 @@ async fn server_changes(
         )
     });
     if (gap.is_some() || needs_state) && revision <= end.revision {
-        // The watch below has the changes of the compact revision itself.
+        // Report only the versions before `revision`. The watch below delivers the rest, including
+        // the changes at the compact revision itself.
         let older = |kv: KeyValue| {
             if kv.mod_revision < revision {
                 each(Change::new(kv.mod_revision, &kv, None), &kv)
@@ -382,8 +393,9 @@ async fn server_changes(
         };
         server_values(shell, client, selection, compacted.max(revision - 1), older).await?;
     }
-    // etcd before 3.5.13 can report progress before older events. But in the whole key space, every
-    // revision has an event.
+    // etcd before 3.5.13 can send a progress notification ahead of older events, which would end
+    // the search early. For those versions, watch all keys instead: then every revision has an
+    // event, so the events alone show the progress.
     let version: Vec<u32> =
         status.version.split('.').filter_map(|part| part.parse().ok()).collect();
     let trusts_progress =

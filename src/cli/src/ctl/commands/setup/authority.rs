@@ -61,7 +61,7 @@ impl<'a> Authority<'a> {
         })
     }
 
-    /// Returns the CA's own certificate. It writes a new one if there is none, or if it `renews`.
+    /// Returns the CA's own certificate. Writes a new one if there is none, or if `renews` is set.
     pub(crate) fn certificate(&self, renews: bool) -> Outcome<String> {
         if let Some(pem) = read(&self.path)?.filter(|_| !renews) {
             return Ok(pem);
@@ -70,7 +70,8 @@ impl<'a> Authority<'a> {
         write(&self.path, &pem).map(|()| pem)
     }
 
-    /// Writes `STEM.crt` and `STEM.key` unless they exist. If it `renews`, it replaces the former.
+    /// Writes `STEM.crt` and `STEM.key` unless they exist. With `renews`, it replaces the
+    /// certificate and keeps the key.
     pub(crate) fn issue(
         &self,
         dir: &Path,
@@ -107,7 +108,7 @@ fn params(
     params.distinguished_name.push(DnType::CommonName, subject);
     params.serial_number = Some(runtime.random_u64().into());
     let now = rcgen::date_time_ymd(1970, 1, 1) + runtime.wall();
-    // The clock of a member may be behind.
+    // Backdate the certificate by a day, in case a member's clock is behind.
     (params.not_before, params.not_after) = (now - DAY, now + DAY * days);
     Ok(params)
 }

@@ -55,7 +55,7 @@ pub(super) fn definition() -> Command {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Cluster {
     token: String,
-    /// Whether the members get `join`, because the cluster has run.
+    /// Whether the cluster has already run, so that the members' files must say `join: true`.
     join: bool,
     members: BTreeMap<String, Address>,
     /// The members that are left out of `initial-cluster`, because a restore makes only voters.
@@ -100,7 +100,8 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
         let config = match (read(&path)?, old.members.get(name)) {
             (Some(config), Some(before)) if before.is_loopback() == address.is_loopback() => {
                 updated(&config, &fresh, |key| match key {
-                    // A restore and a repair need the present members.
+                    // Always update this line, because restores and repairs need the current
+                    // members.
                     "initial-cluster:" => true,
                     "join:" => new.join != old.join,
                     _ => is_new && key.ends_with("-urls:"),
@@ -235,7 +236,7 @@ impl Cluster {
             host: if at.is_loopback() { host } else { "127.0.0.1" }.to_owned(),
             port: at.port,
         };
-        // A string of JSON is also one of YAML.
+        // Quote paths as JSON strings, which are also valid YAML.
         let quoted = |path: PathBuf| json!(path.to_string_lossy());
         let file = |name| quoted(folder.join(name));
         let lines = [
@@ -283,6 +284,7 @@ impl Cluster {
             .concat()
     }
 
+    /// Returns the operator's instructions for getting from the `old` cluster to this one.
     fn next_steps(&self, old: &Self, dir: &Path) -> String {
         let dir = dir.display();
         let mut lines =
@@ -346,7 +348,8 @@ impl Address {
     }
 }
 
-/// Replaces the lines of a configuration whose key `changes` with those of a `fresh` one.
+/// Returns `config` with some lines taken from `fresh`: those for whose YAML key, including the
+/// colon, `changes` returns true.
 fn updated(config: &str, fresh: &str, changes: impl Fn(&str) -> bool) -> String {
     let lines = config.lines().map(|line| {
         let key = line.split_inclusive(':').next().unwrap_or_default();

@@ -64,18 +64,19 @@ pub(super) struct Collector<'s> {
 /// The state of the comparison of the keys.
 #[derive(Default)]
 struct Keys {
-    /// The members that the comparison is about, each with the start of its process.
+    /// The id and process start time of each compared member. Any change discards the result.
     processes: Vec<(u64, Option<f64>)>,
     running: Option<BoxFuture<'static, (Comparison, Duration)>>,
     result: Option<Comparison>,
     /// The result is outdated from this time on.
     ends: Instant,
-    /// No comparison begins before this time.
-    rested: Instant,
+    /// No comparison begins before this time, which limits the load of hashing.
+    not_before: Instant,
 }
 
 impl Keys {
-    /// Returns when the running comparison has ended, and never if there is none.
+    /// Waits for the running comparison, stores its result and schedules the next one. Never
+    /// completes if no comparison is running.
     async fn finish(&mut self, shell: &Shell) {
         let Some(running) = &mut self.running else { return std::future::pending().await };
         let (result, took) = running.await;
@@ -85,11 +86,12 @@ impl Keys {
         } else {
             WINDOW
         };
-        self.rested = now + if is_complete { took * PAUSE_PER_COMPARISON } else { took };
+        self.not_before = now + if is_complete { took * PAUSE_PER_COMPARISON } else { took };
         (self.running, self.result, self.ends) = (None, Some(result), now + lasts);
     }
 
-    /// Begins a comparison if one is due.
+    /// Starts a comparison if the last result has expired, or if the working members have changed
+    /// or restarted.
     fn update(&mut self, shell: &Shell, prober: &Prober<'_>, probe: &Probe) {
         let working = probe.responding().filter(|(_, status)| status.leader != 0);
         let processes: Vec<_> = working
@@ -97,9 +99,9 @@ impl Keys {
             .collect();
         let (runtime, now) = (shell.runtime.clone(), shell.runtime.now());
         if processes != self.processes {
-            *self = Self { processes, rested: self.rested, ..Self::default() };
+            *self = Self { processes, not_before: self.not_before, ..Self::default() };
         }
-        if self.running.is_none() && now >= self.ends.max(self.rested) {
+        if self.running.is_none() && now >= self.ends.max(self.not_before) {
             let comparison = compare(prober, probe, shell.globals.command_timeout);
             self.running = Some(async move { (comparison.await, runtime.now() - now) }.boxed());
         }
@@ -165,7 +167,8 @@ impl<'s> Collector<'s> {
         View { time: runtime.wall(), window, probe, stats, leases, busiest, unwatched, comparison }
     }
 
-    /// Watches the writes until the next probe is complete.
+    /// Samples the writes for one interval, and then probes the cluster. The third result is the
+    /// reason why the watch failed, if it did.
     async fn round(&mut self) -> (Probe, Prefixes, Option<String>) {
         let (mut writes, mut unwatched) = (Prefixes::default(), None);
         let Some(last) = self.rounds.back() else {
@@ -185,7 +188,8 @@ impl<'s> Collector<'s> {
         let probe = probe.await;
         match (sampled, client) {
             (Ok((first, last)), Some(client)) => {
-                // NB: The probe's revision may be seconds old, because the probe waits for dead
+                // The sample filled up early, so extrapolate it to the current revision. NB: Fetch
+                // that revision anew. The probe's may be seconds old, because it waits for dead
                 // members.
                 let status =
                     client.status(Default::default(), Some(self.shell.globals.dial_timeout)).await;
@@ -222,7 +226,8 @@ async fn sample(
 ) -> Result<(i64, i64), String> {
     let mut watch = client.ok_or("no member responds")?.watch(watched.clone());
     let (mut first, mut last) = (0, 0);
-    // The cluster's revisions say nothing about the writes to one prefix, so those are all counted.
+    // With `--prefix`, never stop: the cluster's revision says nothing about the writes to one
+    // prefix, so a sample could not be extrapolated.
     while !writes.is_full() || watched.key != prefix_range("").0 {
         let response = watch.next().await.map_err(|error| Silence::from(error).reason)?;
         if response.canceled {

@@ -1,7 +1,8 @@
 //! `top`: a live view of a cluster in the terminal. It only reads, and it works with etcd too.
 //!
-//! [`collect`] asks the cluster, and [`screen`] draws the result. Keys and signals never wait for
-//! the cluster. If the output is not a terminal, the command prints one view as plain text.
+//! [`collect`] asks the cluster, and [`screen`] draws the result. Key presses and signals never
+//! wait for the cluster. If the output is not a terminal, the command prints one view as plain
+//! text.
 
 mod collect;
 mod screen;
@@ -45,6 +46,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     }
     let mut collector = Collector::new(shell, matches, interval)?;
     if matches.flag("once") || !io::stdout().is_terminal() {
+        // Rates need two probes, so the first view serves only as the baseline.
         collector.next().await;
         collector.finish_comparison().await;
         let view = collector.next().await;
@@ -101,9 +103,9 @@ async fn show(
     }
 }
 
-/// Waits for a key or a new size of the terminal.
+/// Waits for a key press or a resize of the terminal.
 async fn next_event(shell: &Shell) -> io::Result<Event> {
-    // NB: With a limit of zero, the library does not look at the terminal at all.
+    // NB: Poll for 1 ms, because with a zero timeout crossterm does not read the terminal at all.
     while !event::poll(Duration::from_millis(1))? {
         shell.runtime.sleep(KEY_INTERVAL).await;
     }

@@ -12,7 +12,7 @@ use ratatui::widgets::{Paragraph, Row, Table, Widget};
 use super::collect::View;
 use crate::ctl::probe::Seen;
 
-/// From this width on, the prefixes are listed in both orders.
+/// From this terminal width on, two tables of prefixes fit side by side: by writes and by bytes.
 const WIDE: u16 = 130;
 
 /// A view, and the user's choices.
@@ -72,6 +72,7 @@ impl Screen<'_> {
     }
 }
 
+/// Returns the header lines, with the leader and the cluster-wide rates and totals.
 fn summary(view: &View) -> Vec<Line<'static>> {
     let (probe, time) = (&view.probe, format!("{} UTC", &timestamp(view.time)[11..19]));
     let Some((newest, status)) = probe.newest() else { return vec![time.into()] };
@@ -250,6 +251,7 @@ const COLUMNS: [Column; 16] = [
     Column(["", "ID"], 17, 8, |seen, _| seen.id()),
 ];
 
+/// Builds the table of members, with as many of `COLUMNS` as fit into `width`.
 fn members(view: &View, width: u16) -> Table<'static> {
     let longest = view.probe.members.iter().map(|seen| seen.name().chars().count()).max();
     let for_names = cells(longest.unwrap_or(0).clamp(6, 24));
@@ -297,6 +299,7 @@ fn shortened(text: &str, width: u16) -> String {
     chars[..half].iter().chain(&['…']).chain(&chars[chars.len() - half..]).collect()
 }
 
+/// Converts a count to the `u16` that ratatui uses for sizes, saturating.
 fn cells(count: usize) -> u16 {
     u16::try_from(count).unwrap_or(u16::MAX)
 }

@@ -79,7 +79,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     } else if matches.flag("with-lease") && matches.flag("without-lease") {
         return Err(Failure::bad_args("use either --with-lease or --without-lease"));
     }
-    // A Namespace object is of no use without its content.
+    // A Namespace object is useless without its contents, so select the whole namespace.
     if let KeyRange::One(key) = selection.range.clone()
         && let Some(key) =
             ObjectKey::parse(&key).filter(|it| it.is_namespace() && it.root.ends_with(DEFAULT_ROOT))
@@ -129,8 +129,8 @@ fn verdict(entries: &[Entry], failures: usize, noun: &str) -> Outcome {
 }
 
 impl Job<'_> {
-    /// Fails if the command has to search for the last deletion in an archive that is not up to
-    /// date.
+    /// Without a restore `point`, the command searches for the last deletion, so this fails if the
+    /// archive is stale. It also prints a note if the archive is from another cluster.
     async fn check_archive(&self, point: Option<RestorePoint>) -> Outcome {
         let Self { shell, matches, client, source, selection } = self;
         if point.is_none() {
@@ -145,7 +145,7 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Puts back the keys that existed at `revision`, whatever their values mean.
+    /// Puts back the keys that existed at `revision`, treating their values as opaque bytes.
     async fn put_keys_back(&self, old: Vec<KeyValue>, revision: i64) -> Outcome {
         let present = self.present().await?;
         let mut entries: Vec<Entry> = old.into_iter().map(Entry::plain).collect();
@@ -174,8 +174,8 @@ impl Job<'_> {
         }
     }
 
-    /// Tells whether the command is to write `count` keys. For a bulk change, it fails unless the
-    /// user agrees.
+    /// Returns whether to write: `false` for a dry run, or if `count` is 0. A bulk change fails
+    /// unless the user confirms it.
     fn confirm(&self, count: usize, noun: &str, is_bulk: bool) -> Outcome<bool> {
         let writes = count > 0 && !self.matches.flag("dry-run");
         if writes && is_bulk && !self.matches.flag("yes") {
@@ -200,7 +200,8 @@ impl Job<'_> {
             && let [kv] = &self.present().await?[..]
             && decode(&kv.value).is_terminating()
         {
-            // Kubernetes has begun a deletion, and waits for finalizers.
+            // The key still exists, but Kubernetes has begun to delete it and waits for finalizers.
+            // Treat that as the last deletion.
             return Ok((kv.mod_revision, vec![kv.clone()]));
         }
         let mut deletions = Vec::new();
@@ -228,8 +229,8 @@ impl Job<'_> {
         Ok((revision - 1, before.kvs.into_iter().filter(|kv| keys.contains(&kv.key[..])).collect()))
     }
 
-    /// Prints the gaps in an archive, which may hide a later deletion. A server only lacks older
-    /// history.
+    /// Prints the gaps in an archive, because they may hide a later deletion than the one found. A
+    /// server lacks only its oldest history, so it needs no warning.
     fn warn_of(&self, gaps: &[String]) {
         if let Source::Archive(_) = self.source {
             gaps.iter().for_each(|gap| eprintln!("Note: {gap}"));

@@ -26,10 +26,12 @@ use crate::ctl::commands::history::source::{Selection, Source, server_pages};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::print;
 
-/// The time in which controllers learn of one wave, before the next one is written.
+/// Objects are written in ordered groups, called waves. This pause lets the controllers see one
+/// wave before the next is written.
 const WAVE_PAUSE: Duration = Duration::from_secs(2);
 
-/// The objects must stay for this long. The slowest controller, that of namespaces, acts after 5 s.
+/// How long to wait before checking that Kubernetes has kept the objects. The namespace controller,
+/// which is the slowest, acts after 5 s.
 const CHECK_AFTER: Duration = Duration::from_secs(10);
 
 /// The controller has stopped emptying a namespace when nothing in it has changed for this many
@@ -119,8 +121,8 @@ impl Job<'_> {
         Ok(before)
     }
 
-    /// Returns the start of a search for the versions before a revision. An archive begins at the
-    /// backup before this point.
+    /// Returns the `from` argument of `Source::changes` for finding versions older than `revision`.
+    /// An archive is then read from the last base before that revision, and a server in full.
     fn search_start(&self, revision: Option<i64>) -> Option<RestorePoint> {
         revision.filter(|_| matches!(self.source, Source::Archive(_))).map(RestorePoint::Revision)
     }
@@ -176,8 +178,8 @@ impl Job<'_> {
         verdict(&entries, failures, "object")
     }
 
-    /// Adds the dependents that the returning objects had at a revision, if the selection lacks
-    /// them. Returns whether there were any.
+    /// Adds the dependents, as of `revision`, of the objects being put back, if they lie outside
+    /// the selection. Returns whether there were any.
     async fn add_dependents(&self, entries: &mut Vec<Entry>, revision: i64) -> Outcome<bool> {
         let Some((root, namespace)) = undelete::scope_of_dependents(entries) else {
             return Ok(false);
@@ -193,8 +195,8 @@ impl Job<'_> {
         Ok(undelete::add_dependents(entries, found.kvs))
     }
 
-    /// Replaces each version whose deletion has begun with the last one from before. Returns the
-    /// revision at which the last of these deletions began.
+    /// Replaces each terminating object with its last version from before its deletion began.
+    /// Returns the revision at which the last of these deletions began.
     async fn take_intact_versions(&self, entries: &mut [Entry]) -> Outcome<Option<i64>> {
         let mut search = IntactVersions::of(entries);
         let Some(oldest) = search.oldest_revision() else { return Ok(None) };
@@ -214,6 +216,7 @@ impl Job<'_> {
         Ok(present)
     }
 
+    /// Chooses the action for each entry, based on the cluster's current state.
     async fn decide(&self, entries: &mut [Entry]) -> Outcome<Surroundings> {
         let present = self.present_with(entries).await?;
         undelete::decide_objects(self, entries, &present, self.options()).await
@@ -249,7 +252,7 @@ impl Job<'_> {
                     .await?;
             }
         }
-        // The controller completes the pass that it has begun.
+        // The controller still finishes its current pass, so wait until the objects stop changing.
         let (mut before, mut quiet_seconds) = (None, 0);
         while quiet_seconds < QUIET_SECONDS {
             self.shell.runtime.sleep(Duration::from_secs(1)).await;
@@ -270,8 +273,9 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Writes the objects. Returns how many of them were not written or did not stay. After a
-    /// deletion was stopped, the objects that it has not reached must stay too.
+    /// Writes the objects. Returns how many were not written, or were deleted again by Kubernetes.
+    /// If a namespace's deletion `was_stopped`, it also checks that the surviving objects are still
+    /// there.
     async fn write_and_check(&self, entries: &[Entry], was_stopped: bool) -> Outcome<usize> {
         let (runtime, waves) = (&self.shell.runtime, undelete::waves(entries));
         let (mut writer, mut written) = (Writer::new(self.shell, &self.client), Vec::new());
@@ -314,7 +318,8 @@ impl Job<'_> {
                 }
             }
             written.retain(|(entry, revision)| {
-                // An object that a controller has replaced was created after the write.
+                // A create revision after our write means that a controller has replaced the
+                // object.
                 let stays = find(&present, &entry.kv.key).is_some_and(|now| {
                     now.create_revision <= *revision && !decode(&now.value).is_terminating()
                 });

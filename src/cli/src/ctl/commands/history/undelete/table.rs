@@ -35,7 +35,7 @@ pub(super) fn text(entries: &[Entry], revision: i64, noun: &str) -> String {
             Action::LeaveOut(reason) => (2, "leave out", printable(reason)),
         };
         let (kind, name) = entry.title();
-        // The lines that need attention are last, next to the question.
+        // Sort the rows that need attention last, right above the confirmation prompt.
         rows.push(((order, is_wide), [format!("  {action}"), kind, name, remark]));
     }
     rows.sort();

@@ -1,9 +1,9 @@
 //! Writes the keys of a plan in batches. Each key is written only if it is still as the plan has
 //! found it.
 //!
-//! A server does not tell its limits for transactions. So the writer begins below the defaults, and
-//! halves a limit when the server rejects a batch. It also halves a batch that fails because of
-//! some of its keys, until it has found them.
+//! A server does not report its limits for transactions. So the writer begins below the defaults,
+//! and halves a limit when the server rejects a batch. A batch that fails because of individual
+//! keys is bisected until those keys are isolated.
 
 use bytes::Bytes;
 use mainstay_client::{Client, Rejection};
@@ -38,7 +38,7 @@ impl<'a> Writer<'a> {
     ) -> Outcome<Vec<(&'e Entry, i64)>> {
         let (mut meter, total) = (Meter::new(self.shell), groups.iter().map(Vec::len).sum());
         let (mut written, mut rejected) = (Vec::new(), Vec::new());
-        // The next batch is at the end.
+        // A stack of batches, reversed so that the first group is popped first.
         let mut waiting: Vec<&[&Entry]> = groups.iter().rev().map(Vec::as_slice).collect();
         let mut result = Ok(());
         while let Some(next) = waiting.pop() {
@@ -63,7 +63,7 @@ impl<'a> Writer<'a> {
         result.map(|()| written)
     }
 
-    /// Returns how many of the first entries fit into a transaction. One always does.
+    /// Returns how many of the leading entries fit into one transaction, but at least 1.
     fn fitting(&self, entries: &[&Entry]) -> usize {
         let mut sum = 0;
         let fits = |entry: &&&Entry| {
@@ -73,8 +73,8 @@ impl<'a> Writer<'a> {
         entries.iter().take(self.keys_max).take_while(fits).count().max(1)
     }
 
-    /// Sends one transaction. Returns its revision, or the reason for a rejection that a part of
-    /// the batch might avoid.
+    /// Sends one transaction, and returns its revision. The inner error is a rejection that
+    /// splitting the batch may avoid. The outer error is fatal.
     async fn put(&mut self, batch: &[&Entry]) -> Outcome<Result<i64, &'static str>> {
         let error = match self.client.txn(put_if(batch), self.shell.limit()).await {
             Ok(response) if response.succeeded => {
@@ -99,7 +99,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// A transaction has each key twice.
+/// Estimates an entry's size in a transaction. The key occurs twice: in the compare and in the put.
 fn bytes(entry: &Entry) -> usize {
     2 * entry.kv.key.len() + entry.kv.value.len()
 }
@@ -115,6 +115,8 @@ pub(super) fn unchanged(key: &Bytes, mod_revision: i64) -> Compare {
     }
 }
 
+/// Builds a transaction that puts all entries, provided that none of their keys has changed since
+/// the plan was made.
 fn put_if(batch: &[&Entry]) -> TxnRequest {
     let each = batch.iter().map(|Entry { kv, action, .. }| {
         let put = PutRequest {
