@@ -1,6 +1,6 @@
 //! Leaders stop in order, while a client like kube-apiserver opens watches that require a leader at
 //! the other members. The short election must not reject any of them. A member that has been
-//! without a leader for long must reject them at once.
+//! without a leader for long must reject them at once, and end the open streams that require one.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -47,6 +47,13 @@ pub(super) fn run(options: &Options) -> Held {
         must(elections_seen > 0, "no watch has arrived during an election")?;
 
         let mut client = scene.world.endpoint("apiserver");
+        let (_send, requests) = Requests::<pb::LeaseKeepAliveRequest>::new();
+        let mut request = tonic::Request::new(requests);
+        request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
+        scene.settle().await;
+        let Ok(renewals) = client.lease("m1").lease_keep_alive(request).await else {
+            return must(false, "m1 rejects a stream of renewals");
+        };
         for name in ["m2", "m3"] {
             scene.world.kill(scene.at(name)).await;
         }
@@ -54,6 +61,9 @@ pub(super) fn run(options: &Options) -> Held {
         let opened = within(Duration::from_millis(500), open(&mut client, "m1")).await;
         let rejection = Some(Err("etcdserver: no leader".to_owned()));
         must(opened == rejection, format!("a watch without a quorum: {opened:?}"))?;
+        let end = within(LIMIT, renewals.into_inner().message()).await;
+        let has_ended = matches!(&end, Some(Err(it)) if it.message() == "etcdserver: no leader");
+        must(has_ended, format!("an idle stream of renewals came to {end:?}"))?;
         for name in ["m2", "m3"] {
             scene.world.start(scene.at(name)).await;
         }

@@ -296,8 +296,10 @@ impl Client {
         }
     }
 
-    /// Makes the next call begin with the next endpoint.
+    /// Makes the next call begin with the next endpoint. Calls skip endpoints without a connection,
+    /// so this also reconnects them.
     fn move_on(&self) {
+        self.shared.channels.iter().for_each(Channel::connect);
         self.shared.first.fetch_add(1, Ordering::Relaxed);
     }
 

@@ -275,3 +275,16 @@ fn a_server_that_comes_late_is_found() {
         assert_eq!(kv.calls(), 1);
     });
 }
+
+#[test]
+fn a_connection_to_a_learner_does_not_hide_a_voter_that_has_returned() {
+    run(|rt| async move {
+        let (dir, learner) = (directory(), Moody { is_learner: true, ..Moody::default() });
+        let serving = server(&rt, &learner).await;
+        let client = client(&rt, &[serving.address().to_string(), deserted(&dir)]);
+        client.put(PutRequest::default(), LIMIT).await.expect_err("only the learner is there");
+        let address = Address::Unix(dir.path().join("nobody"));
+        let _voter = server_at(&rt, &Moody::default(), &address).await;
+        while client.put(PutRequest::default(), LIMIT).await.is_err() {}
+    });
+}

@@ -87,7 +87,11 @@ pub(crate) async fn prepare(
     };
     // NB: The restore may have finished in spite of the signal.
     if status.and_then(Result::ok).is_some_and(|status| status.success()) {
-        std::fs::write(&note, source).map_err(|error| format!("{}: {error}", note.display()))?;
+        let sync = |path| std::fs::File::open(path)?.sync_all();
+        std::fs::write(&note, source)
+            .and_then(|()| sync(&note))
+            .and_then(|()| sync(data_dir))
+            .map_err(|error| format!("{}: {error}", note.display()))?;
     } else if signal.is_none() {
         return Err("mainstayctl archive restore has failed; its output has the reason".to_owned());
     }

@@ -154,7 +154,8 @@ impl Supervisor {
             }
             (Self::Helm, Action::Restart) => format!("kubectl delete {pod}"),
             (Self::Helm, Action::Rebuild(_)) => {
-                let volume = "kubectl get -n $NAMESPACE pvc/data-$POD -o jsonpath={..volumeName}";
+                let volume =
+                    "kubectl get -n ${NAMESPACE:?} pvc/data-${POD:?} -o jsonpath={..volumeName}";
                 let retain = "'spec: {persistentVolumeReclaimPolicy: Retain}'";
                 format!(
                     "kubectl patch pv $({volume}) -p {retain} && kubectl delete --wait=false \

@@ -421,14 +421,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
             return Poll::Pending;
         }
         let mut room = wanted.min(buggify!("cork_reads_little", 7, READ_MAX));
-        if !shared.released {
-            room = room.min(TURN_READ_MAX - shared.read_in_turn);
-            if room == 0 && wanted > 0 {
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
-            }
-        }
         loop {
+            if !shared.released {
+                room = room.min(TURN_READ_MAX - shared.read_in_turn);
+                if room == 0 && wanted > 0 {
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+            }
             if room == 0 {
                 return Poll::Ready(Ok(()));
             }
@@ -657,6 +657,20 @@ mod tests {
             assert!((TURN_READ_MAX..TURN_READ_MAX + 5 + 1).contains(&read), "{read} bytes");
             cork.end_turn(cx).expect("nothing to write");
         }
+    }
+
+    #[test]
+    fn a_turn_ends_within_a_long_block_of_headers() {
+        let head = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\x3f\0\x01\x04\0\0\0\x01";
+        let socket = tokio::io::join(tokio::io::repeat(0x82), tokio::io::sink());
+        let (cork, mut corked) = cork(socket, Bytes::from_static(head));
+        cork.correct_authorities();
+        let (cx, mut room) = (&mut Context::from_waker(Waker::noop()), vec![0; READ_MAX]);
+        let mut read = || {
+            AsyncRead::poll_read(Pin::new(&mut corked), cx, &mut tokio::io::ReadBuf::new(&mut room))
+        };
+        assert!((0..10).any(|_| read().is_pending()));
+        assert_eq!(lock(&cork.0).read_in_turn, TURN_READ_MAX);
     }
 
     #[test]

@@ -37,7 +37,9 @@ pub fn generate(
     wall: Duration,
 ) -> Result<Generated, TlsError> {
     let files = Generated { cert_file: dir.join("cert.pem"), key_file: dir.join("key.pem") };
-    if files.cert_file.exists() && files.key_file.exists() {
+    // A crash during the first start can leave an empty file.
+    let is_written = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
+    if is_written(&files.cert_file) && is_written(&files.key_file) {
         return Ok(files);
     }
     if years == 0 {
@@ -74,6 +76,7 @@ pub fn generate(
 fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), TlsError> {
     let mut options = std::fs::OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(mode);
-    let written = options.open(path).and_then(|mut file| file.write_all(bytes));
+    let written =
+        options.open(path).and_then(|mut file| file.write_all(bytes).and(file.sync_all()));
     written.map_err(|error| TlsError::Read { path: path.to_path_buf(), error })
 }

@@ -385,6 +385,8 @@ fn generated_certificates_are_kept_and_load() {
     let first = std::fs::read(&files.cert_file).expect("read");
     assert_eq!(generate(&fixtures, &hosts, 1, wall).expect("kept"), files);
     assert_eq!(std::fs::read(&files.cert_file).expect("read"), first);
+    std::fs::write(&files.key_file, "").expect("a power loss empties the key");
+    generate(&fixtures, &hosts, 1, wall).expect("generated again");
     let mode = std::os::unix::fs::PermissionsExt::mode(
         &std::fs::metadata(&files.key_file).expect("key").permissions(),
     );

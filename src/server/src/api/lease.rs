@@ -13,7 +13,7 @@ use mainstay_types::{LeaseId, Revision};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Api, ServedBy, fail};
+use super::{Api, ServedBy, fail, wants_leader};
 use crate::common::{NodeStatus, ServeError};
 use crate::frontend::Caller;
 
@@ -57,6 +57,10 @@ impl Lease for Api {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let connection = request.extensions().get::<Arc<ConnectionInfo>>();
         let pipeline = connection.map(|it| it.pipeline.clone()).unwrap_or_default();
+        let mut leaderless = wants_leader(&request).then(|| {
+            let api = self.clone();
+            Box::pin(async move { api.leaderless().await })
+        });
         let mut member = self.handle.watch_status();
         let ending = Box::pin(async move { member.wait_for(NodeStatus::is_ending).await });
         let mut requests = request.into_inner().take_until(ending).peekable();
@@ -74,6 +78,10 @@ impl Lease for Api {
         let mut responses = stream::poll_fn(move |cx| {
             if has_ended {
                 return Poll::Ready(None);
+            }
+            if leaderless.as_mut().is_some_and(|timer| timer.poll_unpin(cx).is_ready()) {
+                has_ended = true;
+                return Poll::Ready(Some(Err(fail(ServeError::NoLeader))));
             }
             let stopped = || handle.is_ending().then(|| Err(fail(ServeError::Stopped)));
             let next = ready!(renewals.poll_next_unpin(cx)).flatten().or_else(stopped);

@@ -73,7 +73,6 @@ fn add(
     own_name: &str,
     own: &BTreeMap<SocketAddr, Url>,
 ) {
-    let mut numbers = 0..;
     for (url, address) in hosts {
         let name = match own.get(address) {
             Some(own) if own.is_tls() != url.is_tls() => {
@@ -81,7 +80,7 @@ fn add(
                 continue;
             }
             Some(_) => own_name.to_owned(),
-            None => numbers.next().map_or_else(String::new, |number: u32| number.to_string()),
+            None => (members.len() - usize::from(members.contains_key(own_name))).to_string(),
         };
         info!(node = format!("{name}={url}"), "got bootstrap from DNS for etcd-server");
         let urls = members.entry(name).or_default();
@@ -127,9 +126,9 @@ mod tests {
     }
 
     #[test]
-    fn both_services_together_list_each_member_once() {
+    fn the_records_of_both_services_share_one_numbering() {
         let (tls, plain) = (["https://m1:1", "https://m2:1"], ["http://m1:2", "http://m2:2"]);
-        let expected = ["0=http://m2:2+https://m2:1", "1=http://m1:2", "m1=https://m1:1"];
+        let expected = ["0=https://m2:1", "1=http://m2:2", "2=http://m1:2", "m1=https://m1:1"];
         // The second record of this member belongs to a URL that it does not advertise, as in etcd.
         assert_eq!(found(&[&tls, &["http://m2:2", "http://m1:2"]], "https://m1:1"), expected);
         assert_eq!(found(&[&[], &plain], "https://m1:2"), ["0=http://m2:2"]);

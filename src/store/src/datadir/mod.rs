@@ -341,13 +341,19 @@ pub(super) fn write_store_id(
     write().map_err(io(&path))
 }
 
-/// Reads the state tag in the `store-id` file, or infers it if it is missing or damaged.
-fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
+/// Reads the state tag in the `store-id` file as it is.
+fn stored_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
     let (path, mut mark) = (store_id_path(paths), Mark::default());
     if disk.exists(&path) {
         let mut read = || disk.open(&path, OpenMode::Read)?.read_at(&mut mark, MARK_OFFSET);
         read().map_err(read_error).map_err(io(&path))?;
     }
+    Ok(mark)
+}
+
+/// Reads the state tag, or infers it if it is missing or damaged.
+fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
+    let mark = stored_mark(disk, paths)?;
     if [NO_MARK, LOG_MARK, RESTORE_MARK].contains(&&mark) {
         return Ok(mark);
     }
@@ -359,10 +365,10 @@ fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
 
 /// Records in the `store-id` file that the log exists.
 fn mark_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    if read_mark(disk, paths)? == *LOG_MARK {
+    let path = store_id_path(paths);
+    if stored_mark(disk, paths)? == *LOG_MARK {
         return Ok(());
     }
-    let path = store_id_path(paths);
     let write = || {
         let file = disk.open(&path, OpenMode::Write)?;
         file.write_at(LOG_MARK, MARK_OFFSET)?;
@@ -604,6 +610,17 @@ mod tests {
         assert_eq!(read_store_id(&disk, &paths).expect("read"), 7);
         let error = check_fresh(&disk, &paths).expect_err("it had a log").to_string();
         assert!(error.contains("is --wal-dir the one"), "{error}");
+    }
+
+    #[test]
+    fn a_damaged_mark_is_written_again() {
+        let disk = MemDisk::default();
+        let paths = DataDirPaths::new(&disk, Path::new("/d"), None);
+        disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
+        disk.put(&store_id_path(&paths), b"0000000000000007\nlof\n".to_vec());
+        mark_log(&disk, &paths).expect("written");
+        disk.remove_dir_all(&paths.stores).expect("the store is lost too");
+        check_fresh(&disk, &paths).expect_err("it had a log");
     }
 
     #[test]

@@ -489,7 +489,8 @@ impl Wal {
         if tail + 2 * SEAL_BYTES <= end {
             self.seal_at((end - SEAL_BYTES) / ALIGN as u64 * ALIGN as u64)?;
         }
-        self.current.file.sync_data().at(&self.current.path)
+        let synced = self.current.file.sync_data().at(&self.current.path);
+        self.keep(synced)
     }
 
     /// Writes an empty batch with the next sequence number at `offset`, without a sync.

@@ -231,7 +231,10 @@ impl<'s> Check<'s> {
                 let runtime = client.runtime().clone();
                 loop {
                     let ticket = tickets.fetch_add(1, Ordering::Relaxed);
-                    if ticket >= most {
+                    // A paced load ends with its schedule, even if a slow cluster is far behind.
+                    let is_over = !pause.is_zero()
+                        && runtime.now().saturating_since(begun) > pause.mul_f64(most as f64);
+                    if ticket >= most || is_over {
                         return;
                     }
                     let start = pause.saturating_mul(u32::try_from(ticket).unwrap_or(u32::MAX));

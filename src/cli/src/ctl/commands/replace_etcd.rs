@@ -323,6 +323,9 @@ async fn compare_data(shell: &Shell, seen: &[Seen]) -> Outcome {
         }
         hashes.push((response.compact_revision, response.hash, one.name()));
     }
+    if hashes.iter().any(|(compact, ..)| *compact != hashes[0].0) {
+        eprintln!("Warning: a compaction kept some members from being compared. Run this again.");
+    }
     Ok(())
 }
 
@@ -335,7 +338,9 @@ fn advice(command: &CommandLine, seen: &[Seen], step: &Step) -> String {
         (seen.iter().filter(|it| it.program == Program::Mainstay).count(), seen.len());
     let mut text = format!("{done} of {all} members run Mainstay. ");
     match step {
-        Step::Done => return text + "They have equal data. The replacement is complete.\n",
+        Step::Done => {
+            return text + "Their data shows no difference. The replacement is complete.\n";
+        }
         Step::Wait { members } => {
             text += &format!("{} gets the state of the cluster. Wait for it.\n", names(members));
         }
