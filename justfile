@@ -40,15 +40,15 @@ sim *arguments:
 mutation *arguments:
     scripts/mutation "$@"
 
-# Show which lines the simulator reaches
-[group("simulation")]
-coverage *arguments:
-    scripts/coverage "$@"
-
 # Test the simulator's timeline page in a headless browser
 [group("simulation")]
 timeline-check *arguments:
     scripts/timeline-check "$@"
+
+# Run the long checks that have not passed on this code, and write the page of evidence
+[group("long checks")]
+evidence *arguments:
+    scripts/evidence "$@"
 
 # Inject faults into real clusters (needs root)
 [group("long checks")]

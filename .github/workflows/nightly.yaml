@@ -11,11 +11,11 @@ jobs:
       fail-fast: false
       matrix:
         command:
-          - scripts/sim --seconds 7200 --from "$(date +%s)"
+          - scripts/sim --seconds 7200
           - scripts/sim properties
-          - scripts/mutation --trials 1
-          - scripts/fuzz --seconds 180
-          - scripts/jepsen --seconds 1800 --seed "$(date +%s)"
+          - scripts/evidence mutants
+          - scripts/evidence fuzzing tla
+          - scripts/evidence 'faults-*'
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container: {image: "buildpack-deps:bookworm", options: --privileged --init}
@@ -23,3 +23,6 @@ jobs:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/tools
       - run: ${{ matrix.command }}
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with: {name: "logs-${{ strategy.job-index }}", path: target/evidence}

@@ -69,8 +69,7 @@ enum Command {
     Differential(differential::Options),
     /// Run real clusters under load and faults, and check the histories.
     Cluster(run::Options),
-    /// Write the tables of jepsen/RESULTS.md from the output of `cluster`.
-    Results(results::Options),
+
     /// Change a value in the store of a stopped member, so that only a comparison with other
     /// members finds it.
     Corrupt {
@@ -100,7 +99,7 @@ fn main() -> ExitCode {
         Command::Abuse(options) => harness::block_on(abuse::run(options)),
         Command::Differential(options) => harness::block_on(differential::run(options)),
         Command::Cluster(options) => harness::block_on(run::run(options)),
-        Command::Results(options) => results::run(&options),
+
         Command::Corrupt { data_dir } => corrupt(&data_dir),
     })
 }

@@ -1,52 +1,27 @@
-//! Makes the tables of `jepsen/RESULTS.md` from the outcomes of clusters.
+//! Summarises the outcomes of clusters in tables.
+//!
+//! - An *episode* is a fault of a few seconds, its repair, and the recovery.
+//! - *Errors* include intended rejections, and requests of clients that stay at a faulty member.
+//! - A *pause* is a time in which no client got a write acknowledged by any member.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
-use anyhow::Result;
 use clap::ValueEnum;
 
 use super::fault::Fault;
 use super::outcome::{Episode, Outcome};
 use super::store::Store;
 
-/// People write the text from this heading on. The program keeps it.
-const NOTES: &str = "## Notes";
-
-const INTRODUCTION: &str = "# Real processes under real faults
-
-`jepsen results` has made these tables from runs of `scripts/jepsen`. The notes at the end \
-                            describe the runs.
-
-- *Minutes* add up the episodes of all clusters. An episode is a fault of a few seconds, its \
-                            repair, and the recovery.
-- *Errors* are requests without success. They include intended rejections, and the requests of \
-                            clients that stay at a faulty member.
-- A *pause* is a time in which no client got a write acknowledged by any member.
-- *Violations* count reports, and one defect can cause many. *Undecided* counts searches that used \
-                            up the checker's budget.
-
-";
-
-/// The flags of `jepsen results`.
-#[derive(clap::Args)]
-pub(crate) struct Options {
-    /// The directories of the clusters, such as target/jepsen/cluster*.
-    #[arg(required = true)]
-    clusters: Vec<PathBuf>,
-    /// The file to write. Its notes are kept.
-    #[arg(long, default_value = "jepsen/RESULTS.md")]
-    file: PathBuf,
-}
-
-/// Writes the file.
-pub(crate) fn run(options: &Options) -> Result<bool> {
-    let outcomes =
-        options.clusters.iter().map(|it| Outcome::read(it)).collect::<Result<Vec<_>>>()?;
-    let old = std::fs::read_to_string(&options.file).unwrap_or_default();
-    let notes = old.find(NOTES).map_or("", |start| &old[start..]);
-    std::fs::write(&options.file, [INTRODUCTION, &tables(&outcomes), notes].concat())?;
-    Ok(true)
+/// Returns one sentence about Mainstay's clusters.
+pub(crate) fn summary(outcomes: &[Outcome]) -> String {
+    let ours = || outcomes.iter().filter(|outcome| outcome.store == Store::Mainstay);
+    let episodes = || ours().flat_map(|outcome| &outcome.episodes);
+    format!(
+        "Mainstay had {} violations in {} episodes with {} operations",
+        ours().map(|outcome| outcome.findings.len()).sum::<usize>(),
+        episodes().count(),
+        episodes().map(|episode| episode.operations).sum::<usize>()
+    )
 }
 
 /// Returns all tables that have rows.

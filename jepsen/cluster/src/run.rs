@@ -129,7 +129,8 @@ async fn faults(options: &Options) -> Result<bool> {
         outcomes.push(outcome);
     }
     let good = outcomes.len() == jobs.len() && outcomes.iter().all(Outcome::passes);
-    println!("\n{}{}", results::tables(&outcomes), if good { "passed" } else { "FAILED" });
+    println!("\n{}{}", results::tables(&outcomes), results::summary(&outcomes));
+    println!("{}", if good { "passed" } else { "FAILED" });
     Ok(good)
 }
 

@@ -1,5 +1,6 @@
 //! Prints the writes of a cluster, for scripts. Each line has a key, a space, and the value in
-//! hexadecimal, which is empty for a deletion. Use: `cargo run --example dump -- NODES WRITES`. The
+//! hexadecimal, which is empty for a deletion.
+//! Use: `cargo run -p kubernetes-objects --example dump -- NODES WRITES`. The
 //! objects are created first, and `WRITES` more writes follow.
 
 use std::io::{self, BufWriter, Write as _};

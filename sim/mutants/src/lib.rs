@@ -28,7 +28,7 @@
 //!   as `users`. A trial runs only seeds that draw them. With a situation such as `gzip-watches`,
 //!   the seeds have plans with limits.
 //! - `missed`: why seeds did not find it at first, for a mutant that once survived.
-//! - `note`: anything else that a reader of `sim/MUTANTS.md` should know.
+//! - `note`: anything else that a reader should know.
 //!
 //! An edit names a file, the text to find (`-`), and the text that replaces it (`+`):
 //! - The text to find must occur exactly once in the file. White space and lines of comments do not
