@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Draws the rate ratios in the output of scripts/bench as an SVG image. Use: chart.py < jepsen/BENCH.md > jepsen/bench/rates.svg"""
+"""Draws the rate ratios in the output of scripts/bench as an SVG image. Use: chart.py <
+jepsen/BENCH.md > jepsen/bench/rates.svg"""
 
 import re
 import sys
@@ -12,7 +13,8 @@ x = lambda ratio: round(240 + 180 * ratio)
 print(
     f'<svg xmlns="http://www.w3.org/2000/svg" width="860" height="{bottom + 26}" font-family="sans-serif" font-size="13">',
     '<rect width="100%" height="100%" fill="white"/>',
-    """<text x="12" y="24" font-weight="bold">Mainstay's rate divided by etcd's (three members with mTLS; etcd wins below 1)</text>""",
+    """<text x="12" y="24" font-weight="bold">Mainstay's rate divided by etcd's (three members with
+    mTLS; etcd wins below 1)</text>""",
     sep="",
 )
 print(

@@ -1,6 +1,8 @@
-"""A small client for the apiserver that KUBECONFIG names. kubernetes.sh sets that variable, and puts this folder on PYTHONPATH.
+"""A small client for the apiserver that KUBECONFIG names. kubernetes.sh sets that variable, and
+puts this folder on PYTHONPATH.
 
-Each thread has its own connection. Unlike Kubernetes' own clients, `call` never repeats a request, so a test sees every failure.
+Each thread has its own connection. Unlike Kubernetes' own clients, `call` never repeats a request,
+so a test sees every failure.
 """
 
 import base64
@@ -37,7 +39,8 @@ def _connect(timeout=70):
 
 
 def call(method, path, body=None, kind="application/json", agent="harness"):
-    """Returns the status and the response. The status is 0 if the connection broke. `agent` becomes the field manager."""
+    """Returns the status and the response. The status is 0 if the connection broke. `agent` becomes
+    the field manager."""
     # The apiserver closes idle connections.
     if not getattr(_thread, "connection", None) or time.monotonic() - _thread.used > 30:
         _thread.connection = _connect()
@@ -55,7 +58,8 @@ def call(method, path, body=None, kind="application/json", agent="harness"):
 
 
 def must(method, path, *arguments, **options):
-    """Returns the response to a request that must succeed. It waits while the apiserver fills the cache of a new resource."""
+    """Returns the response to a request that must succeed. It waits while the apiserver fills the
+    cache of a new resource."""
     for _ in range(60):
         status, response = call(method, path, *arguments, **options)
         if status != 429:

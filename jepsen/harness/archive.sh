@@ -1,9 +1,11 @@
-# What the tests of archives share. Source it after harness.sh. The functions use the archive at the URL $archive.
+# What the tests of archives share. Source it after harness.sh. The functions use the archive at the
+# URL $archive.
 
 . "$repository/jepsen/harness/s3.sh"
 
 use_files() { archive=file://$dir/archive; }
-# use_s3 [FLAG…]: uses an encrypted archive in a new S3 server, whose key is in $dir/key. The flags are those of `mc mb`.
+# use_s3 [FLAG…]: uses an encrypted archive in a new S3 server, whose key is in $dir/key. The flags
+# are those of `mc mb`.
 use_s3() {
     needs "S3" minio mc || return
     start_s3 "http://$net.9:$spare_port" "$@"
@@ -14,7 +16,8 @@ use_s3() {
 }
 # archiver NUMBER FLAG…: starts one. For `crash`, it has the number 10 + NUMBER.
 archiver() {
-    ${through:-} "$mainstayctl" --endpoints="${clients[$at]}" "${access[@]}" archive run --to "$archive" "${@:2}" >>"$dir/archiver$1.log" 2>&1 &
+    ${through:-} "$mainstayctl" --endpoints="${clients[$at]}" "${access[@]}" archive run \
+        --to "$archive" "${@:2}" >>"$dir/archiver$1.log" 2>&1 &
     pids[1$1]=$!
 }
 status() {

@@ -1,6 +1,7 @@
 """The harness of the Python tests: one member, requests through its JSON gateway, and checks.
 
-A test runs as `TEST DIR`, where DIR has Mainstay's programs. scripts/e2e puts this folder on PYTHONPATH.
+A test runs as `TEST DIR`, where DIR has Mainstay's programs. scripts/e2e puts this folder on
+PYTHONPATH.
 """
 
 import atexit
@@ -75,7 +76,8 @@ def free_port():
 
 
 def member_command(port=None, scheme="http"):
-    """Returns the command for a cluster of one member. A flag that is added overrides the same flag here."""
+    """Returns the command for a cluster of one member. A flag that is added overrides the same flag
+    here."""
     port = port or free_port()
     client, peer = f"{scheme}://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
     return [
@@ -162,7 +164,8 @@ class Member:
         return time.time() - began, error
 
     def require_passwords(self, **users):
-        """Turns authentication on. Each user gets a password and may read and write the keys that begin with a prefix."""
+        """Turns authentication on. Each user gets a password and may read and write the keys that
+        begin with a prefix."""
         self.post("auth/user/add", {"name": "root", "password": "root"})
         self.post("auth/user/grant", {"user": "root", "role": "root"})
         for name, (password, prefix) in users.items():

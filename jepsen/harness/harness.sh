@@ -1,7 +1,7 @@
 # The harness of the shell tests: checks, free ports, and members that run as real processes.
 #
-# A test sources this file, calls `setup "$@"`, and ends with `verdict`. So each test runs as `TEST [DIR]`, where DIR has
-# Mainstay's programs (default: target/release). These variables change a run:
+# A test sources this file, calls `setup "$@"`, and ends with `verdict`. So each test runs as `TEST
+# [DIR]`, where DIR has Mainstay's programs (default: target/release). These variables change a run:
 #   SERVER=PROGRAM    tests another server, such as etcd
 #   ETCDCTL=PROGRAM   uses another etcdctl than the one from scripts/etcd
 #   NO_SKIP=1         turns each skipped check into a failure
@@ -22,7 +22,8 @@ like() {
     checks=$((checks + 1))
     [[ $3 =~ $2 ]] || fail "$1" "~ $2" "$3"
 }
-# soon WHAT REGEX COMMAND…: the command's output must match within half a minute. $got is its last output.
+# soon WHAT REGEX COMMAND…: the command's output must match within half a minute. $got is its last
+# output.
 soon() {
     local what=$1 regex=$2 end=$((SECONDS + 30))
     shift 2
@@ -79,11 +80,13 @@ until_true() {
 
 # -- The test's environment
 
-# setup [DIR]: finds the programs, and changes to the new directory $dir. All processes and files of the test end with it.
+# setup [DIR]: finds the programs, and changes to the new directory $dir. All processes and files of
+# the test end with it.
 setup() {
     script=$(realpath "$0")
     here=$(dirname "$script")
-    bin=$(realpath -e "${1:-$repository/target/release}") && reference=$("$repository/scripts/etcd") || exit 2
+    bin=$(realpath -e "${1:-$repository/target/release}") &&
+        reference=$("$repository/scripts/etcd") || exit 2
     server=$(realpath -e "${SERVER:-$bin/mainstay}") || exit 2
     mainstayctl=$bin/mainstayctl mainstayutl=$bin/mainstayutl
     etcd=$reference/etcd etcdctl=${ETCDCTL:-$reference/etcdctl} etcdutl=$reference/etcdutl
@@ -118,10 +121,12 @@ isolate() {
 }
 is_mainstay() { [[ $("$server" --help 2>&1) == *serving-threads* ]]; }
 # certs [NAME OPTION…]: makes certificates in $dir. See jepsen/harness/certs.
-certs() { "$repository/jepsen/harness/certs" "$dir" "$@" >/dev/null || die "jepsen/harness/certs $*"; }
+certs() {
+    "$repository/jepsen/harness/certs" "$dir" "$@" >/dev/null || die "jepsen/harness/certs $*"
+}
 
-# take_port PORT: fails if the port is in use. Tests that run at the same time note their ports in the folder $TAKEN_PORTS,
-# because a server does not listen before its start or during a restart.
+# take_port PORT: fails if the port is in use. Tests that run at the same time note their ports in
+# the folder $TAKEN_PORTS, because a server does not listen before its start or during a restart.
 take_port() { ! (: >"/dev/tcp/127.0.0.1/$1") && mkdir "$TAKEN_PORTS/$1"; } 2>/dev/null
 # free_port: prints an unused port below the range that the kernel hands out.
 free_port() {
@@ -136,34 +141,41 @@ free_port() {
 
 # -- Members
 #
-# A member's ID is a number or a word. Member 2 has the name m2 and belongs to the test's cluster. A member with a word as its
-# ID has that name and is a cluster of its own. Each member has the data directory $dir/NAME.etcd, and keeps its ports across
-# restarts. $dir/NAME.log is the log of its last start, and $dir/NAME.old.log has the earlier ones.
+# A member's ID is a number or a word. Member 2 has the name m2 and belongs to the test's cluster. A
+# member with a word as its ID has that name and is a cluster of its own. Each member has the data
+# directory $dir/NAME.etcd, and keeps its ports across restarts. $dir/NAME.log is the log of its
+# last start, and $dir/NAME.old.log has the earlier ones.
 #
-# Without an ID, a function acts on the current member. That is the member that was launched last or chosen with `use`.
+# Without an ID, a function acts on the current member. That is the member that was launched last or
+# chosen with `use`.
 
 declare -A clients=() peers=() metrics=() pids=()
 initial= cluster_flags=() access=()
 
 name_of() { if [[ $1 == [0-9]* ]]; then echo "m$1"; else echo "$1"; fi; }
-# use ID: makes a member the current one. $client and $peer are then its URLs, and $pid is its process.
+# use ID: makes a member the current one. $client and $peer are then its URLs, and $pid is its
+# process.
 use() { member=$1 client=${clients[$1]:-} peer=${peers[$1]:-} pid=${pids[$1]:-}; }
 # e ARGUMENT… runs etcdctl, and c ARGUMENT… runs mainstayctl. They use member $at, or else $client.
-e() { "$etcdctl" --command-timeout 10s --dial-timeout 10s --endpoints "$(endpoint)" "${access[@]}" "$@"; }
+e() { "$etcdctl" --command-timeout 10s --dial-timeout 10s --endpoints "$(endpoint)" "${access[@]}" \
+    "$@"; }
 c() { "$mainstayctl" --endpoints="$(endpoint)" "${access[@]}" "$@"; }
 endpoint() { if [ -n "${at:-}" ]; then echo "${clients[$at]}"; else echo "$client"; fi; }
 
-# reserve ID…: gives URLs to members that have none yet. $scheme and $peer_scheme default to http. With $net, member N has the
-# address $net.N. With $with_metrics, members get a third URL for metrics.
+# reserve ID…: gives URLs to members that have none yet. $scheme and $peer_scheme default to http.
+# With $net, member N has the address $net.N. With $with_metrics, members get a third URL for
+# metrics.
 reserve() {
     local id host=127.0.0.1
     for id; do
         [ -z "${net:-}" ] || host=$net.$id
-        : "${clients[$id]:=${scheme:-http}://$host:$(free_port)}" "${peers[$id]:=${peer_scheme:-${scheme:-http}}://$host:$(free_port)}"
+        : "${clients[$id]:=${scheme:-http}://$host:$(free_port)}" \
+            "${peers[$id]:=${peer_scheme:-${scheme:-http}}://$host:$(free_port)}"
         [ -z "${with_metrics:-}" ] || : "${metrics[$id]:=${scheme:-http}://$host:$(free_port)}"
     done
 }
-# initial_cluster ID…: lists these members in $initial, which numbered members get as --initial-cluster.
+# initial_cluster ID…: lists these members in $initial, which numbered members get as
+# --initial-cluster.
 initial_cluster() {
     local id
     reserve "$@"
@@ -180,8 +192,8 @@ spawn() {
     pids[$1]=$!
     use "$1"
 }
-# launch ID FLAG…: starts $server and does not wait. A flag overrides the same flag of the harness. $through is a command that
-# runs the server.
+# launch ID FLAG…: starts $server and does not wait. A flag overrides the same flag of the harness.
+# $through is a command that runs the server.
 launch() {
     local id=$1 name own
     shift
@@ -191,13 +203,15 @@ launch() {
         own=(--initial-cluster "$name=${peers[$id]}" "$@")
     else own=(${initial:+--initial-cluster "$initial"} "${cluster_flags[@]}" "$@"); fi
     clients[$id]=http://${clients[$id]#*://}
-    [[ " ${own[*]} " != *" --cert-file "* && " ${own[*]} " != *" --auto-tls "* ]] || clients[$id]=https://${clients[$id]#*://}
+    [[ " ${own[*]} " != *" --cert-file "* && " ${own[*]} " != *" --auto-tls "* ]] ||
+        clients[$id]=https://${clients[$id]#*://}
     spawn "$id" ${through:-} "$server" --name "$name" --data-dir "$dir/$name.etcd" \
         --listen-client-urls "${clients[$id]}" --advertise-client-urls "${clients[$id]}" \
         --listen-peer-urls "${peers[$id]}" --initial-advertise-peer-urls "${peers[$id]}" \
         ${metrics[$id]:+--listen-metrics-urls "${metrics[$id]}"} "${own[@]}"
 }
-# ready [ID]: waits until a member serves. Fails if the member ends first, or after two minutes. This is the only readiness check.
+# ready [ID]: waits until a member serves. Fails if the member ends first, or after two minutes.
+# This is the only readiness check.
 # It reads the log, because that works for etcd too, and needs neither a certificate nor a password.
 ready() {
     local id=${1:-$member} announced
@@ -215,7 +229,8 @@ start() {
     launch "$@"
     await "$1"
 }
-# cluster SIZE FLAG…: starts members 1 to SIZE, and waits until they serve. They keep the flags across restarts.
+# cluster SIZE FLAG…: starts members 1 to SIZE, and waits until they serve. They keep the flags
+# across restarts.
 cluster() {
     local id ids
     ids=$(seq "$1") cluster_flags=("${@:2}")
@@ -226,7 +241,8 @@ cluster() {
 }
 
 alive() { kill -0 "${pids[${1:-$member}]}"; } 2>/dev/null
-# ended [ID]: waits for a member's end, and kills it after a minute. $code is its exit code (128 + N after the signal N).
+# ended [ID]: waits for a member's end, and kills it after a minute. $code is its exit code (128 + N
+# after the signal N).
 ended() {
     local id=${1:-$member}
     until_true 60 eval '! alive "$id"' || {
@@ -235,7 +251,8 @@ ended() {
     }
     wait "${pids[$id]}"
     code=$?
-    # A killed process leaves the files of libfaketime behind, and they would stop a later process with the same pid.
+    # A killed process leaves the files of libfaketime behind, and they would stop a later process
+    # with the same pid.
     rm -f /dev/shm/*faketime_s?m_"${pids[$id]}"
     unset "pids[$id]"
 } 2>/dev/null
@@ -249,7 +266,8 @@ stop_with() {
 stop() { stop_with TERM "$@"; }
 crash() { stop_with KILL "$@"; }
 
-# rejects WHAT CODE REGEX FLAG…: a server with these flags must end by itself, with this exit code and a matching message.
+# rejects WHAT CODE REGEX FLAG…: a server with these flags must end by itself, with this exit code
+# and a matching message.
 rejects() {
     local member client peer pid
     launch rejected "${@:4}"
@@ -265,8 +283,9 @@ rejects() {
 
 # -- Tests with several cases
 
-# cases FUNCTION…: runs the cases at the same time, because they mostly wait. $ONLY selects some of them. Each case has its own
-# directory, its own loopback addresses $net.N, and one $spare_port. Its members serve metrics, and clients use member 1.
+# cases FUNCTION…: runs the cases at the same time, because they mostly wait. $ONLY selects some of
+# them. Each case has its own directory, its own loopback addresses $net.N, and one $spare_port. Its
+# members serve metrics, and clients use member 1.
 cases() {
     local name number=0 failed=0 running=() block=$((1 + RANDOM % 250))
     for name in ${ONLY:-$@}; do
@@ -285,23 +304,32 @@ cases() {
     return $failed
 }
 # member_cert NAME OPTION…: makes a certificate for the members of a case.
-member_cert() { certs "$1" --subject /CN=member --names "IP:127.0.0.1,IP:$net.1,IP:$net.2,IP:$net.3" "${@:2}"; }
+member_cert() {
+    certs "$1" --subject /CN=member --names "IP:127.0.0.1,IP:$net.1,IP:$net.2,IP:$net.3" "${@:2}"
+}
 # use_tls: lets a case use mutual TLS. $tls has the flags for its members.
 use_tls() {
     certs
     member_cert server
     cp "$dir/server.crt" "$dir/peer.crt"
     scheme=https access=("--cacert=$dir/ca.crt" "--cert=$dir/client.crt" "--key=$dir/client.key")
-    tls=(--cert-file "$dir/server.crt" --key-file "$dir/server.key" --trusted-ca-file "$dir/ca.crt" --client-cert-auth
-        --peer-cert-file "$dir/peer.crt" --peer-key-file "$dir/server.key" --peer-trusted-ca-file "$dir/ca.crt")
+    tls=(--cert-file "$dir/server.crt" --key-file "$dir/server.key"
+        --trusted-ca-file "$dir/ca.crt" --client-cert-auth
+        --peer-cert-file "$dir/peer.crt" --peer-key-file "$dir/server.key" --peer-trusted-ca-file
+        "$dir/ca.crt")
 }
-# shifted OFFSET: prints a command that runs another one with a wrong clock. Files keep their true times.
-shifted() { echo "env LD_PRELOAD=$(faketime -m now printenv LD_PRELOAD) FAKETIME=$1 FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1"; }
+# shifted OFFSET: prints a command that runs another one with a wrong clock. Files keep their true
+# times.
+shifted() {
+    echo "env LD_PRELOAD=$(faketime \
+        -m now printenv LD_PRELOAD) FAKETIME=$1 FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1"
+}
 
 # needs_cgroups WHAT: like `needs`, for cgroups with a memory limit.
 needs_cgroups() {
     [ -w /sys/fs/cgroup/memory/cgroup.procs ] && return
-    [ -w /sys/fs/cgroup/cgroup.procs ] && grep -qw memory /sys/fs/cgroup/cgroup.subtree_control && return
+    [ -w /sys/fs/cgroup/cgroup.procs ] && grep -qw memory /sys/fs/cgroup/cgroup.subtree_control &&
+        return
     skip "$1" "this user may not create cgroups with a memory limit"
     return 1
 }

@@ -1,16 +1,22 @@
-# A real Kubernetes control plane on $server, with kubeadm's certificates and flags. It has no nodes, so pods stay pending.
-# It listens on free loopback ports and needs no root. The programs of Kubernetes come from $K8S_BIN or from PATH.
+# A real Kubernetes control plane on $server, with kubeadm's certificates and flags. It has no
+# nodes, so pods stay pending.
+# It listens on free loopback ports and needs no root. The programs of Kubernetes come from $K8S_BIN
+# or from PATH.
 #
 #   . "$(dirname "$0")/../../harness/kubernetes.sh"      this includes harness.sh
 #   setup "$@"
-#   needs_kubernetes                                     ends the test with a skip if a program is missing
-#   apiserver_flags=(--event-ttl=15s)                    also member_flags, controllers_flags and scheduler_flags
-#   control_plane 3                                      three members, then apiserver, controllers and scheduler
+#   needs_kubernetes                                     ends the test with a skip if a program is
+#                                                 missing
+#   apiserver_flags=(--event-ttl=15s)                    also member_flags, controllers_flags and
+#                                                 scheduler_flags
+#   control_plane 3                                      three members, then apiserver, controllers
+#                                                 and scheduler
 #   control_plane 1 apiserver                            or only these parts
 #
-# After that, kubectl, "$mainstayctl" and "$etcdctl" work without options, and Python can import apiserver.py. `c` and `e` use all
-# members, or member $at. The members have the IDs 1 to 3. The other parts have their names as IDs, so `alive scheduler` and
-# `crash apiserver` work, and their logs are $dir/NAME.log. `start ID` starts a member again, and `start_part NAME` another part.
+# After that, kubectl, "$mainstayctl" and "$etcdctl" work without options, and Python can import
+# apiserver.py. `c` and `e` use all members, or member $at. The members have the IDs 1 to 3. The
+# other parts have their names as IDs, so `alive scheduler` and `crash apiserver` work, and their
+# logs are $dir/NAME.log. `start ID` starts a member again, and `start_part NAME` another part.
 . "$(dirname "${BASH_SOURCE[0]}")/harness.sh"
 
 PATH=${K8S_BIN:+$(realpath -m "$K8S_BIN"):}$PATH
@@ -33,7 +39,8 @@ control_plane() {
     for part in "${parts[@]}"; do start_part "$part"; done
 }
 
-# kubeadm_files: lets kubeadm make the certificates in $pki, and a kubeconfig for the administrator and for each part.
+# kubeadm_files: lets kubeadm make the certificates in $pki, and a kubeconfig for the administrator
+# and for each part.
 kubeadm_files() {
     pki=$dir/pki apiserver_port=$(free_port)
     cat >"$dir/kubeadm.yaml" <<END
@@ -55,12 +62,14 @@ END
     sed -i "s|https://$advertised:|https://127.0.0.1:|" "$dir"/*.conf
     export KUBECONFIG=$dir/super-admin.conf KUBECACHEDIR=$dir/kubectl-cache
 }
-# Kubernetes refuses to advertise a loopback address. This one is reserved for documentation, and nobody connects to it.
+# Kubernetes refuses to advertise a loopback address. This one is reserved for documentation, and
+# nobody connects to it.
 advertised=192.0.2.1
 
 # start_store SIZE: starts the members as kubeadm's static pods do.
 start_store() {
-    local id by_release=(--feature-gates=InitialCorruptCheck=true --watch-progress-notify-interval=5s)
+    local id by_release=(--feature-gates=InitialCorruptCheck=true
+        --watch-progress-notify-interval=5s)
     [[ $("$server" --version) != "etcd Version: 3.5."* ]] ||
         by_release=(--experimental-{initial-corrupt-check=true,watch-progress-notify-interval=5s})
     scheme=https
@@ -69,7 +78,8 @@ start_store() {
         --{,peer-}client-cert-auth=true --{,peer-}trusted-ca-file="$pki/etcd/ca.crt" \
         --snapshot-count=10000 "${by_release[@]}" "${member_flags[@]}"
     export ETCDCTL_ENDPOINTS= ETCDCTL_CACERT=$pki/etcd/ca.crt
-    export ETCDCTL_CERT=$pki/etcd/healthcheck-client.crt ETCDCTL_KEY=$pki/etcd/healthcheck-client.key
+    export ETCDCTL_CERT=$pki/etcd/healthcheck-client.crt \
+        ETCDCTL_KEY=$pki/etcd/healthcheck-client.key
     for id in $(seq "$1"); do ETCDCTL_ENDPOINTS+=${ETCDCTL_ENDPOINTS:+,}${clients[$id]}; done
 }
 # The tools reject a flag if its variable is set too. So these replace the functions of harness.sh.
@@ -77,39 +87,53 @@ e() { ETCDCTL_ENDPOINTS=$(endpoint) "$etcdctl" --command-timeout 10s --dial-time
 c() { ETCDCTL_ENDPOINTS=$(endpoint) "$mainstayctl" "$@"; }
 endpoint() { if [ -n "${at:-}" ]; then echo "${clients[$at]}"; else echo "$ETCDCTL_ENDPOINTS"; fi; }
 
-# start_part NAME: starts apiserver, controllers or scheduler, and ends the test unless the part works within three minutes.
+# start_part NAME: starts apiserver, controllers or scheduler, and ends the test unless the part
+# works within three minutes.
 start_part() {
     local part=$1 member client peer pid works
     case $part in
     apiserver)
-        spawn apiserver ${through:-} kube-apiserver --bind-address=127.0.0.1 --secure-port="$apiserver_port" \
-            --advertise-address=$advertised --endpoint-reconciler-type=none --service-cluster-ip-range=10.96.0.0/12 \
-            --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --allow-privileged \
+        spawn apiserver ${through:-} kube-apiserver --bind-address=127.0.0.1 \
+            --secure-port="$apiserver_port" \
+            --advertise-address=$advertised --endpoint-reconciler-type=none \
+            --service-cluster-ip-range=10.96.0.0/12 \
+            --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction \
+            --allow-privileged \
             --etcd-servers="$ETCDCTL_ENDPOINTS" --etcd-cafile="$pki/etcd/ca.crt" \
-            --etcd-certfile="$pki/apiserver-etcd-client.crt" --etcd-keyfile="$pki/apiserver-etcd-client.key" \
-            --client-ca-file="$pki/ca.crt" --tls-cert-file="$pki/apiserver.crt" --tls-private-key-file="$pki/apiserver.key" \
-            --requestheader-client-ca-file="$pki/front-proxy-ca.crt" --requestheader-allowed-names=front-proxy-client \
-            --requestheader-username-headers=X-Remote-User --requestheader-group-headers=X-Remote-Group \
-            --requestheader-extra-headers-prefix=X-Remote-Extra- --service-account-issuer=https://kubernetes.default.svc.cluster.local \
-            --service-account-key-file="$pki/sa.pub" --service-account-signing-key-file="$pki/sa.key" "${apiserver_flags[@]}"
+            --etcd-certfile="$pki/apiserver-etcd-client.crt" \
+            --etcd-keyfile="$pki/apiserver-etcd-client.key" \
+            --client-ca-file="$pki/ca.crt" --tls-cert-file="$pki/apiserver.crt" \
+            --tls-private-key-file="$pki/apiserver.key" \
+            --requestheader-client-ca-file="$pki/front-proxy-ca.crt" \
+            --requestheader-allowed-names=front-proxy-client \
+            --requestheader-username-headers=X-Remote-User \
+            --requestheader-group-headers=X-Remote-Group \
+            --requestheader-extra-headers-prefix=X-Remote-Extra- \
+            --service-account-issuer=https://kubernetes.default.svc.cluster.local \
+            --service-account-key-file="$pki/sa.pub" \
+            --service-account-signing-key-file="$pki/sa.key" "${apiserver_flags[@]}"
         works=(kubectl --request-timeout 5s get --raw /readyz)
         ;;
     controllers)
-        spawn controllers ${through:-} kube-controller-manager --kubeconfig="$dir/controller-manager.conf" --secure-port=0 \
-            --root-ca-file="$pki/ca.crt" --service-account-private-key-file="$pki/sa.key" --use-service-account-credentials \
+        spawn controllers ${through:-} kube-controller-manager \
+            --kubeconfig="$dir/controller-manager.conf" --secure-port=0 \
+            --root-ca-file="$pki/ca.crt" --service-account-private-key-file="$pki/sa.key" \
+            --use-service-account-credentials \
             --cluster-signing-cert-file="$pki/ca.crt" --cluster-signing-key-file="$pki/ca.key" \
             --flex-volume-plugin-dir="$dir/flex" "${controllers_flags[@]}"
         # No pod can be created before the controllers have made this account.
         works=(kubectl --request-timeout 5s get serviceaccount default)
         ;;
     scheduler)
-        spawn scheduler ${through:-} kube-scheduler --kubeconfig="$dir/scheduler.conf" --secure-port=0 "${scheduler_flags[@]}"
+        spawn scheduler ${through:-} kube-scheduler --kubeconfig="$dir/scheduler.conf" \
+            --secure-port=0 "${scheduler_flags[@]}"
         works=(kubectl --request-timeout 5s -n kube-system get lease kube-scheduler)
         ;;
     *) die "a control plane has no part called $part" ;;
     esac
     # Each call of kubectl takes CPU time from the part that starts, hence the longer pause.
-    until_true 180 eval '[ -n "$(dead_parts)" ] || "${works[@]}" || ! sleep 0.5' && [ -z "$(dead_parts)" ] || die "the $part did not start"
+    until_true 180 eval '[ -n "$(dead_parts)" ] || "${works[@]}" || ! sleep 0.5' &&
+        [ -z "$(dead_parts)" ] || die "the $part did not start"
 }
 # dead_parts: prints the IDs of the members and other parts that have ended by themselves.
 dead_parts() {

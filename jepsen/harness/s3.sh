@@ -1,22 +1,28 @@
-# A real S3 server for tests. It needs `minio` and its client `mc`, which are minio-server and minio-client on conda-forge.
-# The server has the bucket `backups`. $s3_through is a command that runs the programs, for example in another network.
+# A real S3 server for tests. It needs `minio` and its client `mc`, which are minio-server and
+# minio-client on conda-forge.
+# The server has the bucket `backups`. $s3_through is a command that runs the programs, for example
+# in another network.
 
 s3_password=not-a-secret
 
-# start_s3 URL [FLAG…]: starts the server. The flags are those of `mc mb`. With https, $dir/s3-certs has public.crt and private.key.
+# start_s3 URL [FLAG…]: starts the server. The flags are those of `mc mb`. With https, $dir/s3-certs
+# has public.crt and private.key.
 start_s3() {
     s3_url=$1
     rm -rf "$dir/s3"
     MINIO_ROOT_USER=operator MINIO_ROOT_PASSWORD=$s3_password MINIO_BROWSER=off MINIO_UPDATE=off \
-        ${s3_through:-} minio server --certs-dir "$dir/s3-certs" --address "${1#*://}" "$dir/s3" >"$dir/s3.log" 2>&1 &
+        ${s3_through:-} minio server --certs-dir "$dir/s3-certs" --address "${1#*://}" "$dir/s3" \
+        >"$dir/s3.log" 2>&1 &
     s3_pid=$!
     until_true 120 s3 mb "${@:2}" s3/backups || die "the S3 server starts"
 }
 # s3 ARGUMENT…: runs mc as the administrator, or as $s3_as. The server's name is `s3`.
 s3() {
-    no_proxy='*' MC_HOST_s3=${s3_url/:\/\//://${s3_as:-operator}:$s3_password@} ${s3_through:-} mc --config-dir "$dir/mc" --insecure --quiet "$@"
+    no_proxy='*' MC_HOST_s3=${s3_url/:\/\//://${s3_as:-operator}:$s3_password@} ${s3_through:-} mc \
+        --config-dir "$dir/mc" --insecure --quiet "$@"
 }
-# s3_user NAME ACTION…: adds a user who may list and get objects, and has these further rights, such as PutObject.
+# s3_user NAME ACTION…: adds a user who may list and get objects, and has these further rights, such
+# as PutObject.
 s3_user() {
     jq -n '{Version: "2012-10-17", Statement: [{Effect: "Allow", Action: ($ARGS.positional | map("s3:" + .)),
         Resource: ["arn:aws:s3:::backups", "arn:aws:s3:::backups/*"]}]}' --args ListBucket GetObject "${@:2}" >"$dir/policy"

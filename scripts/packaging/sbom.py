@@ -3,7 +3,8 @@
 Use: sbom.py sbom VERSION ARTIFACT   prints an SBOM in CycloneDX 1.5
      sbom.py licenses                prints the license texts of the crates
 
-The crates come from `cargo tree`, because Cargo.lock also lists the crates for tests, macros and other platforms.
+The crates come from `cargo tree`, because Cargo.lock also lists the crates for tests, macros and
+other platforms.
 """
 
 import hashlib

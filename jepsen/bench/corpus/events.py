@@ -1,4 +1,5 @@
-"""Turns the output of `etcdctl watch -w json` into a corpus, up to the put of the key /end. See record.sh for the format."""
+"""Turns the output of `etcdctl watch -w json` into a corpus, up to the put of the key /end. See
+record.sh for the format."""
 
 import base64
 import json

@@ -1,4 +1,5 @@
-"""Fills a control plane with nodes and workloads, and plays the kubelets. Then a fifth of the Deployments gets a new image.
+"""Fills a control plane with nodes and workloads, and plays the kubelets. Then a fifth of the
+Deployments gets a new image.
 
 Use: fleet.py NODES PODS
 """
@@ -14,10 +15,12 @@ from apiserver import call, must, watch
 APPLY, STRATEGIC = "application/apply-patch+yaml", "application/strategic-merge-patch+json"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 NAMESPACES = ["shop", "payments", "search", "media", "platform", "analytics"]
-WORDS = """account audit basket billing cache catalog checkout config coupon device export feed fraud gateway geo identity image import
-index invoice ledger login mail media metric notify order partner payment price profile quota rank report review risk search session
-ship stock stream support tax ticket token trace user video wallet""".split()
-# What a user writes comes from this seed. What a machine makes up (IDs, addresses) is different in each run.
+WORDS = """account audit basket billing cache catalog checkout config coupon device export feed
+fraud gateway geo identity image import index invoice ledger login mail media metric notify order
+partner payment price profile quota rank report review risk search session ship stock stream support
+tax ticket token trace user video wallet""".split()
+# What a user writes comes from this seed. What a machine makes up (IDs, addresses) is different in
+# each run.
 dice = random.Random(1)
 
 
@@ -116,7 +119,8 @@ def container(name, image, secret, mounts, port):
 
 
 def workload(number, replicas):
-    """Returns the objects of one application, each with its API group. The last one makes the pods."""
+    """Returns the objects of one application, each with its API group. The last one makes the
+    pods."""
     kind = {3: "StatefulSet", 6: "Job"}.get(number % 7, "Deployment")
     name, namespace, port = (
         f"{word()}-{word()}-{number}",
@@ -281,7 +285,8 @@ def renew():
 
 
 def life(pod):
-    """Does what a kubelet does for a pod. It yields between the stages, so that the pods' writes interleave."""
+    """Does what a kubelet does for a pod. It yields between the stages, so that the pods' writes
+    interleave."""
     meta, spec = pod["metadata"], pod["spec"]
     path, host = f"/api/v1/namespaces/{meta['namespace']}", addresses[spec["nodeName"]]
     if meta.get("deletionTimestamp"):

@@ -1,4 +1,5 @@
-"""Measures one round of lists. Each line has the arguments, the kind of list and its milliseconds, separated by tabs."""
+"""Measures one round of lists. Each line has the arguments, the kind of list and its milliseconds,
+separated by tabs."""
 
 import os
 import random
@@ -14,7 +15,8 @@ PODS = "/api/v1/namespaces/default/pods"
 
 
 def write():
-    """Keeps the store's revision ahead of the apiserver's cache of pods, as the heartbeats of nodes do."""
+    """Keeps the store's revision ahead of the apiserver's cache of pods, as the heartbeats of nodes
+    do."""
     try:
         while True:
             must(

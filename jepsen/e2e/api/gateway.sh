@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# The JSON gateway beside etcd's: both get the same requests by curl, and must give the same status and the same JSON.
+# The JSON gateway beside etcd's: both get the same requests by curl, and must give the same status
+# and the same JSON.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 
-# Each line has the path below /v3/ and the body. A stream also has the number of lines to read, after a colon.
+# Each line has the path below /v3/ and the body. A stream also has the number of lines to read,
+# after a colon.
 # `! REASON` in the next line means that the responses are not compared.
 requests='kv/put {"key":"YQ==","value":"Yg=="}
 kv/put {"key":"YQ==","value":"Yw==","prev_kv":true}
@@ -81,8 +83,10 @@ ask() {
         [ "$path" != "!" ] || continue
         count=${path#*:}
         [ "$count" != "$path" ] || count=100
-        # A stream that goes on is cut after the lines that were asked for, and the status is then unknown.
-        { curl -sN --max-time 5 -w '\n%{http_code}\n' "$client/v3/${path%:*}" -d "$body" | head -n "$count"; } >"$dir/$1/$number" 2>/dev/null
+        # A stream that goes on is cut after the lines that were asked for, and the status is then
+        # unknown.
+        { curl -sN --max-time 5 -w '\n%{http_code}\n' "$client/v3/${path%:*}" -d "$body" |
+            head -n "$count"; } >"$dir/$1/$number" 2>/dev/null
     done <<<"$requests"
 }
 # normal FILE PATH: prints a response without the values that no two servers have in common.
@@ -91,7 +95,8 @@ normal() {
     local names='walk(if type == "object" then del(.ID?, .name?, .peerURLs?, .clientURLs?) else . end)'
     [ "$2" = cluster/member/list ] || names=.
     # The remaining time of a lease depends on the moment of the request.
-    [[ $2 != */timetolive ]] || names='if type == "object" then .TTL |= (tonumber | . > 30 and . <= 60) else . end'
+    [[ $2 != */timetolive ]] ||
+        names='if type == "object" then .TTL |= (tonumber | . > 30 and . <= 60) else . end'
     jq -ScR "fromjson? // . | $ids | $names" "$1" | sed '/^""$/d'
 }
 
@@ -120,6 +125,7 @@ while read -r path body; do
         echo "not compared: $path $body ($reason)"
         continue
     fi
-    same "$path $body" "$(normal "$dir/theirs/$number" "$path")" "$(normal "$dir/ours/$number" "$path")"
+    same "$path $body" "$(normal "$dir/theirs/$number" "$path")" \
+        "$(normal "$dir/ours/$number" "$path")"
 done <<<"$requests"
 verdict

@@ -1,10 +1,13 @@
 """Sends the requests of a file to one server, and compares the responses with those of another one.
 
-Use: responses.py ask REQUESTS CLIENT-URL PEER-URL         prints the responses as JSON, one line for each request
-     responses.py compare KNOWN VERSION OURS THEIRS        compares two such files; KNOWN lists the expected differences
+Use: responses.py ask REQUESTS CLIENT-URL PEER-URL         prints the responses as JSON, one line
+                                                  for each request
+     responses.py compare KNOWN VERSION OURS THEIRS        compares two such files; KNOWN lists the
+                                                  expected differences
 
-The top of `responses.requests` explains its lines. A response is stored as a table from the place (`status`, `header allow`,
-`body .message`) to the value. Ids, tokens, ports and sizes have no equal on another server, so only their presence counts.
+The top of `responses.requests` explains its lines. A response is stored as a table from the place
+(`status`, `header allow`, `body .message`) to the value. Ids, tokens, ports and sizes have no equal
+on another server, so only their presence counts.
 """
 
 import fnmatch
@@ -56,7 +59,8 @@ def flat(value, place, out):
 
 
 def plain(text):
-    """A string without ports and ids. The JSON library of etcd varies the kind and the number of blanks."""
+    """A string without ports and ids. The JSON library of etcd varies the kind and the number of
+    blanks."""
     text = re.sub(r"(127\.0\.0\.1|localhost):\d+", r"\1:PORT", text)
     return re.sub(
         r"[ \u00a0]+", " ", re.sub(r"\b[0-9a-f]{12,16}\b|\b\d{12,}\b", "ID", text)
@@ -64,7 +68,8 @@ def plain(text):
 
 
 class Server:
-    """One server, and the names that later requests use: `{self}`, `{added}`, and `{alice}` for the token of this user."""
+    """One server, and the names that later requests use: `{self}`, `{added}`, and `{alice}` for the
+    token of this user."""
 
     def __init__(self, client, peer):
         self.ports = {"": client, "peer:": peer}
@@ -146,7 +151,8 @@ def ask(requests, client, peer):
 
 
 def compare(known, version, ours, theirs):
-    """Prints each difference that no row of `known` expects, and each row that expected none of them. Returns success."""
+    """Prints each difference that no row of `known` expects, and each row that expected none of
+    them. Returns success."""
     rows = []
     for line in open(known, encoding="utf-8"):
         if line.strip() and not line.startswith("#"):

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Sends the requests of `responses.requests` to Mainstay and to etcd: auth, members, the JSON gateway and the other pages. Each
-# response must have etcd's status, headers and body. `responses.known` lists the allowed differences.
+# Sends the requests of `responses.requests` to Mainstay and to etcd: auth, members, the JSON
+# gateway and the other pages. Each response must have etcd's status, headers and body.
+# `responses.known` lists the allowed differences.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

@@ -1,34 +1,44 @@
 #!/usr/bin/env bash
-# A client's program beside three members with TLS and authentication. Use: failover.sh DIR PROGRAM [ARGUMENT]…
+# A client's program beside three members with TLS and authentication. Use: failover.sh DIR PROGRAM
+# [ARGUMENT]…
 #
-# The program must authenticate, start a watch, keep a lease alive and write, while `$KILL_ALL` kills each member and starts it
-# again, the leader first. So the watch and the lease must change to another member, whichever one they used.
-# Its environment: ENDPOINTS, CA, CERT, KEY; APP_USER and APP_PASSWORD, who may only use keys with the prefix `app/`; KILL_ALL.
+# The program must authenticate, start a watch, keep a lease alive and write, while `$KILL_ALL`
+# kills each member and starts it again, the leader first. So the watch and the lease must change to
+# another member, whichever one they used.
+# Its environment: ENDPOINTS, CA, CERT, KEY; APP_USER and APP_PASSWORD, who may only use keys with
+# the prefix `app/`; KILL_ALL.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 shift
 
 certs
-# The JSON gateway rejects certificates with a common name while authentication is on. Java reads only keys of the form PKCS 8.
+# The JSON gateway rejects certificates with a common name while authentication is on. Java reads
+# only keys of the form PKCS 8.
 openssl pkcs8 -topk8 -nocrypt -in client.key -out app.key
 certs app --subject /O=operators --usage clientAuth
-# A member forgets its simple tokens when it stops, and not every client authenticates again. Signed tokens stay valid.
+# A member forgets its simple tokens when it stops, and not every client authenticates again. Signed
+# tokens stay valid.
 openssl ecparam -name prime256v1 -genkey -noout -out token.key
 openssl ec -in token.key -pubout -out token.pub 2>/dev/null
 
 with_metrics=1 peer_scheme=https cluster 3 --serving-threads 8 --bcrypt-cost 4 \
     --auth-token jwt,pub-key=token.pub,priv-key=token.key,sign-method=ES256,ttl=10m \
     --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt --client-cert-auth \
-    --peer-cert-file server.crt --peer-key-file server.key --peer-trusted-ca-file ca.crt --peer-client-cert-auth
-export ENDPOINTS=${clients[1]},${clients[2]},${clients[3]} CA=$dir/ca.crt CERT=$dir/app.crt KEY=$dir/app.key
+    --peer-cert-file server.crt --peer-key-file server.key --peer-trusted-ca-file ca.crt \
+    --peer-client-cert-auth
+export ENDPOINTS=${clients[1]},${clients[2]},${clients[3]} CA=$dir/ca.crt CERT=$dir/app.crt \
+    KEY=$dir/app.key
 export APP_USER=app APP_PASSWORD=secret KILL_ALL=$dir/kill-all
 access=(--cacert "$CA" --cert "$CERT" --key "$KEY" --command-timeout 30s)
-{ e user add root:root && e user grant-role root root && e role add app && e role grant-permission app readwrite --prefix app/ &&
-    e user add app:secret && e user grant-role app app && e auth enable; } >etcdctl.log 2>&1 || die "auth enable"
+{ e user add root:root && e user grant-role root root && e role add app &&
+    e role grant-permission app readwrite --prefix app/ &&
+    e user add app:secret && e user grant-role app app && e auth enable; } >etcdctl.log 2>&1 ||
+    die "auth enable"
 
 find_leader() {
-    for leader in 1 2 3; do curl -sf "${metrics[$leader]}/metrics" | grep -x 'etcd_server_is_leader 1' && return; done
+    for leader in 1 2 3; do curl -sf "${metrics[$leader]}/metrics" |
+        grep -x 'etcd_server_is_leader 1' && return; done
 }
 kill_all() {
     local i other
@@ -36,14 +46,17 @@ kill_all() {
     for i in $leader $(seq 3 | grep -vx "$leader"); do
         crash "$i"
         for other in $(seq 3 | grep -vx "$i"); do
-            until_true 60 curl -sf "${metrics[$other]}/readyz" || die "m$other does not serve while m$i is away"
+            until_true 60 curl -sf "${metrics[$other]}/readyz" ||
+                die "m$other does not serve while m$i is away"
         done
         start "$i"
     done
 }
 
-# The members are children of this shell. So $KILL_ALL only asks for the kills, and waits until its request is gone.
-lines '#!/bin/sh' "touch '$dir/request'" "while [ -e '$dir/request' ]; do sleep 0.1; done" >"$KILL_ALL"
+# The members are children of this shell. So $KILL_ALL only asks for the kills, and waits until its
+# request is gone.
+lines '#!/bin/sh' "touch '$dir/request'" "while [ -e '$dir/request' ]; do sleep 0.1; done" \
+    >"$KILL_ALL"
 chmod +x "$KILL_ALL"
 spawn program timeout 180 "$@"
 while alive program; do

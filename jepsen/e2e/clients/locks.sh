@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Takes locks and wins elections with etcdctl and mainstayctl, one against the other, and compares the output and the
-# exit codes with etcdctl's.
+# Takes locks and wins elections with etcdctl and mainstayctl, one against the other, and compares
+# the output and the exit codes with etcdctl's.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -12,7 +12,8 @@ has_lines() { [ "$(wc -l <"$1")" -ge "$2" ]; } # FILE N
 keys() { "${ctl[@]}" get "$1/" --prefix --keys-only | grep -c .; }
 has_keys() { [ "$(keys "$1")" = "$2" ]; } # NAME N
 gone() { ! kill -0 "$1" 2>/dev/null; }    # PID
-signal() {                                # SIGNAL PID: $code is the exit code of the process, or nothing if it still runs after 10 s
+# signal SIGNAL PID: $code is the exit code of the process, or nothing if it still runs after 10 s.
+signal() {
     code=
     kill "-$1" "$2"
     until_true 10 gone "$2" && {
@@ -22,7 +23,8 @@ signal() {                                # SIGNAL PID: $code is the exit code o
 }
 
 # A command runs while the lock is held, and gets the key in its environment.
-like "lock NAME CMD" "^$p/c/[0-9a-f]+ [0-9]+\$" "$("${ctl[@]}" lock $p/c -- sh -c 'echo "$ETCD_LOCK_KEY $ETCD_LOCK_REV"')"
+like "lock NAME CMD" "^$p/c/[0-9a-f]+ [0-9]+\$" \
+    "$("${ctl[@]}" lock $p/c -- sh -c 'echo "$ETCD_LOCK_KEY $ETCD_LOCK_REV"')"
 same "the key goes with the command" 0 "$(keys $p/c)"
 # Until version 3.4, etcdctl has its own exit code instead.
 case $("${ctl[@]}" version) in *"version: 3.4."*) code=1 ;; *) code=7 ;; esac
@@ -44,7 +46,8 @@ until_true 10 has_keys $p/l 2
 third=$!
 until_true 10 has_keys $p/l 3
 sleep 0.5
-same "a lock has one owner" "2 0 0" "$(cat "$dir/1" | wc -l) $(cat "$dir/2" | wc -l) $(cat "$dir/3" | wc -l)"
+same "a lock has one owner" "2 0 0" "$(cat "$dir/1" | wc -l) $(cat "$dir/2" |
+    wc -l) $(cat "$dir/3" | wc -l)"
 signal INT $second
 same "a client that is interrupted while it waits" 1 "$code"
 like "it says why" "Error: context canceled" "$(cat "$dir/2.err")"
@@ -93,10 +96,12 @@ until_true 10 has_keys $p/j 1
 same "the key of a call that was given up" 1 "$(keys $p/j)"
 post lock/unlock "{\"key\":\"$key\"}" >/dev/null
 same "the lock service unlocks" 0 "$(keys $p/j)"
-like "an election without a leader" '"code": *2, *"message": *"election: no leader"' "$(post election/leader "{\"name\":\"$(b64 $p/k)\"}")"
+like "an election without a leader" '"code": *2, *"message": *"election: no leader"' \
+    "$(post election/leader "{\"name\":\"$(b64 $p/k)\"}")"
 curl -sN "$client/v3/election/observe" -d "{\"name\":\"$(b64 $p/k)\"}" >"$dir/stream" &
 stream=$!
-like "a campaign" '"leader": *\{"name"' "$(post election/campaign "{\"name\":\"$(b64 $p/k)\",\"value\":\"$(b64 v)\"}")"
+like "a campaign" '"leader": *\{"name"' \
+    "$(post election/campaign "{\"name\":\"$(b64 $p/k)\",\"value\":\"$(b64 v)\"}")"
 until_true 10 has_lines "$dir/stream" 1
 like "the stream of leaders" "^\{\"result\":.*\"value\": *\"$(b64 v)\"" "$(head -1 "$dir/stream")"
 kill $stream

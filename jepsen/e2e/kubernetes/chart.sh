@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Lints the Helm chart, and installs it on a real API server. There are no nodes, so no hook can run.
+# Lints the Helm chart, and installs it on a real API server. There are no nodes, so no hook can
+# run.
 # `scripts/kubeadm-check chart` runs the pods, and tools/setup.sh the commands of the hooks.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
@@ -14,15 +15,18 @@ all=(--set archive.url=s3://a/new,archive.secret=s,archive.expireSecret=e,auth.e
     --set restore.url=s3://a/old,restore.secret=s,networkPolicy.enabled=true)
 for source in helm cert-manager secrets; do
     like "lint with $source" ' 0 chart.s. failed' \
-        "$(helm lint --strict "$chart" "${all[@]}" --set monitoring.enabled=true,tls.source=$source 2>&1)"
+        "$(helm lint --strict "$chart" "${all[@]}" \
+            --set monitoring.enabled=true,tls.source=$source 2>&1)"
 done
 helm template a "$chart" --set monitoring.enabled=true -s templates/monitoring.yaml |
     sed -n '/^  groups:/,/^---/s/^  //p' >rules.yml
-like "the release has all rules" "SUCCESS: $(grep -c -- '- alert:' "$chart/files/alerts.yml") rules" \
+like "the release has all rules" \
+    "SUCCESS: $(grep -c -- '- alert:' "$chart/files/alerts.yml") rules" \
     "$(promtool check rules rules.yml 2>&1)"
 
 control_plane 1 apiserver
-until_true 60 kubectl label namespace default pod-security.kubernetes.io/warn=restricted || die "no namespace"
+until_true 60 kubectl label namespace default pod-security.kubernetes.io/warn=restricted ||
+    die "no namespace"
 install() { helm install a "$chart" --no-hooks "${all[@]}" "$@" 2>&1; }
 change() { helm upgrade a "$chart" --no-hooks --reuse-values "$@" 2>&1; }
 certificates() { kubectl get secret a-{ca,peer-ca,server,peer,client-root} -o 'jsonpath={..data}'; }

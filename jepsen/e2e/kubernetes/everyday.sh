@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# What people do with kubectl, on a real control plane with three members. lists.py checks the apiserver's promises about versions.
+# What people do with kubectl, on a real control plane with three members. lists.py checks the
+# apiserver's promises about versions.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -11,7 +12,8 @@ control_plane 3
 k() { kubectl -n shop "$@"; }
 count() { k get "$@" -o name | wc -l; }
 keys() { c get --prefix --keys-only "$1" | grep "${2:-.}" | wc -l; }
-# eventually WHAT EXPECTED COMMAND…: like `soon`, with the time that controllers need on a busy machine.
+# eventually WHAT EXPECTED COMMAND…: like `soon`, with the time that controllers need on a busy
+# machine.
 eventually() {
     local end=$((SECONDS + 120))
     until
@@ -22,10 +24,12 @@ eventually() {
 }
 
 {
-    kubectl create namespace shop && k create deployment web --image=web:1 --replicas=5 && k expose deployment web --port 80
+    kubectl create namespace shop && k create deployment web --image=web:1 --replicas=5 &&
+        k expose deployment web --port 80
 } >/dev/null || die "kubectl creates a deployment and a service"
 eventually "a deployment makes pods" 5 count pods
-eventually "the scheduler finds no node for them" "$(lines Unschedulable{,,,,} | xargs)" k get pods -o 'jsonpath={..conditions[0].reason}'
+eventually "the scheduler finds no node for them" "$(lines Unschedulable{,,,,} | xargs)" k get \
+    pods -o 'jsonpath={..conditions[0].reason}'
 like "events are stored" '^[1-9]' "$(keys /registry/events/shop/)"
 k set image deployment/web web=web:2 >/dev/null
 eventually "a rollout makes a second replica set" 2 count replicasets
@@ -36,7 +40,8 @@ k create secret generic key --from-literal=a=b >/dev/null
 same "a secret" Yg== "$(k get secret key -o 'jsonpath={.data.a}')"
 head -c 1000000 /dev/urandom >large
 k create secret generic large --from-file=a=large >/dev/null
-same "a secret of 1 MB" "$(sha256sum <large)" "$(k get secret large -o 'jsonpath={.data.a}' | base64 -d | sha256sum)"
+same "a secret of 1 MB" "$(sha256sum <large)" "$(k get secret large -o 'jsonpath={.data.a}' |
+    base64 -d | sha256sum)"
 
 kubectl apply -f - >/dev/null <<END
 {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "things.example.com"}, "spec": {
@@ -44,7 +49,8 @@ kubectl apply -f - >/dev/null <<END
  "storage": true, "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}]}}
 END
 eventually "a custom resource is established" True \
-    kubectl get crd things.example.com -o 'jsonpath={.status.conditions[?(@.type=="Established")].status}'
+    kubectl get crd things.example.com \
+    -o 'jsonpath={.status.conditions[?(@.type=="Established")].status}'
 python3 "$here/lists.py" "$bin"
 same "lists.py: exit code" 0 $?
 

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Faults of three members under a real control plane, while witness.py checks each write, list and watch event.
-# A rolling restart must not fail any request. A killed leader may fail some, but must not lose any write.
+# Faults of three members under a real control plane, while witness.py checks each write, list and
+# watch event.
+# A rolling restart must not fail any request. A killed leader may fail some, but must not lose any
+# write.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -11,7 +13,8 @@ acks() { grep -c '^ack' witness.log; }
 # progress: waits until the witness has made sixty more writes.
 progress() {
     local goal=$(($(acks) + 60))
-    until_true 90 eval '[ "$(acks)" -ge $goal ] || ! alive witness' && alive witness || die "the writes continue"
+    until_true 90 eval '[ "$(acks)" -ge $goal ] || ! alive witness' && alive witness ||
+        die "the writes continue"
 }
 # witnessed FAULT: runs this function under a witness. $code is the exit code of the witness.
 witnessed() {
@@ -29,12 +32,15 @@ survived() {
 }
 leader() {
     local id
-    for id in 1 2 3; do at=$id c endpoint status -w json | jq -e '.[0].Status | .leader == .header.member_id' >/dev/null && echo $id; done
+    for id in 1 2 3; do at=$id c endpoint status -w json |
+        jq -e '.[0].Status | .leader == .header.member_id' >/dev/null && echo $id; done
 }
-# server_errors: prints the apiserver's counts of failed requests, which include those of the controllers and the scheduler.
+# server_errors: prints the apiserver's counts of failed requests, which include those of the
+# controllers and the scheduler.
 server_errors() { kubectl get --raw /metrics | grep -E '^apiserver_request_total\{code="(5|429)'; }
 
-# Each member stops once in the first round. The second round always stops the leader, which is the harder case.
+# Each member stops once in the first round. The second round always stops the leader, which is the
+# harder case.
 rolling_restart() {
     local id
     errors_before=$(server_errors)
@@ -51,7 +57,8 @@ witnessed rolling_restart
 survived "a rolling restart"
 same "a rolling restart fails no request of the witness" "" "$(grep '^failed' witness.log | head)"
 same "a rolling restart fails no request of any client" "$errors_before" "$(server_errors)"
-same "a rolling restart breaks no watch of the apiserver" "" "$(grep 'watch chan error' apiserver.log | head -n 3)"
+same "a rolling restart breaks no watch of the apiserver" "" \
+    "$(grep 'watch chan error' apiserver.log | head -n 3)"
 
 killed_leader() {
     local id

@@ -1,4 +1,5 @@
-"""Lists, watches and conflicts of a custom resource, as the apiserver promises them. everyday.sh runs this."""
+"""Lists, watches and conflicts of a custom resource, as the apiserver promises them. everyday.sh
+runs this."""
 
 import itertools
 import time
@@ -27,7 +28,8 @@ def at(version, match="Exact"):
 
 
 def before_compaction(read):
-    """The apiserver compacts every ten seconds here, so a slow machine can lose an old version and must try again."""
+    """The apiserver compacts every ten seconds here, so a slow machine can lose an old version and
+    must try again."""
     for attempt in range(5):
         try:
             return read(attempt)
@@ -38,7 +40,8 @@ def before_compaction(read):
 
 
 def pages(attempt):
-    """Returns the objects, the first page and all pages. An object on the last page is deleted in between."""
+    """Returns the objects, the first page and all pages. An object on the last page is deleted in
+    between."""
     whole = must("GET", PATH)["items"]
     page = first = must("GET", PATH + "?limit=50")
     must("DELETE", f"{PATH}/t{110 + attempt}")

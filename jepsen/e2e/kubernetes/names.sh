@@ -16,7 +16,8 @@ spec:
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
 END
 echo '{"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "a"}}' >thing.json
-{ kubectl create namespace shop && kubectl -n shop create deployment web --image web; } >/dev/null &&
+{ kubectl create namespace shop &&
+    kubectl -n shop create deployment web --image web; } >/dev/null &&
     until_true 60 kubectl -n shop create --validate=false -f thing.json || die "no objects"
 
 like "get" 'kind: Deployment' "$(c get deploy/web -n shop --decode)"

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# scripts/kubernetes as a newcomer uses it: its advice works, and nothing keeps running after Ctrl-C or the death of a part.
+# scripts/kubernetes as a newcomer uses it: its advice works, and nothing keeps running after Ctrl-C
+# or the death of a part.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -7,29 +8,36 @@ needs_kubernetes
 export MAINSTAY_BIN=$server TMPDIR=$dir/tmp
 mkdir tmp
 
-# begin TEXT [ARGUMENT…]: starts the script in a process group of its own, as a terminal does, and waits for this text.
+# begin TEXT [ARGUMENT…]: starts the script in a process group of its own, as a terminal does, and
+# waits for this text.
 begin() {
     local text=$1
     spawn trial env --default-signal=INT setsid "$repository/scripts/kubernetes" "${@:2}"
-    until_true 300 eval 'grep -q "$text" trial.log || ! alive trial' && alive trial || die "the script prints «$text»"
+    until_true 300 eval 'grep -q "$text" trial.log || ! alive trial' && alive trial ||
+        die "the script prints «$text»"
 }
 ctrl_c() {
     kill -INT -- -"$pid"
     ended trial
 }
 # running [REGEX]: prints the processes of the trial.
-running() { grep -lszE -- "${1:-}$TMPDIR/mainstay-kubernetes[.]" /proc/[0-9]*/cmdline | cut -d/ -f3; }
+running() {
+    grep -lszE -- "${1:-}$TMPDIR/mainstay-kubernetes[.]" /proc/[0-9]*/cmdline | cut -d/ -f3
+}
 
-mkdir few && ln -s "$(command -v bash)" "$(command -v dirname)" "$(command -v realpath)" "$(command -v cat)" few
+mkdir few && ln -s "$(command -v bash)" "$(command -v dirname)" "$(command -v realpath)" \
+    "$(command -v cat)" few
 output=$(PATH=$dir/few K8S_BIN=$dir/few "$repository/scripts/kubernetes" 2>&1)
 same "without Kubernetes: exit code" 1 $?
-like "without Kubernetes: advice" "missing: kube-apiserver.*micromamba create.*kubernetes-server=" "$output"
+like "without Kubernetes: advice" "missing: kube-apiserver.*micromamba create.*kubernetes-server=" \
+    "$output"
 
 begin "Ctrl-C stops"
 # The printed commands, but for `top`, which does not end.
 sed -n '/^  [.] /,/--keys-only/p' trial.log >advice
 like "the printed commands work" "deployment.apps/web created" "$(bash -e advice 2>&1)"
-soon "mainstayctl sees the pods" "(/registry/pods/default/web-.*){3}" bash -c "$(grep -v kubectl advice)"
+soon "mainstayctl sees the pods" "(/registry/pods/default/web-.*){3}" bash \
+    -c "$(grep -v kubectl advice)"
 same "the printed KUBECONFIG works" ok "$(
     eval "$(grep 'export KUBECONFIG' trial.log)"
     KUBECACHEDIR=cache kubectl get --raw /readyz
@@ -56,6 +64,7 @@ until_true 30 eval '[ -n "$(running --etcd-cafile=)" ]'
 kill -KILL $(running --etcd-cafile=)
 ended trial
 same "a dead part: exit code" 1 "$code"
-like "a dead part is named with its log" "has ended: apiserver. Its log is $(echo "$TMPDIR"/*/apiserver.log)," "$(cat trial.log)"
+like "a dead part is named with its log" \
+    "has ended: apiserver. Its log is $(echo "$TMPDIR"/*/apiserver.log)," "$(cat trial.log)"
 same "a dead part leaves no process" "" "$(running)"
 verdict scripts/kubernetes

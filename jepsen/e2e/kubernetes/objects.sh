@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# mainstayctl on the objects of a real control plane: `--decode`, `du` and `undelete`. Custom resources are stored as CBOR, and
-# ConfigMaps are encrypted. Leases are in a second cluster.
-# STAY=SECONDS is the time after the last `undelete` for which objects must stay (default: 0; it waits 10 s itself).
+# mainstayctl on the objects of a real control plane: `--decode`, `du` and `undelete`. Custom
+# resources are stored as CBOR, and ConfigMaps are encrypted. Leases are in a second cluster.
+# STAY=SECONDS is the time after the last `undelete` for which objects must stay (default: 0; it
+# waits 10 s itself).
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -9,9 +10,12 @@ needs_kubernetes
 cat >encryption.yaml <<END
 apiVersion: apiserver.config.k8s.io/v1
 kind: EncryptionConfiguration
-resources: [{resources: [configmaps], providers: [{aescbc: {keys: [{name: first, secret: $(openssl rand -base64 32)}]}}]}]
+resources:
+- resources: [configmaps]
+  providers: [{aescbc: {keys: [{name: first, secret: $(openssl rand -base64 32)}]}}]
 END
-apiserver_flags=(--encryption-provider-config=encryption.yaml --feature-gates=CBORServingAndStorage=true)
+apiserver_flags=(--encryption-provider-config=encryption.yaml
+    --feature-gates=CBORServingAndStorage=true)
 controllers_flags=(--leader-elect=false --kube-api-qps=200 --kube-api-burst=200)
 kubeadm_files
 start_store 1
@@ -22,13 +26,20 @@ start_part apiserver
 start_part controllers
 k() { kubectl -n shop "$@"; }
 revision() { c get a -w json | jq .header.revision; }
-# uids ARGUMENT…: lists the objects that `kubectl get` finds, each with its UID and the time of its deletion.
-uids() { kubectl get "$@" -o json | jq -r '.items[] | "\(.kind) \(.metadata | "\(.name) \(.uid) \(.deletionTimestamp)")"' | sort; }
-kinds=statefulsets,deployments,replicasets,controllerrevisions,pods,pvc,secrets,configmaps,serviceaccounts,services,things,rolebindings
+# uids ARGUMENT…: lists the objects that `kubectl get` finds, each with its UID and the time of its
+# deletion.
+uids() {
+    kubectl get "$@" -o json | jq \
+        -r '.items[] | "\(.kind) \(.metadata | "\(.name) \(.uid) \(.deletionTimestamp)")"' | sort
+}
+kinds=statefulsets,deployments,replicasets,controllerrevisions,pods,pvc,secrets,configmaps
+kinds+=,serviceaccounts,services,things,rolebindings
 
-kubectl apply -f "$here/objects/cluster.yaml" >/dev/null && kubectl wait --for condition=established crd/things.example.com >/dev/null &&
+kubectl apply -f "$here/objects/cluster.yaml" >/dev/null &&
+    kubectl wait --for condition=established crd/things.example.com >/dev/null &&
     until_true 30 k apply -f "$here/objects/shop.yaml" || die "the objects are rejected"
-printf '{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s%s"}}' {1..110} | k create -f - >/dev/null
+printf '{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s%s"}}' {1..110} |
+    k create -f - >/dev/null
 kubectl create deployment other --image other:1 --replicas 2 >/dev/null
 kubectl create deployment front --image front:1 >/dev/null
 kubectl create deployment kept --image kept:1 >/dev/null
@@ -39,29 +50,38 @@ soon "the claims are bound" '^Bound Bound$' k get pvc -o 'jsonpath={.items[*].st
 # -- Reading
 
 soon "the API server returns its lease" apiserver- kubectl -n kube-system get leases
-like "the second cluster has it" apiserver- "$(at=leases c get --prefix --keys-only /registry/leases/)"
+like "the second cluster has it" apiserver- \
+    "$(at=leases c get --prefix --keys-only /registry/leases/)"
 same "the first cluster has none" "" "$(c get --prefix --keys-only /registry/leases/)"
 
-same "all objects decode to what the API server returns" "CBOR JSON encrypted (aescbc, key first) protobuf" \
-    "$(c get --prefix /registry/ --decode --show-secrets -w json | python3 "$here/objects/compare.py")"
-like "YAML" $'protobuf\n# last recorded change: 2[^\n]* by kube.*\nkind: Deployment\n.*image: "web:1"' "$(c get /registry/deployments/shop/web --decode)"
+same "all objects decode to what the API server returns" \
+    "CBOR JSON encrypted (aescbc, key first) protobuf" \
+    "$(c get --prefix /registry/ --decode --show-secrets -w json |
+        python3 "$here/objects/compare.py")"
+like "YAML" \
+    $'protobuf\n# last recorded change: 2[^\n]* by kube.*\nkind: Deployment\n.*image: "web:1"' \
+    "$(c get /registry/deployments/shop/web --decode)"
 before=$(revision)
 k set image deployment/web web=web:2 >/dev/null
 sed 's/hunter2/hunter3/' "$here/objects/shop.yaml" | k apply -l changes=yes -f - >/dev/null
 k patch thing first --type merge -p '{"spec": {"size": 2}}' >/dev/null
-like "history names the author and the field" $'changed +Deployment shop/web  by kubectl-set\n +~ spec.template.spec.containers.web..image: web:1 → web:2' \
+like "history names the author and the field" \
+    $'changed +Deployment shop/web  by kubectl-set\n +~ spec.template.spec.containers.web..image: web:1 → web:2' \
     "$(c history /registry/deployments/shop/web --decode --from $((before + 1)))"
 changes=$(c diff --namespace shop --from "$before" --decode)
 like "diff reads CBOR" $'Thing shop/first  by kubectl-patch\n +~ spec.size: 1 → 2' "$changes"
 like "diff hides a secret" '~ data.password: <redacted 7 B> → <redacted 7 B>' "$changes"
-for command in "get /registry/secrets/shop/login" "history /registry/secrets/shop/login" "diff /registry/secrets/ --from $before"; do
+for command in "get /registry/secrets/shop/login" "history /registry/secrets/shop/login" \
+    "diff /registry/secrets/ --from $before"; do
     for format in simple json; do
-        same "$command as $format hides secrets" 0 "$(c $command --decode -w $format | grep -c 'hunter\|aHVudGVy')"
+        same "$command as $format hides secrets" 0 "$(c $command --decode -w $format |
+            grep -c 'hunter\|aHVudGVy')"
     done
     like "$command shows them on request" aHVudGVyMw "$(c $command --decode --show-secrets)"
 done
 like "du by resource" $'\nsecrets +112 ' "$(c du --top 0)"
-like "du by namespace" $'^NAMESPACE [^\n]*\nshop [^\n]*\ntotal ' "$(c du --namespace shop --by namespace)"
+like "du by namespace" $'^NAMESPACE [^\n]*\nshop [^\n]*\ntotal ' \
+    "$(c du --namespace shop --by namespace)"
 soon "the rollout has begun" '^5$' eval 'k get pods -o name | wc -l'
 
 # -- Deleting
@@ -77,26 +97,40 @@ kubectl delete secret taken >/dev/null
 kubectl create secret generic taken >/dev/null
 kubectl delete deployment front --cascade=foreground --timeout 60s >/dev/null
 soon "the namespace loses its secrets" '^0$' eval 'k get secrets -o name | wc -l'
-soon "the deletion has reached the custom resource" 'Z$' k get thing first -o 'jsonpath={.metadata.deletionTimestamp}'
-soon "the garbage collector has worked" '^0$' eval 'kubectl get pods,replicasets -l app!=kept -o name | wc -l'
+soon "the deletion has reached the custom resource" 'Z$' k get thing first \
+    -o 'jsonpath={.metadata.deletionTimestamp}'
+soon "the garbage collector has worked" '^0$' eval \
+    'kubectl get pods,replicasets -l app!=kept -o name | wc -l'
 
-like "history shows the start of a deletion" 'deleting +Namespace shop' "$(c history --namespace shop --decode)"
-like "--raw knows no objects" 'put back +key +/registry/secrets/shop/login' "$(c undelete /registry/secrets/shop/login --raw --dry-run)"
-like "an object needs its namespace" 'its namespace is deleted; use --namespace shop.*cannot be put back' "$(c undelete /registry/secrets/shop/login 2>&1)"
+like "history shows the start of a deletion" 'deleting +Namespace shop' \
+    "$(c history --namespace shop --decode)"
+like "--raw knows no objects" 'put back +key +/registry/secrets/shop/login' \
+    "$(c undelete /registry/secrets/shop/login --raw --dry-run)"
+like "an object needs its namespace" \
+    'its namespace is deleted; use --namespace shop.*cannot be put back' \
+    "$(c undelete /registry/secrets/shop/login 2>&1)"
 like "a point during a deletion is too late" 'Thing .*name an earlier point.*cannot be put back' \
     "$(c undelete --prefix /registry/example.com/ --at "$(revision)" --yes 2>&1)"
-like "an object needs its owner" 'its owner Deployment other is gone' "$(c undelete --prefix /registry/replicasets/default/other --at "$intact" --yes 2>&1)"
-like "a wide plan points out cluster-wide objects" 'put back +ClusterRoleBinding +revoked +cluster-wide' "$(c undelete --prefix /registry/ --at "$intact" --dry-run 2>&1)"
-like "without a terminal, it needs --yes" 'put back +StatefulSet +shop/db.*nothing was changed.*--yes' "$(c undelete --namespace shop 2>&1 </dev/null)"
+like "an object needs its owner" 'its owner Deployment other is gone' \
+    "$(c undelete --prefix /registry/replicasets/default/other --at "$intact" --yes 2>&1)"
+like "a wide plan points out cluster-wide objects" \
+    'put back +ClusterRoleBinding +revoked +cluster-wide' \
+    "$(c undelete --prefix /registry/ --at "$intact" --dry-run 2>&1)"
+like "without a terminal, it needs --yes" \
+    'put back +StatefulSet +shop/db.*nothing was changed.*--yes' \
+    "$(c undelete --namespace shop 2>&1 </dev/null)"
 like "at a terminal, it asks" 'Put back [0-9]+ objects\? .y/N.*nothing was changed' \
     "$(echo n | script -qec "'$mainstayctl' undelete --namespace shop" /dev/null)"
-# A namespace is created again while the question is open. It has another prefix, so that no controller interferes.
+# A namespace is created again while the question is open. It has another prefix, so that no
+# controller interferes.
 answer_late() {
     until_true 30 grep -q 'y/N' late.out
     c put /elsewhere/namespaces/late "$(late 2 '')" >/dev/null
     echo y
 }
-late() { echo '{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"late","uid":"'"$1\"$2"'}}'; }
+late() {
+    echo '{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"late","uid":"'"$1\"$2"'}}'
+}
 for mark in '' ',"deletionTimestamp":"2030-01-01T00:00:00Z"'; do c put /elsewhere/namespaces/late "$(late 1 "$mark")" >/dev/null; done
 answer_late | script -qec "'$mainstayctl' undelete --namespace late /elsewhere" /dev/null >late.out
 like "an outdated plan is not carried out" 'plan is outdated.*"uid":"2"' "$(
@@ -111,23 +145,33 @@ c undelete --namespace shop --yes >shop.out 2>&1 &
 shop=$!
 c undelete /registry/deployments/default/front --yes >front.out 2>&1
 code=$?
-same "after a deletion in the foreground, an object stays with its dependents" "0 Put back 3 objects." "$code $(tail -n 1 front.out)"
+same "after a deletion in the foreground, an object stays with its dependents" \
+    "0 Put back 3 objects." "$code $(tail -n 1 front.out)"
 c undelete --namespace default --at "$intact" --overwrite --yes >default.out 2>&1
-like "objects come back in a namespace that exists" 'put back +Deployment +default/other' "$(cat default.out)"
-like "a replaced pod stays deleted" 'skip +Pod +default/kept[^ ]* +its controller exists' "$(cat default.out)"
-like "a new object is never overwritten" 'leave out +Secret +default/taken +a new object has its name' "$(cat default.out)"
+like "objects come back in a namespace that exists" 'put back +Deployment +default/other' \
+    "$(cat default.out)"
+like "a replaced pod stays deleted" 'skip +Pod +default/kept[^ ]* +its controller exists' \
+    "$(cat default.out)"
+like "a new object is never overwritten" \
+    'leave out +Secret +default/taken +a new object has its name' "$(cat default.out)"
 wait $shop
 code=$?
 same "the namespace comes back: $(tail -n 5 shop.out)" 0 $code
-like "a deletion that is going on is stopped" 'The deletion has stopped.*overwrite +Thing +shop/first' "$(cat shop.out)"
-like "events are left out" 'Events and other expiring objects, which are not put back: [1-9]' "$(cat shop.out)"
+like "a deletion that is going on is stopped" \
+    'The deletion has stopped.*overwrite +Thing +shop/first' "$(cat shop.out)"
+like "events are left out" 'Events and other expiring objects, which are not put back: [1-9]' \
+    "$(cat shop.out)"
 sleep "${STAY:-0}"
 same "every object has its old UID" "$inside" "$(uids -n shop $kinds)"
-same "a Deployment and its ReplicaSet have their old UIDs" "$(grep -E '^(Dep|Rep).* other' <<<"$others")" "$(uids deployments,replicasets | grep other)"
-soon "the volumes are bound again" '^Bound Bound$' kubectl get pv -o 'jsonpath={.items[*].status.phase}'
-same "an encrypted object is readable" blue "$(k get configmap settings -o 'jsonpath={.data.colour}')"
+same "a Deployment and its ReplicaSet have their old UIDs" \
+    "$(grep -E '^(Dep|Rep).* other' <<<"$others")" "$(uids deployments,replicasets | grep other)"
+soon "the volumes are bound again" '^Bound Bound$' kubectl get pv \
+    -o 'jsonpath={.items[*].status.phase}'
+same "an encrypted object is readable" blue \
+    "$(k get configmap settings -o 'jsonpath={.data.colour}')"
 like "a revoked binding stays deleted" NotFound "$(kubectl get clusterrolebinding revoked 2>&1)"
-like "a repetition changes nothing" 'No object of revision [0-9]+ is missing' "$(c undelete --namespace shop --at "$intact" 2>&1)"
+like "a repetition changes nothing" 'No object of revision [0-9]+ is missing' \
+    "$(c undelete --namespace shop --at "$intact" 2>&1)"
 
 # The next two commands run at the same time, because each waits for its check.
 k delete thing first --wait=false >/dev/null
@@ -138,10 +182,12 @@ kubectl apply -f "$here/objects/job.yaml" >/dev/null
 soon "the job is gone" NotFound kubectl get job brief
 c undelete /registry/jobs/default/brief >job.out 2>&1
 code=$?
-like "the command fails if an object does not stay" '^1 .*Job default/brief: Kubernetes has deleted it again' "$code $(cat job.out)"
+like "the command fails if an object does not stay" \
+    '^1 .*Job default/brief: Kubernetes has deleted it again' "$code $(cat job.out)"
 wait $thing
 code=$?
-same "the deletion of one object is stopped" "0 " "$code $(k get thing first -o 'jsonpath={.metadata.deletionTimestamp}')"
+same "the deletion of one object is stopped" "0 " \
+    "$code $(k get thing first -o 'jsonpath={.metadata.deletionTimestamp}')"
 
 # This time the deletion ends, and the history is compacted, so only the archive has the objects.
 spawn archiver "$mainstayctl" archive run --to "file://$dir/archive" --interval 200ms
@@ -151,7 +197,8 @@ inside=$(uids -n shop $kinds)
 kubectl delete namespace shop --timeout 90s >/dev/null
 c put marker after >/dev/null
 c compaction "$(revision)" >/dev/null
-like "compacted history is named" 'no recent deletion.*--archive' "$(c undelete --namespace shop --yes 2>&1)"
+like "compacted history is named" 'no recent deletion.*--archive' \
+    "$(c undelete --namespace shop --yes 2>&1)"
 c undelete --namespace shop --archive "file://$dir/archive" --yes >shop.out 2>&1
 code=$?
 same "the namespace comes back from an archive: $(tail -n 5 shop.out)" 0 $code

@@ -7,8 +7,9 @@ Each writer creates a config map, updates it, and deletes every second one. Thes
 - The watch has each acknowledged write once and in order, and its events lead to the final list.
 - At the end, the store has the last acknowledged version of each object.
 
-A failed write may or may not have happened, so the writer leaves that object alone. Each line of the output starts with `ack`,
-`failed` (a request, or the watch), `WRONG` (a broken promise) or `summary`. The exit code is 1 if a promise is broken.
+A failed write may or may not have happened, so the writer leaves that object alone. Each line of
+the output starts with `ack`, `failed` (a request, or the watch), `WRONG` (a broken promise) or
+`summary`. The exit code is 1 if a promise is broken.
 """
 
 import http.client
@@ -65,7 +66,8 @@ def request(method, path, body=None):
     times.append(time.monotonic() - began)
     if 200 <= status < 300:
         return response
-    # Nobody else writes these objects, so a conflict or a missing object means that the store has lost a write.
+    # Nobody else writes these objects, so a conflict or a missing object means that the store has
+    # lost a write.
     require(method not in ("PUT", "DELETE") or status not in (404, 409), method, path, status)
     failed(method, path, status, response.get("message"))
     time.sleep(0.2)
@@ -104,7 +106,8 @@ def writer(number):
 
 
 def follow(version):
-    """Watches as an informer does: it resumes after an error, and lists again if its version is gone."""
+    """Watches as an informer does: it resumes after an error, and lists again if its version is
+    gone."""
     while True:
         try:
             for event in watch(PATH, version, timeout=600):

@@ -1,9 +1,11 @@
-"""Fills a store over the JSON gateway. Writes large transactions, so that a million keys take about a minute.
+"""Fills a store over the JSON gateway. Writes large transactions, so that a million keys take about
+a minute.
 
 Use: fill.py URL KEYS
-Each key is `k/` and eight digits. Every tenth key is written twice and every hundredth one is deleted. Then the first half of
-the history is compacted. After that, some keys are written and deleted again, so the history ends with old versions and
-tombstones that a backup must contain. Prints the revision that was compacted.
+Each key is `k/` and eight digits. Every tenth key is written twice and every hundredth one is
+deleted. Then the first half of the history is compacted. After that, some keys are written and
+deleted again, so the history ends with old versions and tombstones that a backup must contain.
+Prints the revision that was compacted.
 """
 
 import http.client

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Takes over the data directory of a real etcd member, and continues with the same flags. All keys,
-# revisions, leases, users and alarms must be there, and etcd must not start on the old files any more.
+# revisions, leases, users and alarms must be there, and etcd must not start on the old files any
+# more.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -57,12 +58,15 @@ for flag in --force-new-cluster=false --force-new-cluster; do
 done
 start 1
 same "everything is there" "$before" "$(facts "${root[@]}")"
-like "a user without the right is rejected" 'permission denied' "$(e --user anna:pw put key/1 x 2>&1)"
+like "a user without the right is rejected" 'permission denied' \
+    "$(e --user anna:pw put key/1 x 2>&1)"
 like "and reads with it" 'value' "$(e --user anna:pw get key/1 2>&1)"
 revision=$(e "${root[@]}" get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')
 e "${root[@]}" put new x >/dev/null
-same "the revision continues" $((revision + 1)) "$(e "${root[@]}" get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')"
-like "a watch from an old revision" 'PUT.*value 39' "$(timeout 3 "$etcdctl" --endpoints "$client" "${root[@]}" watch key/ --prefix --rev=$old 2>&1 | tr '\n' ' ')"
+same "the revision continues" $((revision + 1)) "$(e "${root[@]}" get x -w json |
+    sed 's/.*"revision":\([0-9]*\).*/\1/')"
+like "a watch from an old revision" 'PUT.*value 39' "$(timeout 3 "$etcdctl" --endpoints "$client" \
+    "${root[@]}" watch key/ --prefix --rev=$old 2>&1 | tr '\n' ' ')"
 crash
 start 1
 like "a write outlives kill -9" 'new' "$(e "${root[@]}" get new)"
@@ -83,7 +87,8 @@ crash
 if ls "$dir/data/member/wal"/*.wal >/dev/null 2>&1; then
     launch 1
     ended
-    like "Mainstay does not start after etcd has run" 'files of etcd have changed' "$(tail -3 "$dir/m1.log")"
+    like "Mainstay does not start after etcd has run" 'files of etcd have changed' \
+        "$(tail -3 "$dir/m1.log")"
 else skip "the start after etcd has run" "etcd did not start without its log"; fi
 
 echo "== a killed etcd, with --wal-dir"
@@ -117,5 +122,6 @@ start 1
 same "it serves alone" "v 1" "$(e get k --print-value-only) $(e member list | wc -l)"
 stop
 like "a new member does not ignore the v2 discovery" 'no v2 discovery' "$(timeout 20 "$server" \
-    --discovery http://x --{listen,advertise}-client-urls="$client" --listen-peer-urls "$peer" 2>&1)"
+    --discovery http://x --{listen,advertise}-client-urls="$client" --listen-peer-urls "$peer" \
+    2>&1)"
 verdict "$("$etcd" --version | head -1)"

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
-# Replaces the members of a running etcd cluster as an operator does: asks `mainstayctl replace-etcd` before each step, and does
-# what it says. Also tries what must be rejected: steps that could cost the majority, and a member of Mainstay with an
-# empty directory beside members of etcd.
+# Replaces the members of a running etcd cluster as an operator does: asks `mainstayctl
+# replace-etcd` before each step, and does what it says. Also tries what must be rejected: steps
+# that could cost the majority, and a member of Mainstay with an empty directory beside members of
+# etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 
-# is_rejected WHAT REGEX FLAG…: member 3 must end by itself with an empty directory, and its last lines must match.
+# is_rejected WHAT REGEX FLAG…: member 3 must end by itself with an empty directory, and its last
+# lines must match.
 is_rejected() {
     launch 3 --data-dir "$dir/empty" "${@:3}"
     ended
@@ -28,9 +30,12 @@ until_true 10 says "0 of 3 members run Mainstay"
 first=$(next)
 like "the guide begins with a backup" 'snapshot save' "$first"
 like "and names a member and the step" 'Replace m[123] next.*start Mainstay' "$first"
-leader=$(client=$all e endpoint status -w fields | awk -F' : ' '{ gsub(/"/, ""); of[$1] = $2 } $1 == "Endpoint" && of["MemberID"] == of["Leader"] { print $2 }')
+leader=$(client=$all e endpoint status -w fields |
+    awk -F' : ' \
+        '{ gsub(/"/, ""); of[$1] = $2 } $1 == "Endpoint" && of["MemberID"] == of["Leader"] { print $2 }')
 for n in 1 2 3; do [ "${clients[$n]}" != "$leader" ] || leader=m$n; done
-like "the leader comes last" "$(lines m1 m2 m3 | grep -v "$leader" | paste -sd '|' | sed 's/.*/Replace (&) next/')" "$first"
+like "the leader comes last" "$(lines m1 m2 m3 | grep -v "$leader" | paste -sd '|' |
+    sed 's/.*/Replace (&) next/')" "$first"
 
 version=$(curl -s "${clients[1]}/version" | sed 's/.*"etcdcluster":"\([0-9.]*\)".*/\1/')
 
@@ -39,7 +44,8 @@ stop 3
 like "a step while a member is down" 'm3 does not respond' "$(next)"
 like "whatever the operator believes" 'm3 does not respond' "$(next --replaced=m3)"
 is_rejected "an empty directory beside etcd" 'has already been bootstrapped'
-is_rejected "also as a member that joins" 'has already been bootstrapped' --initial-cluster-state existing
+is_rejected "also as a member that joins" 'has already been bootstrapped' --initial-cluster-state \
+    existing
 is_rejected "also with another token" 'which is already running' --initial-cluster-token another
 
 echo "== a change of mind"
@@ -76,11 +82,14 @@ for step in 1 2 3; do
         soon "the guide says why" 'Mainstay has stopped its etcd: keep the data directory' next
     fi
 done
-until_true 60 says "The replacement is complete" || fail "the end" "The replacement is complete" "$(next)"
-like "the line for which Bitnami's script waits" 'established TCP streaming connection' "$(cat m1.log)"
+until_true 60 says "The replacement is complete" ||
+    fail "the end" "The replacement is complete" "$(next)"
+like "the line for which Bitnami's script waits" 'established TCP streaming connection' \
+    "$(cat m1.log)"
 same "all keys are there" 50 "$(client=$all e get key/ --prefix --keys-only | grep -c key/)"
 same "equal hashes" 1 "$(client=$all e endpoint hashkv | cut -d, -f2 | sort -u | wc -l)"
-like "the cluster keeps its version, so that etcd can restore a backup" "\"etcdcluster\":\"$version" "$(curl -s "${clients[1]}/version")"
+like "the cluster keeps its version, so that etcd can restore a backup" \
+    "\"etcdcluster\":\"$version" "$(curl -s "${clients[1]}/version")"
 stop 3
 is_rejected "an empty directory beside Mainstay" 'has already been bootstrapped' --auto-repair=false
 start 3 --data-dir "$dir/empty"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Moves a store with many keys from etcd to Mainstay and back, by backups and by an import. The hash, an old revision, leases,
-# users and permissions must be the same after each step. Use: round_trip.sh [DIR [KEYS]]
+# Moves a store with many keys from etcd to Mainstay and back, by backups and by an import. The
+# hash, an old revision, leases, users and permissions must be the same after each step. Use:
+# round_trip.sh [DIR [KEYS]]
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -10,7 +11,9 @@ use 1
 identity=(--name m1 --initial-cluster "$initial" --initial-advertise-peer-urls "$peer")
 
 # serve BINARY DIRECTORY FLAG…: starts a server and waits until it responds.
-serve() { server=$1 start 1 --data-dir "$2" --quota-backend-bytes 8589934592 --bcrypt-cost 4 "${@:3}"; }
+serve() {
+    server=$1 start 1 --data-dir "$2" --quota-backend-bytes 8589934592 --bcrypt-cost 4 "${@:3}"
+}
 has_version() { curl -s "$client/version" | grep -q "\"storage\":\"$1"; }
 access=(--command-timeout 120s)
 
@@ -68,32 +71,42 @@ access+=(--user root:secret)
 last=$(e get x -w fields | awk -F' : ' '/Revision/ { print $2 }') old=$((compacted + 1))
 compacted=$((compacted - 1))
 before=$(facts)
-like "the store has everything" 'k/00000020.*required revision has been compacted.*leased/known.*permission denied' "$(tr '\n' ' ' <<<"$before")"
+like "the store has everything" \
+    'k/00000020.*required revision has been compacted.*leased/known.*permission denied' \
+    "$(tr '\n' ' ' <<<"$before")"
 
 echo "== from etcd to Mainstay"
-both "snapshot save from etcd" "$mainstayctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/by-us" \
+both "snapshot save from etcd" "$mainstayctl" --endpoints "$client" "${access[@]}" snapshot save \
+    "$dir/by-us" \
     -- "$etcdctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/by-them"
 stop
-both "snapshot status" "$mainstayutl" snapshot status "$dir/by-them" -- "$etcdutl" snapshot status "$dir/by-them"
+both "snapshot status" "$mainstayutl" snapshot status "$dir/by-them" -- "$etcdutl" snapshot status \
+    "$dir/by-them"
 # etcd 3.5 counts the rows of more tables.
-same "both tools name the same hash and revision" "$(cut -d, -f1-2 "$dir/output")" "$(cut -d, -f1-2 <<<"$said")"
-both "snapshot restore of etcd's backup" "$mainstayutl" snapshot restore "$dir/by-them" "${identity[@]}" --data-dir "$dir/ours" \
+same "both tools name the same hash and revision" "$(cut -d, -f1-2 "$dir/output")" \
+    "$(cut -d, -f1-2 <<<"$said")"
+both "snapshot restore of etcd's backup" "$mainstayutl" snapshot restore "$dir/by-them" \
+    "${identity[@]}" --data-dir "$dir/ours" \
     -- "$etcdutl" snapshot restore "$dir/by-them" "${identity[@]}" --data-dir "$dir/theirs"
 serve "$server" "$dir/ours"
 is_same "a member of Mainstay from etcd's backup"
 
 echo "== and back"
-# The new cluster has Mainstay's version. As with etcd, a downgrade must come before a backup for an older release. etcd 3.5 does not look.
+# The new cluster has Mainstay's version. As with etcd, a downgrade must come before a backup for an
+# older release. etcd 3.5 does not look.
 release=$("$etcd" --version | sed -n 's/^etcd Version: \(3\.[0-9]*\).*/\1/p')
 if [ "$release" = 3.6 ]; then
     like "downgrade enable" 'success' "$(e downgrade enable "$release" 2>&1)"
-    until_true 30 has_version "$release" || fail "the downgrade" "$release" "$(curl -s "$client/version")"
+    until_true 30 has_version "$release" ||
+        fail "the downgrade" "$release" "$(curl -s "$client/version")"
 fi
-both "snapshot save from Mainstay" "$mainstayctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/back" \
+both "snapshot save from Mainstay" "$mainstayctl" --endpoints "$client" "${access[@]}" snapshot \
+    save "$dir/back" \
     -- "$etcdctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/back-by-them"
 stop
 rm -rf "$dir"/{ours,theirs,by-us,by-them,back-by-them}
-both "snapshot restore of Mainstay's backup" "$mainstayutl" snapshot restore "$dir/back" "${identity[@]}" --data-dir "$dir/ours" \
+both "snapshot restore of Mainstay's backup" "$mainstayutl" snapshot restore "$dir/back" \
+    "${identity[@]}" --data-dir "$dir/ours" \
     -- "$etcdutl" snapshot restore "$dir/back" "${identity[@]}" --data-dir "$dir/theirs"
 serve "$etcd" "$dir/theirs"
 is_same "a member of etcd from Mainstay's backup"
@@ -101,7 +114,8 @@ stop
 serve "$server" "$dir/ours"
 is_same "a member of Mainstay from its own backup"
 stop
-both "defrag" "$mainstayutl" defrag --data-dir "$dir/ours" -- "$etcdutl" defrag --data-dir "$dir/theirs"
+both "defrag" "$mainstayutl" defrag --data-dir "$dir/ours" -- "$etcdutl" defrag \
+    --data-dir "$dir/theirs"
 rm -rf "$dir"/{ours,theirs,back}
 
 echo "== the import"

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Other programs of the machine keep all CPUs busy while clients authenticate with a password. The median authentication may take
-twice its time on the idle machine and a second more."""
+"""Other programs of the machine keep all CPUs busy while clients authenticate with a password. The
+median authentication may take twice its time on the idle machine and a second more."""
 
 import multiprocessing
 import os

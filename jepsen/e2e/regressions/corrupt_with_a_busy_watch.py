@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
-"""The alarm CORRUPT names a member while a watch there waits for its slow client. The watch requires a leader, as those of
-Kubernetes do. It must end with the error, and not go on with the member's data."""
+"""The alarm CORRUPT names a member while a watch there waits for its slow client. The watch
+requires a leader, as those of Kubernetes do. It must end with the error, and not go on with the
+member's data."""
 
 import http.client
 import json

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A CA has expired, but a certificate that it signed has not. The server must reject a client with this certificate, also if
-# the CA file has a new CA beside the old one, as after a rotation.
+# A CA has expired, but a certificate that it signed has not. The server must reject a client with
+# this certificate, also if the CA file has a new CA beside the old one, as after a rotation.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -9,9 +9,12 @@ certs new --ca new --from '1 day ago'
 certs client --ca old --names IP:127.0.0.1 --from '10 days ago'
 for name in server today; do certs $name --ca new --names IP:127.0.0.1; done
 cat new.crt old.crt >both.crt
-health() { curl -sk -m 3 --cert "$1.crt" --key "$1.key" "$client/health" | grep -o true || echo rejected; }
+health() {
+    curl -sk -m 3 --cert "$1.crt" --key "$1.key" "$client/health" | grep -o true || echo rejected
+}
 for ca in old both; do
-    start $ca --cert-file server.crt --key-file server.key --client-cert-auth --trusted-ca-file $ca.crt
+    start $ca --cert-file server.crt --key-file server.key --client-cert-auth \
+        --trusted-ca-file $ca.crt
     [ $ca = old ] || same "a client of the new CA" true "$(health today)"
     same "a client of the expired CA, with the file $ca.crt" rejected "$(health client)"
     crash

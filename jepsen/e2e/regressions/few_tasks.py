@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""An operator limits the number of tasks (TasksMax=, pids.max). With any limit, a member either runs with all of its threads or ends
-with the remedy."""
+"""An operator limits the number of tasks (TasksMax=, pids.max). With any limit, a member either
+runs with all of its threads or ends with the remedy."""
 
 import os
 import subprocess
@@ -9,7 +9,8 @@ from harness import check, end, member_command, skip
 
 
 def run(tasks, *command):
-    """Runs a command until it ends, or for five seconds. The limit counts the tasks of a user, and does not apply to root."""
+    """Runs a command until it ends, or for five seconds. The limit counts the tasks of a user, and
+    does not apply to root."""
     user = [
         "setpriv",
         f"--reuid={40000 + os.getpid() % 20000}",

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Two members allow only the common name "good" for peers. The third one has a certificate of the same CA with the name "bad".
+# Two members allow only the common name "good" for peers. The third one has a certificate of the
+# same CA with the name "bad".
 # It must get no data and must not count for the quorum, whoever opens the connection.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
@@ -8,7 +9,8 @@ certs ca
 peer_scheme=https initial_cluster 1 2 3
 for name in good bad; do certs $name --names IP:127.0.0.1 --usage serverAuth,clientAuth; done
 cluster_flags=(--peer-trusted-ca-file ca.crt --peer-client-cert-auth)
-for i in 1 2; do launch $i --peer-cert-file good.crt --peer-key-file good.key --peer-cert-allowed-cn good; done
+for i in 1 2; do launch $i --peer-cert-file good.crt --peer-key-file good.key \
+    --peer-cert-allowed-cn good; done
 launch 3 --peer-cert-file bad.crt --peer-key-file bad.key --peer-cert-allowed-cn good,bad
 put() { curl -sf -m 3 "${clients[1]}/v3/kv/put" -d '{"key":"c2VjcmV0","value":"NDI="}' >/dev/null; }
 until_true 20 put || die "the two allowed members have no leader"
@@ -19,5 +21,6 @@ crash 2
 sleep 3
 same "the forbidden member does not count for the quorum" no "$(put && echo yes || echo no)"
 lines=$(grep -c '"level":"warn"' m1.log)
-same "the rejections do not flood the log" yes "$([ "$lines" -lt 60 ] && echo yes || echo "$lines lines")"
+same "the rejections do not flood the log" yes "$([ "$lines" -lt 60 ] && echo yes ||
+    echo "$lines lines")"
 verdict "a forbidden peer"

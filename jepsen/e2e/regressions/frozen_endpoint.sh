@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# The first of three endpoints accepts connections and never responds, like a frozen machine. The client must use the others.
+# The first of three endpoints accepts connections and never responds, like a frozen machine. The
+# client must use the others.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Nobody reads the member's standard error any more, and the pipe is full when the member has a line to write. It must
-serve its clients, and end when it is asked to."""
+"""Nobody reads the member's standard error any more, and the pipe is full when the member has a
+line to write. It must serve its clients, and end when it is asked to."""
 
 import os
 import subprocess

@@ -1,13 +1,17 @@
 #!/usr/bin/env bash
-# Somebody forgot the "s" of https://. The server closes the connection. Its log must say who called and why it was rejected.
+# Somebody forgot the "s" of https://. The server closes the connection. Its log must say who called
+# and why it was rejected.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 certs
-scheme=https start a --cert-file server.crt --key-file server.key --peer-cert-file server.crt --peer-key-file server.key
+scheme=https start a --cert-file server.crt --key-file server.key --peer-cert-file server.crt \
+    --peer-key-file server.key
 curl -s -m 3 "${client/https/http}/health" >/dev/null
 curl -s -m 3 "${peer/https/http}/version" >/dev/null
 until_true 3 grep -q 'rejected connection on peer endpoint' a.log
-same "a client without TLS is in the log" 1 "$(grep -c 'rejected connection on client endpoint.*127.0.0.1' a.log)"
-same "a member without TLS is in the log" 1 "$(grep -c 'rejected connection on peer endpoint.*127.0.0.1' a.log)"
+same "a client without TLS is in the log" 1 \
+    "$(grep -c 'rejected connection on client endpoint.*127.0.0.1' a.log)"
+same "a member without TLS is in the log" 1 \
+    "$(grep -c 'rejected connection on peer endpoint.*127.0.0.1' a.log)"
 verdict "http at a TLS port"

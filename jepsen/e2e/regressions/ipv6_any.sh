@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A member that listens on 0.0.0.0 must also serve clients that come over IPv6, because Go opens one socket for both. The
-# script runs in a network of its own.
+# A member that listens on 0.0.0.0 must also serve clients that come over IPv6, because Go opens one
+# socket for both. The script runs in a network of its own.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -11,5 +11,6 @@ if [ -e /proc/net/if_inet6 ]; then
     same "clients over IPv6" true "$(curl -s -m 3 'http://[::1]:2379/health' | grep -o true)"
 else skip "clients over IPv6" "the kernel has no IPv6"; fi
 same "clients over IPv4" true "$(curl -s -m 3 http://127.0.0.1:2379/health | grep -o true)"
-[ ! -e /proc/net/if_inet6 ] || same "members over IPv6" 200 "$(curl -s -m 3 -o /dev/null -w '%{http_code}' 'http://[::1]:2380/version')"
+[ ! -e /proc/net/if_inet6 ] || same "members over IPv6" 200 \
+    "$(curl -s -m 3 -o /dev/null -w '%{http_code}' 'http://[::1]:2380/version')"
 verdict "the address 0.0.0.0"

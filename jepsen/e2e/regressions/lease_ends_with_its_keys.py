@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A client lists the leases and counts keys while another one revokes a lease with many keys. The lease and its keys must go at
-the same moment."""
+"""A client lists the leases and counts keys while another one revokes a lease with many keys. The
+lease and its keys must go at the same moment."""
 
 import threading
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
-"""An ordinary user keeps 150,000 keys on one lease. It asks for the list of leases 40 times at once, and sends one
-transaction of 128 puts on the lease. Other clients must wait for at most a second."""
+"""An ordinary user keeps 150,000 keys on one lease. It asks for the list of leases 40 times at
+once, and sends one transaction of 128 puts on the lease. Other clients must wait for at most a
+second."""
 
 import threading
 import time
@@ -20,8 +21,8 @@ def puts(first, count):
 
 
 def beside(load, *request):
-    """Four clients repeat a request from a second before `load` until it is done. Returns whether nobody waits for more than
-    a second and nothing fails, and the details."""
+    """Four clients repeat a request from a second before `load` until it is done. Returns whether
+    nobody waits for more than a second and nothing fails, and the details."""
     waits, errors, stop = [], [], threading.Event()
 
     def client():

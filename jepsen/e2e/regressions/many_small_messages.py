@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""One client keeps 20,000 leases alive, or starts as many watches. Like the Go client, it sends each request in a frame of its own,
-faster than the member responds. Another client has sent many frames for calls that had already ended, as after deadlines. The
-connection must last, and every request must get its response."""
+"""One client keeps 20,000 leases alive, or starts as many watches. Like the Go client, it sends
+each request in a frame of its own, faster than the member responds. Another client has sent many
+frames for calls that had already ended, as after deadlines. The connection must last, and every
+request must get its response."""
 
 import socket
 import struct
@@ -19,7 +20,8 @@ def frame(kind, flags, stream, payload):
 
 
 def responses(method, request, ended_calls):
-    """Sends a request many times on one stream. Returns the number of responses, and the reason for an early end."""
+    """Sends a request many times on one stream. Returns the number of responses, and the reason for
+    an early end."""
     fields = {
         ":method": "POST",
         ":scheme": "http",

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A member moves to a machine with many CPUs, and keeps its limit of 1,024 open files. Its threads need some of them. Idle
-clients must still leave enough to the log."""
+"""A member moves to a machine with many CPUs, and keeps its limit of 1,024 open files. Its threads
+need some of them. Idle clients must still leave enough to the log."""
 
 import http.client
 import json

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A password has leaked, so the administrator deletes the user and makes it again. The old user's signed token must not
-read keys any more, whichever request it is for."""
+"""A password has leaked, so the administrator deletes the user and makes it again. The old user's
+signed token must not read keys any more, whichever request it is for."""
 
 import os
 import subprocess

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# A backup is restored into the root of a fresh volume, which has the directory "lost+found", and its log into another volume.
+# A backup is restored into the root of a fresh volume, which has the directory "lost+found", and
+# its log into another volume.
 # Both directories exist and cannot be replaced.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
@@ -18,7 +19,8 @@ mkdir data/lost+found
 restored() {
     local what=$1
     shift
-    "$mainstayutl" snapshot restore backup --name old --initial-cluster "old=$peer" --initial-advertise-peer-urls "$peer" "$@" >restore.log 2>&1
+    "$mainstayutl" snapshot restore backup --name old --initial-cluster "old=$peer" \
+        --initial-advertise-peer-urls "$peer" "$@" >restore.log 2>&1
     same "$what: exit code" 0 $?
     start old "$@"
     same "$what: the key" "$(lines a 1)" "$(c get a)"

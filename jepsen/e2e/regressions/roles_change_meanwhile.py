@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A program puts keys with a client certificate whose common name is its user. The administrator adds and deletes other
-roles meanwhile. No put may fail."""
+"""A program puts keys with a client certificate whose common name is its user. The administrator
+adds and deletes other roles meanwhile. No put may fail."""
 
 import os
 import ssl

@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
-"""The only member of a cluster has lost files, or they were copied at different times. Each failed start names a command.
-That command must give back the keys, the leases and the users, and must not change the directory."""
+"""The only member of a cluster has lost files, or they were copied at different times. Each failed
+start names a command.
+That command must give back the keys, the leases and the users, and must not change the
+directory."""
 
 import glob
 import json
@@ -55,7 +57,8 @@ check(
 
 
 def salvage(what, keys, harm):
-    """Lets `harm` change a copy of the directory and return more flags. Then follows the advice of the rejection."""
+    """Lets `harm` change a copy of the directory and return more flags. Then follows the advice of
+    the rejection."""
     data = f"{dir}/{what}"
     shutil.copytree(original, data)
     flags = harm(f"{data}/member") or []

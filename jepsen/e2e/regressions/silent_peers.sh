@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A member cannot reach another one, because nobody listens at its URL or because its certificate is of another CA. The
-# member's own log must name the URL and the reason.
+# A member cannot reach another one, because nobody listens at its URL or because its certificate is
+# of another CA. The member's own log must name the URL and the reason.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -8,7 +8,8 @@ warned() { grep -E '"level":"(warn|error)"' "$1" | grep -qE "$2"; }
 # A log that never names the reason prints its warnings.
 names() {
     until_true 15 warned "$2" "$3"
-    same "$1" yes "$(warned "$2" "$3" && echo yes || grep -E '"level":"(warn|error)"' "$2" | cut -c1-250)"
+    same "$1" yes "$(warned "$2" "$3" && echo yes || grep -E '"level":"(warn|error)"' "$2" |
+        cut -c1-250)"
 }
 initial_cluster 1 2
 launch 1

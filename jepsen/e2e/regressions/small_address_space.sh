@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Some ARM kernels give a process 512 GiB of addresses, and service managers may give it less. The member must take what there
-# is, also for the second store that a defragmentation fills.
+# Some ARM kernels give a process 512 GiB of addresses, and service managers may give it less. The
+# member must take what there is, also for the second store that a defragmentation fills.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

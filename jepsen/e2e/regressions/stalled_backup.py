@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A client that reads a backup has stalled half way. A physical compaction, as maintenance jobs run it, must still get
-a response."""
+"""A client that reads a backup has stalled half way. A physical compaction, as maintenance jobs run
+it, must still get a response."""
 
 import os
 import socket

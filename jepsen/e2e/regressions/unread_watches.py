@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""400 programs watch through the JSON gateway, half of them by WebSocket, and hang. Another client writes 60 values of 1 MB.
+"""400 programs watch through the JSON gateway, half of them by WebSocket, and hang. Another client
+writes 60 values of 1 MB.
 The member's memory may grow by 500 MB at most."""
 
 import os

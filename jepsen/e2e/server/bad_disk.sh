@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Tests a server on bad disks: full, read-only, with another member's data, and damaged. The server must report the
-# problem, and must end or continue as it should. It must lose nothing that it has acknowledged. Some parts mount a
-# tmpfs as a small file system. Without the permission to mount, they are skipped with a message.
+# Tests a server on bad disks: full, read-only, with another member's data, and damaged. The server
+# must report the problem, and must end or continue as it should. It must lose nothing that it has
+# acknowledged. Some parts mount a tmpfs as a small file system. Without the permission to mount,
+# they are skipped with a message.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -9,8 +10,8 @@ small=$dir/small
 full='etcdserver: mvcc: database space exceeded'
 mkdir -p "$small"
 
-# fill PREFIX N: puts up to N values of 1 MB under PREFIX until one is rejected; $filled is the number of
-# acknowledged puts, and $out the message of the rejection.
+# fill PREFIX N: puts up to N values of 1 MB under PREFIX until one is rejected; $filled is the
+# number of acknowledged puts, and $out the message of the rejection.
 value() { head -c 1000000 /dev/urandom; }
 fill() {
     filled=0 out=
@@ -39,7 +40,8 @@ else
     same "a delete goes through" 1 "$(e del a/0000)"
     like "a put does not" "$full" "$(e put a/0000 x 2>&1)"
     like "nor does a lease" "$full" "$(e lease grant 60 2>&1)"
-    like "the log says so" 'the disk is nearly full; writes are rejected until there is room' "$(cat "$dir/filling.log")"
+    like "the log says so" 'the disk is nearly full; writes are rejected until there is room' \
+        "$(cat "$dir/filling.log")"
     crash
     start filling --data-dir "$small/etcd"
     same "after kill -9 everything is there" $((filled - 1)) "$(holds a/)"
@@ -49,10 +51,12 @@ else
         e put a/0000 x 2>&1
     )"
     mount -o remount,size=640m "$small"
-    until_true 10 e put a/0000 again || fail "with room again, puts go on without a restart" OK "$(e put a/0000 again 2>&1)"
+    until_true 10 e put a/0000 again ||
+        fail "with room again, puts go on without a restart" OK "$(e put a/0000 again 2>&1)"
     same "and the alarm is off" "" "$(e alarm list)"
     like "/health is well" '"health":"true"' "$(curl -s "$client/health")"
-    like "the log says so, too" 'there is room again: the alarm is taken back' "$(cat "$dir/filling.log")"
+    like "the log says so, too" 'there is room again: the alarm is taken back' \
+        "$(cat "$dir/filling.log")"
     stop
 
     echo "-- a disk that is filled by somebody else, to the last byte"
@@ -71,9 +75,11 @@ else
     same "reads go on after a restart on the full disk" "$(lines b/1 kept)" "$(e get b/1)"
     sleep 1
     alive || fail "the restarted server goes on" "a process" "none: $(tail -2 "$dir/filling.log")"
-    # There is some space, but not enough. With this flag, the alarm stays until an operator removes it.
+    # There is some space, but not enough. With this flag, the alarm stays until an operator removes
+    # it.
     truncate -s -50M "$small/ballast"
-    until_true 10 eval 'e alarm list | grep -q NOSPACE' || fail "the alarm is on" NOSPACE "$(e alarm list 2>&1)"
+    until_true 10 eval 'e alarm list | grep -q NOSPACE' ||
+        fail "the alarm is on" NOSPACE "$(e alarm list 2>&1)"
     rm "$small/ballast"
     sleep 2
     like "--auto-disarm-nospace=false waits for a person" 'alarm:NOSPACE' "$(e alarm list)"
@@ -92,9 +98,11 @@ else
     like "some were acknowledged" '^[1-9]' "$filled"
     ended
     same "a failed write ends the process with" 1 "$code"
-    like "and says why" 'the member has stopped.*the store.s file system: Input/output error' "$(tail -1 "$dir/lied.log")"
+    like "and says why" 'the member has stopped.*the store.s file system: Input/output error' \
+        "$(tail -1 "$dir/lied.log")"
     start lied --data-dir "$small/etcd"
-    same "with room it starts again, with everything acknowledged" yes "$([ "$(holds c/)" -ge "$filled" ] && echo yes)"
+    same "with room it starts again, with everything acknowledged" yes \
+        "$([ "$(holds c/)" -ge "$filled" ] && echo yes)"
     stop
 
     echo "-- a read-only disk"
@@ -118,7 +126,8 @@ for n in 1 2 3; do value | e put more >/dev/null 2>&1; done
 same "rejected writes write nothing into the log" "$before" "$(index)"
 same "everything acknowledged can be read" "$filled" "$(holds q/)"
 same "deletes go through" "$filled" "$(e del --prefix q/)"
-like "compaction, too" '^compacted revision' "$(e compact --physical "$(e get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')")"
+like "compaction, too" '^compacted revision' \
+    "$(e compact --physical "$(e get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')")"
 until_true 10 e put q/again x || fail "then puts go on by themselves" OK "$(e put q/again x 2>&1)"
 same "and the alarm is off" "" "$(e alarm list)"
 stop
@@ -131,36 +140,43 @@ launch 3 --initial-cluster-token another --data-dir "$dir/foreign.etcd"
 until_true 20 grep -q 'serving peer traffic' "$dir/m3.log"
 launch 2
 start 1
-until_true 20 grep -q 'request cluster ID mismatch' "$dir/m1.log" || fail "a member of another cluster" "request cluster ID mismatch" "$(tail -1 "$dir/m1.log")"
+until_true 20 grep -q 'request cluster ID mismatch' "$dir/m1.log" ||
+    fail "a member of another cluster" "request cluster ID mismatch" "$(tail -1 "$dir/m1.log")"
 until_true 5 grep -q 'peer rejected the stream' "$dir/m3.log"
-like "it is told why it is rejected" 'peer rejected the stream.*cluster ID mismatch' "$(cat "$dir/m3.log")"
+like "it is told why it is rejected" 'peer rejected the stream.*cluster ID mismatch' \
+    "$(cat "$dir/m3.log")"
 crash 3
 same "two of three serve" OK "$(e put who m1)"
 stop
 launch 3 --data-dir "$dir/m1.etcd"
 ended
 same "another member's directory: exit code" 1 "$code"
-like "another member's directory" 'belongs to member .*m1.* and the flags are those of member .* of the same cluster' "$(cat "$dir/m3.log")"
+like "another member's directory" \
+    'belongs to member .*m1.* and the flags are those of member .* of the same cluster' \
+    "$(cat "$dir/m3.log")"
 
 start 1
 same "its own member may have it" "$(lines who m1)" "$(e get who)"
 launch 3 --initial-cluster-token another --data-dir "$dir/second.etcd"
 until_true 20 grep -q 'waiting until another cluster has stopped' "$dir/m3.log"
-like "nobody bootstraps a second cluster beside this one" 'belongs to cluster .* which is already running' "$(cat "$dir/m3.log")"
+like "nobody bootstraps a second cluster beside this one" \
+    'belongs to cluster .* which is already running' "$(cat "$dir/m3.log")"
 sleep 3
 alive || fail "the new member waits" "a process" "$(tail -1 "$dir/m3.log")"
 crash
 start 3
 use 1
 # A member can be removed only after the others have been connected for some seconds.
-soon "member remove" 'removed from cluster' e member remove "$(e member list | grep ', m3,' | cut -d, -f1)"
+soon "member remove" 'removed from cluster' e member remove "$(e member list | grep ', m3,' |
+    cut -d, -f1)"
 ended 3
 same "a removed member ends well" 0 "$code"
 like "and says what to do" 'data-dir used by this member must be removed' "$(cat "$dir/m3.log")"
 launch 3
 ended
 same "a removed member that is started again: exit code" 1 "$code"
-like "a removed member that is started again" 'server is stopping: member [0-9a-f]+ has been permanently removed' "$(cat "$dir/m3.log")"
+like "a removed member that is started again" \
+    'server is stopping: member [0-9a-f]+ has been permanently removed' "$(cat "$dir/m3.log")"
 crash 1 2
 
 if ! mount -t tmpfs -o size=260m none "$small" 2>/dev/null; then
@@ -179,10 +195,12 @@ else
     fill t/ 80
     same "two of them, too" 80 "$filled"
     launch 3 --data-dir "$small/etcd"
-    until_true 60 grep -q 'has no space for the snapshot' "$dir/m1.log" "$dir/m2.log" || fail "the snapshot is rejected" "a reason" "$(tail -1 "$dir/m3.log")"
+    until_true 60 grep -q 'has no space for the snapshot' "$dir/m1.log" "$dir/m2.log" ||
+        fail "the snapshot is rejected" "a reason" "$(tail -1 "$dir/m3.log")"
     alive || fail "the member goes on" "a process" "none: $(tail -2 "$dir/m3.log")"
     mount -o remount,size=900m "$small"
-    until_true 60 eval '[ "$(holds t/)" = 80 ]' || fail "with room, it gets the snapshot" 80 "$(holds t/)"
+    until_true 60 eval '[ "$(holds t/)" = 80 ]' ||
+        fail "with room, it gets the snapshot" 80 "$(holds t/)"
     crash 1 2 3
     umount "$small"
 fi
@@ -192,7 +210,8 @@ same "put" OK "$(e put kept yes)"
 stop
 cp -a "$dir/copied.etcd" "$dir/copy.etcd"
 start copied
-rejects "a copy beside the running original" 1 'is already running: another process responds at' --data-dir "$dir/copy.etcd"
+rejects "a copy beside the running original" 1 'is already running: another process responds at' \
+    --data-dir "$dir/copy.etcd"
 stop
 start copied --data-dir "$dir/copy.etcd"
 same "without the original, it starts" "$(lines kept yes)" "$(e get kept)"
@@ -205,20 +224,23 @@ stop
 start elsewhere --data-dir "$dir/moved.etcd"
 same "a machine that moved comes back with its data" "$(lines kept yes)" "$(e get kept)"
 like "under its id and its new name" "^$id, started, elsewhere, ${peers[moved]}," "$(e member list)"
-like "and says what it makes of it" 'it keeps its id, its cluster and its peer URLs' "$(cat "$dir/elsewhere.log")"
+like "and says what it makes of it" 'it keeps its id, its cluster and its peer URLs' \
+    "$(cat "$dir/elsewhere.log")"
 stop
 
 echo "-- pieces of a directory"
 start apart --wal-dir "$dir/apart.wal"
 same "put" OK "$(e put kept yes)"
 stop
-rejects "--wal-dir forgotten" 1 'is --wal-dir the one it was started with' --data-dir "$dir/apart.etcd"
+rejects "--wal-dir forgotten" 1 'is --wal-dir the one it was started with' \
+    --data-dir "$dir/apart.etcd"
 start apart --wal-dir "$dir/apart.wal"
 same "with it everything is there" "$(lines kept yes)" "$(e get kept)"
 stop
 start other --wal-dir "$dir/other.wal"
 stop
-rejects "the log of another cluster" 1 'belongs to cluster|does not belong' --data-dir "$dir/apart.etcd" --wal-dir "$dir/other.wal"
+rejects "the log of another cluster" 1 'belongs to cluster|does not belong' \
+    --data-dir "$dir/apart.etcd" --wal-dir "$dir/other.wal"
 mv "$dir/apart.etcd/member/store" "$dir/store"
 rejects "a lost store" 1 'failed to start' --data-dir "$dir/apart.etcd" --wal-dir "$dir/apart.wal"
 mv "$dir/store" "$dir/apart.etcd/member/store"
@@ -229,7 +251,8 @@ echo "-- damage"
 start hurt
 same "put" OK "$(e put kept yes)"
 stop
-# damaged NAME: copies that directory; $segment is its log, and $batches the place where the log's batches begin.
+# damaged NAME: copies that directory; $segment is its log, and $batches the place where the log's
+# batches begin.
 damaged() {
     rm -rf "$dir/$1.etcd"
     cp -a "$dir/hurt.etcd" "$dir/$1.etcd"
@@ -242,26 +265,33 @@ data=$(find "$dir/hurt.etcd/member/store" -name data.mdb)
 damaged middle
 like "the log has several batches" '^[0-9]{1,3}$' "$((${#batches[@]} - 3))"
 scribble $((batches[1] + 50)) 8
-rejects "corruption in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' --data-dir "$dir/middle.etcd" --auto-repair=false
+rejects "corruption in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' \
+    --data-dir "$dir/middle.etcd" --auto-repair=false
 start middle
-like "by default, the start skips what the store covers" 'skipped damage in a part of the log' "$(cat "$dir/middle.log")"
+like "by default, the start skips what the store covers" 'skipped damage in a part of the log' \
+    "$(cat "$dir/middle.log")"
 same "and nothing is lost" "$(lines kept yes)" "$(e get kept)"
 stop
 damaged half
 truncate -s "${batches[1]}" "$segment"
-rejects "half of the log cut off" 1 'the log is damaged in .*the file ends here, and once was longer' --data-dir "$dir/half.etcd"
+rejects "half of the log cut off" 1 \
+    'the log is damaged in .*the file ends here, and once was longer' --data-dir "$dir/half.etcd"
 damaged end
 dd if=/dev/zero of="$segment" bs=1 seek="${batches[-3]}" count=4096 conv=notrunc status=none
-rejects "the last batch zeroed with its seal" 1 'a later batch proves that more was durable' --data-dir "$dir/end.etcd"
+rejects "the last batch zeroed with its seal" 1 'a later batch proves that more was durable' \
+    --data-dir "$dir/end.etcd"
 damaged header
 scribble 8 8
-rejects "corruption in the log's header" 1 'the log is damaged in .*\.raft at byte 0' --data-dir "$dir/header.etcd"
+rejects "corruption in the log's header" 1 'the log is damaged in .*\.raft at byte 0' \
+    --data-dir "$dir/header.etcd"
 damaged store
 dd if=/dev/urandom of="${data/hurt.etcd/store.etcd}" bs=8192 count=1 conv=notrunc status=none
-rejects "corruption in the store's header" 1 'is not a readable LMDB environment' --data-dir "$dir/store.etcd"
+rejects "corruption in the store's header" 1 'is not a readable LMDB environment' \
+    --data-dir "$dir/store.etcd"
 damaged short
 truncate -s 12288 "${data/hurt.etcd/short.etcd}"
-rejects "the end of the store cut off" 1 'data.mdb is cut off: the file has 12288 bytes instead of [0-9]+' --data-dir "$dir/short.etcd"
+rejects "the end of the store cut off" 1 \
+    'data.mdb is cut off: the file has 12288 bytes instead of [0-9]+' --data-dir "$dir/short.etcd"
 
 # After a kill in the middle of a write, half a batch follows the last synced one.
 start hurt
@@ -272,7 +302,9 @@ damaged torn
 # The file ends with the seal that the last orderly stop has written.
 scribble "${batches[-2]}" 30
 start torn
-like "half a batch at the end is cut, and that is said" 'cut a torn tail off the log' "$(cat "$dir/torn.log")"
-same "and everything acknowledged is there" "$(lines kept yes kept1 yes kept2 yes kept3 yes)" "$(e get --prefix kept)"
+like "half a batch at the end is cut, and that is said" 'cut a torn tail off the log' \
+    "$(cat "$dir/torn.log")"
+same "and everything acknowledged is there" "$(lines kept yes kept1 yes kept2 yes kept3 yes)" \
+    "$(e get --prefix kept)"
 stop
 verdict

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Three members and an archiver move to a new CA without a restart: both CAs in the file, new certificates, only the new CA.
+# Three members and an archiver move to a new CA without a restart: both CAs in the file, new
+# certificates, only the new CA.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -17,21 +18,28 @@ present() {
 trust old.crt
 present old
 scheme=https with_metrics=1 access=(--cacert=ca.crt --cert=client.crt --key=client.key)
-cluster 3 --cert-file member.crt --key-file member.key --{,peer-}trusted-ca-file=ca.crt --peer-cert-file member.crt --peer-key-file member.key
-spawn archiver "$mainstayctl" --endpoints "${clients[3]}" "${access[@]}" archive run --to "file://$dir/archive"
-spawn watcher "$mainstayctl" --endpoints "${clients[1]}" --cacert=old.crt --cert=old-client.crt --key=old-client.key watch a --rev 1
+cluster 3 --cert-file member.crt --key-file member.key --{,peer-}trusted-ca-file=ca.crt \
+    --peer-cert-file member.crt --peer-key-file member.key
+spawn archiver "$mainstayctl" --endpoints "${clients[3]}" "${access[@]}" archive run \
+    --to "file://$dir/archive"
+spawn watcher "$mainstayctl" --endpoints "${clients[1]}" --cacert=old.crt --cert=old-client.crt \
+    --key=old-client.key watch a --rev 1
 use 1
 
 # admitted CA: counts the client, peer and metrics ports that respond to a client of this CA.
 admitted() {
     local url
     for url in "${clients[@]}" "${peers[@]}" "${metrics[@]}"; do
-        curl -s -m 10 --http2 --cacert both.crt --cert "$1-client.crt" --key "$1-client.key" -o /dev/null "$url/version" && echo
+        curl -s -m 10 --http2 --cacert both.crt --cert "$1-client.crt" --key "$1-client.key" \
+            -o /dev/null "$url/version" && echo
     done | wc -l
 }
 archived() { "$mainstayctl" get a --archive "file://$dir/archive"; }
 warnings() { cat m[123].log | grep -c 'CA file is unusable'; }
-ca_end() { curl -s --cacert both.crt --cert client.crt --key client.key "${metrics[1]}/metrics" | grep 'not_after.*"trusted-ca-file"'; }
+ca_end() {
+    curl -s --cacert both.crt --cert client.crt --key client.key "${metrics[1]}/metrics" |
+        grep 'not_after.*"trusted-ca-file"'
+}
 
 c put a first >/dev/null
 soon "the archiver works" first archived

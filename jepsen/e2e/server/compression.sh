@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# A store that fits its quota only because it is compressed: its warning, a crash, its backup, and damage.
+# A store that fits its quota only because it is compressed: its warning, a crash, its backup, and
+# damage.
 # Then a store near its quota, with values that do not compress.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
@@ -32,18 +33,23 @@ like "its row is cached" '^[0-9]{5,}$' "$(metric mainstay_store_cache_bytes)"
 c snapshot save "$dir/backup.db" >/dev/null 2>&1
 # etcdutl writes to the file.
 cp "$dir/backup.db" "$dir/copy.db"
-same "etcd's tool reads the backup" "$expected" "$("$etcdutl" hashkv "$dir/copy.db" -w json 2>/dev/null | jq .hash)"
+same "etcd's tool reads the backup" "$expected" \
+    "$("$etcdutl" hashkv "$dir/copy.db" -w json 2>/dev/null | jq .hash)"
 crash 1
 rm -r "$dir/m1.etcd"
-"$mainstayutl" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
-    --initial-advertise-peer-urls "${peers[1]}" >"$dir/restore.log" 2>&1 || die "restore: $(cat "$dir/restore.log")"
+"$mainstayutl" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" \
+    --initial-cluster "$initial" \
+    --initial-advertise-peer-urls "${peers[1]}" >"$dir/restore.log" 2>&1 ||
+    die "restore: $(cat "$dir/restore.log")"
 start 1 $quota
 same "a restore fits the same quota" "$expected OK" "$(hash) $(c put after all)"
 
 stop 1
-python3 -c 'import sys; data = open(sys.argv[1], "r+b"); old = data.read(); data.seek(0); data.write(old.replace(b"\x28\xb5\x2f\xfd", b"lost"))' \
+python3 \
+    -c 'import sys; data = open(sys.argv[1], "r+b"); old = data.read(); data.seek(0); data.write(old.replace(b"\x28\xb5\x2f\xfd", b"lost"))' \
     "$dir"/m1.etcd/member/store/*/data.mdb
-like "a tool names damage, without a panic" '^Error: [^$]*(checksum|decoded)' "$("$mainstayutl" hashkv "$dir/m1.etcd" 2>&1)"
+like "a tool names damage, without a panic" '^Error: [^$]*(checksum|decoded)' \
+    "$("$mainstayutl" hashkv "$dir/m1.etcd" 2>&1)"
 
 rm -r "$dir/m1.etcd"
 start 1 $quota
@@ -54,8 +60,10 @@ for first in range(0, 2400, 100):
     puts = [{"request_put": {"key": text(b"/%d/%d" % (n % 5, n)), "value": text(os.urandom(4000))}} for n in range(first, first + 100)]
     urllib.request.urlopen(sys.argv[1] + "/v3/kv/txn", json.dumps({"success": puts}).encode())
 END
-soon "the store is near its quota" '^(9|1[01])[0-9]{6}$' metric etcd_mvcc_db_total_size_in_use_in_bytes
+soon "the store is near its quota" '^(9|1[01])[0-9]{6}$' metric \
+    etcd_mvcc_db_total_size_in_use_in_bytes
 c del --prefix /0/ >/dev/null
 c compaction --physical "$(c put any thing -w json | jq .header.revision)" >/dev/null
-soon "a compaction frees a fifth of each block" '^[78][0-9]{6}$' metric etcd_mvcc_db_total_size_in_use_in_bytes
+soon "a compaction frees a fifth of each block" '^[78][0-9]{6}$' metric \
+    etcd_mvcc_db_total_size_in_use_in_bytes
 verdict

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Changes a value in the store of one of three members. The others must name this member, it must stop serving, and a
-# requested rebuild must repair it. repair.sh tests the automatic one.
+# Changes a value in the store of one of three members. The others must name this member, it must
+# stop serving, and a requested rebuild must repair it. repair.sh tests the automatic one.
 # The program `jepsen` must be beside the server.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
@@ -31,18 +31,22 @@ trial() {
     at=1 e compact 10 >/dev/null
     at=1 e compact 21 >/dev/null
     until_true 30 eval '[ -n "$(alarms)" ]'
-    like "$name: the alarm names the member, and no other" "^memberID:$victim +alarm:CORRUPT *$" "$(alarms)"
-    like "$name: the member rejects reads" "the data of this member is corrupt" "$(at=3 e get --consistency=s key1 2>&1)"
+    like "$name: the alarm names the member, and no other" "^memberID:$victim +alarm:CORRUPT *$" \
+        "$(alarms)"
+    like "$name: the member rejects reads" "the data of this member is corrupt" \
+        "$(at=3 e get --consistency=s key1 2>&1)"
     like "$name: the member rejects backups" "corrupt" "$(at=3 e snapshot save "$dir/backup" 2>&1)"
     same "$name: another member serves reads" "value1" "$(at=1 e get --print-value-only key1)"
     like "$name: nobody accepts writes" "corrupt cluster" "$(at=1 e put a b 2>&1)"
 
-    like "$name: a rebuild is requested" "at its next start" "$("$mainstayutl" rebuild "$dir/m3.etcd")"
+    like "$name: a rebuild is requested" "at its next start" \
+        "$("$mainstayutl" rebuild "$dir/m3.etcd")"
     stop 3
     start 3
     until_true 30 eval '[ -z "$(alarms)" ]'
     same "$name: the rebuilt member clears its alarm" "" "$(alarms)"
-    same "$name: it has the right value" "value20" "$(at=3 e get --consistency=s --print-value-only key20)"
+    same "$name: it has the right value" "value20" \
+        "$(at=3 e get --consistency=s --print-value-only key20)"
     same "$name: it keeps its id" "$victim" "$(id)"
     same "$name: writes are accepted again" "OK" "$(at=3 e put a b)"
     sleep 5

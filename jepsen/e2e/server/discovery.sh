@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Tests how the members of a new cluster find one another with an etcd cluster that is already running. The expected responses are
-# those of etcd 3.7, so the script also passes with an etcd as SERVER.
+# Tests how the members of a new cluster find one another with an etcd cluster that is already
+# running. The expected responses are those of etcd 3.7, so the script also passes with an etcd as
+# SERVER.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -12,7 +13,10 @@ s() { "$etcdctl" --endpoints "$service" --cacert "$dir/ca.crt" "$@" 2>&1; }
 registry=/_etcd/registry
 
 # discover NUMBER TOKEN FLAG…: launches a member that finds its cluster in the registry.
-discover() { launch "$1" --discovery-token "$2" --discovery-endpoints "$service" --discovery-cacert "$dir/ca.crt" "${@:3}"; }
+discover() {
+    launch "$1" --discovery-token "$2" --discovery-endpoints "$service" \
+        --discovery-cacert "$dir/ca.crt" "${@:3}"
+}
 says() {
     until_true 30 grep -q "$2" "$dir/$1.log"
     grep -o "$2" "$dir/$1.log" | head -1
@@ -26,7 +30,9 @@ for n in 1 2 3; do
 done
 await 1 2 3
 same "they are one cluster" "m1 m2 m3" "$(e member list | cut -d, -f3 | sort | xargs)"
-same "each one has written its name and its URL" "$(for n in 1 2 3; do echo "m$n=${peers[$n]}"; done)" "$(s get --prefix $registry/three/members --print-value-only | sort)"
+same "each one has written its name and its URL" "$(for n in 1 2 3; do
+    echo "m$n=${peers[$n]}"
+done)" "$(s get --prefix $registry/three/members --print-value-only | sort)"
 ids() { sort | xargs; }
 same "their keys contain their ids" "$(e member list | cut -d, -f1 | ids)" \
     "$(s get --prefix $registry/three/members --keys-only | sed -n 's|.*/||p' | ids)"
@@ -35,7 +41,8 @@ echo "-- rejections"
 discover 4 three
 ended
 same "a fourth member: exit code" 1 "$code"
-like "a fourth member" 'failed to join discovery cluster \(discovery: cluster is full\)' "$(cat "$dir/m4.log")"
+like "a fourth member" 'failed to join discovery cluster \(discovery: cluster is full\)' \
+    "$(cat "$dir/m4.log")"
 like "and what to do" 'do not reuse discovery token' "$(cat "$dir/m4.log")"
 discover 5 nothing
 ended

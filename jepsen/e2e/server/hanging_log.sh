@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# The writes to one member's log hang. The member still serves current reads, and its store does not get ahead of its log.
+# The writes to one member's log hang. The member still serves current reads, and its store does not
+# get ahead of its log.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -18,7 +19,8 @@ cluster 3 --backend-batch-interval=100ms
 soon "a put before" OK c put key old
 # This lets the last entries of the start pass.
 sleep 1
-strace -f -p "${pids[3]}" -P "$dir"/m3.etcd/member/raft/*1.raft -o /dev/null -e trace=pwrite64 -e inject=pwrite64:delay_enter=600s 2>"$dir/strace" &
+strace -f -p "${pids[3]}" -P "$dir"/m3.etcd/member/raft/*1.raft -o /dev/null -e trace=pwrite64 \
+    -e inject=pwrite64:delay_enter=600s 2>"$dir/strace" &
 tracer=$!
 soon "strace is attached" attached cat "$dir/strace"
 soon "a put meanwhile" OK c put key new

@@ -1,18 +1,23 @@
 #!/usr/bin/env bash
-# Starts one member with the settings, certificates and probes of each installer of Kubernetes, and writes and reads a key.
-# The settings are the files in the server's folder `installers`: flags, variables or a configuration file.
+# Starts one member with the settings, certificates and probes of each installer of Kubernetes, and
+# writes and reads a key.
+# The settings are the files in the server's folder `installers`: flags, variables or a
+# configuration file.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 settings=$(dirname "$(find "$repository/src" -path '*/installers/probes.tsv')")
 
-# Installers give the member a certificate for localhost and for the address of the machine, here 127.0.0.2.
+# Installers give the member a certificate for localhost and for the address of the machine, here
+# 127.0.0.2.
 ip=127.0.0.2
 for kind in rsa ec; do
     key=$([ $kind = ec ] || echo --rsa)
     dir=$dir/$kind certs ca $key --subject /CN=etcd-ca
-    dir=$dir/$kind certs server $key --subject /CN=node1 --names DNS:localhost,DNS:node1,IP:127.0.0.1,IP:$ip --usage serverAuth,clientAuth
-    dir=$dir/$kind certs client $key --subject /O=system:masters/CN=kube-apiserver-etcd-client --usage clientAuth
+    dir=$dir/$kind certs server $key --subject /CN=node1 \
+        --names DNS:localhost,DNS:node1,IP:127.0.0.1,IP:$ip --usage serverAuth,clientAuth
+    dir=$dir/$kind certs client $key --subject /O=system:masters/CN=kube-apiserver-etcd-client \
+        --usage clientAuth
     for name in ca server client; do mv $kind/$name.{crt,pem}; done
 done
 
@@ -21,18 +26,22 @@ fill() { # replaces the names and ports in the standard input
         -e "s|:2379\b|:${ports[0]}|g; s|:2380\b|:${ports[1]}|g; s|:2381\b|:${ports[2]}|g; s|:2382\b|:${ports[3]}|g"
 }
 e() {
-    "$etcdctl" --command-timeout 30s --cacert "$dir/$kind/ca.pem" --cert "$dir/$kind/client.pem" --key "$dir/$kind/client.key" \
+    "$etcdctl" --command-timeout 30s --cacert "$dir/$kind/ca.pem" --cert "$dir/$kind/client.pem" \
+        --key "$dir/$kind/client.key" \
         --endpoints "https://$ip:${ports[0]}" "$@" 2>&1
 }
 
 probes=$(grep -v '^#' "$settings/probes.tsv")
-same "every installer has probes" "$(cd "$settings" && printf '%s\n' *.{env,flags,yaml} | sed 's/\..*//' | sort -u)" "$(cut -f1 <<<"$probes" | sort -u)"
+same "every installer has probes" "$(cd "$settings" && printf '%s\n' *.{env,flags,yaml} |
+    sed 's/\..*//' | sort -u)" "$(cut -f1 <<<"$probes" | sort -u)"
 for installer in $(cut -f1 <<<"$probes" | uniq); do
     kind=$(awk -v name="$installer" '$1 == name { print $2; exit }' <<<"$probes")
     ports=($(for _ in 1 2 3 4; do free_port; done))
     flags=() variables=()
-    [ ! -e "$settings/$installer.flags" ] || mapfile -t flags < <(fill <"$settings/$installer.flags")
-    [ ! -e "$settings/$installer.env" ] || mapfile -t variables < <(fill <"$settings/$installer.env")
+    [ ! -e "$settings/$installer.flags" ] ||
+        mapfile -t flags < <(fill <"$settings/$installer.flags")
+    [ ! -e "$settings/$installer.env" ] ||
+        mapfile -t variables < <(fill <"$settings/$installer.env")
     if [ -e "$settings/$installer.yaml" ]; then
         fill <"$settings/$installer.yaml" >"$installer.yaml"
         flags=("--config-file=$dir/$installer.yaml")
@@ -52,8 +61,10 @@ for installer in $(cut -f1 <<<"$probes" | uniq); do
     same "$installer: a write" OK "$(e put /registry/a b)"
     same "$installer: a read" b "$(e get --print-value-only /registry/a)"
     page=(curl -s --max-time 30 --cacert "$kind/ca.pem" "https://$ip:${ports[0]}/version")
-    [ "$installer" = k3s ] || [ "$installer" = rke2 ] || # These have their pages for clients on another port.
-        like "$installer: a client with a certificate" etcdserver "$("${page[@]}" --cert "$kind/client.pem" --key "$kind/client.key")"
+    # These have their pages for clients on another port.
+    [ "$installer" = k3s ] || [ "$installer" = rke2 ] ||
+        like "$installer: a client with a certificate" etcdserver \
+            "$("${page[@]}" --cert "$kind/client.pem" --key "$kind/client.key")"
     same "$installer: a client without one" "" "$("${page[@]}")"
     stop
 done

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A member has 500 MB of data in a cgroup of 256 MB. A list of 1.5 MB, whose rows are spread over the whole file, must read little
-# more than that from the disk.
+# A member has 500 MB of data in a cgroup of 256 MB. A list of 1.5 MB, whose rows are spread over
+# the whole file, must read little more than that from the disk.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 # The default directory may be in memory, where nothing is read from a disk.
@@ -8,7 +8,8 @@ TMPDIR=$repository/target setup "$@"
 
 if [ -w /sys/fs/cgroup/memory/cgroup.procs ]; then
     group=/sys/fs/cgroup/memory/mainstay-large-store-$$ limit=memory.limit_in_bytes
-elif [ -w /sys/fs/cgroup/cgroup.procs ] && grep -qw memory /sys/fs/cgroup/cgroup.subtree_control; then
+elif [ -w /sys/fs/cgroup/cgroup.procs ] &&
+    grep -qw memory /sys/fs/cgroup/cgroup.subtree_control; then
     group=/sys/fs/cgroup/mainstay-large-store-$$ limit=memory.max
 else
     skip "a store larger than memory" "this user may not create cgroups with a memory limit"

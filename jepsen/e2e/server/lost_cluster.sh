@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Two of three members are lost forever. The third one continues alone with `--force-new-cluster` and has all data. Then it
-# gets a new member.
+# Two of three members are lost forever. The third one continues alone with `--force-new-cluster`
+# and has all data. Then it gets a new member.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -14,7 +14,8 @@ leases=$(e lease list)
 crash 1 2 3
 rm -rf m1.etcd m2.etcd
 start 3 --force-new-cluster
-same "all keys and revisions are there" "$before" "$(e get "" --prefix -w fields | grep -v -E 'MemberID|RaftTerm')"
+same "all keys and revisions are there" "$before" "$(e get "" --prefix -w fields |
+    grep -v -E 'MemberID|RaftTerm')"
 same "the leases are there" "$leases" "$(e lease list)"
 same "it is the only member" 1 "$(e member list | wc -l)"
 like "it accepts writes" OK "$(e put new x)"

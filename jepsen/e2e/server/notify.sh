@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Tests whether the server notifies the service manager. A listener on NOTIFY_SOCKET plays systemd for a unit of
+# Tests whether the server notifies the service manager. A listener on NOTIFY_SOCKET plays systemd
+# for a unit of
 # Type=notify, with a path and with an abstract name.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
@@ -27,16 +28,19 @@ for socket in "$dir/notify" "@mainstay-$$"; do
         says
     )"
     same "$socket: and it does serve" '{"health":"true","reason":""}' "$(curl -s "$client/health")"
-    like "the log says so" 'notifying init daemon.*successfully notified init daemon' "$(tr '\n' ' ' <"$dir/told.log")"
+    like "the log says so" 'notifying init daemon.*successfully notified init daemon' \
+        "$(tr '\n' ' ' <"$dir/told.log")"
     stop
     same "$socket: stopping when it is told to" "$(lines READY=1 STOPPING=1)" "$(says)"
     stop listener
 done
 listen "$dir/early"
-NOTIFY_SOCKET=$dir/early rejects "a server that cannot start" 1 'bind: ' --listen-client-urls http://192.0.2.1:1 --advertise-client-urls http://192.0.2.1:1
+NOTIFY_SOCKET=$dir/early rejects "a server that cannot start" 1 'bind: ' --listen-client-urls \
+    http://192.0.2.1:1 --advertise-client-urls http://192.0.2.1:1
 same "says nothing" "" "$(says)"
 NOTIFY_SOCKET=$dir/nowhere start deaf
-same "a socket that is not there stops nobody" '{"health":"true","reason":""}' "$(curl -s "$client/health")"
+same "a socket that is not there stops nobody" '{"health":"true","reason":""}' \
+    "$(curl -s "$client/health")"
 like "and is an error in the log" 'failed to notify systemd for readiness' "$(cat "$dir/deaf.log")"
 stop
 verdict

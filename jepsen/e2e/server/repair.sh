@@ -122,16 +122,20 @@ watched_repair() {
     for url in "${clients[3]}" "${metrics[3]}"; do
         soon "the metrics say why it waits" \
             'mainstay_repair_info\{kind="rejoin",obstacle="[^"]*no quorum' fetch "$url/metrics"
-        same "it is alive" "200 200" "$(status "$url/livez") $(status "$url/health?serializable=true")"
+        same "it is alive" "200 200" \
+            "$(status "$url/livez") $(status "$url/health?serializable=true")"
         same "it is not ready" "503 503" "$(status "$url/readyz") $(status "$url/health")"
     done
-    like "nothing has arrived" 'mainstay_repair_received_bytes 0.*mainstay_repair_expected_bytes 0' "$got"
+    like "nothing has arrived" \
+        'mainstay_repair_received_bytes 0.*mainstay_repair_expected_bytes 0' "$got"
     same "the repair is in progress" 1 "$(metric 3 mainstay_repair_in_progress)"
-    soon "top says why" 'REPAIR +The rejoin of m3 waits: .*no quorum, so .*m3 +REPAIR' c top --interval=200ms
+    soon "top says why" 'REPAIR +The rejoin of m3 waits: .*no quorum, so .*m3 +REPAIR' c top \
+        --interval=200ms
     soon "the doctor says why" 'ERROR \[health\] The rejoin of m3 waits.*#a-repair-waits' c doctor
 
     launch 2
-    soon "the page of a peer shows it" 'm3 has lost its data and rejoins' fetch "${metrics[1]}/status"
+    soon "the page of a peer shows it" 'm3 has lost its data and rejoins' fetch \
+        "${metrics[1]}/status"
     got=$(c doctor)
     like "the doctor shows it" 'm3 repairs itself with a rejoin|m3 was repaired' "$got"
     same "and leaves it alone" "" "$(grep -E 'member (replace|promote)|rebuild|restart' <<<"$got")"

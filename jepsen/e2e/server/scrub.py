@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""The disk damages the store and the log beneath a warm page cache. The scrub finds it, and a single member repairs itself."""
+"""The disk damages the store and the log beneath a warm page cache. The scrub finds it, and a
+single member repairs itself."""
 
 import glob
 import mmap
@@ -64,7 +65,8 @@ def files():
 
 
 def damage(key):
-    """Writes a value, and changes each copy of it on the disk. Returns the files of the log and the store."""
+    """Writes a value, and changes each copy of it on the disk. Returns the files of the log and the
+    store."""
     values[key] = os.urandom(3000)
     member.put(key, values[key])
     await_scrubs(3)

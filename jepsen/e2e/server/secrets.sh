@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Passes passwords, tokens and private keys to the server in every possible way, right and wrong, at the log level debug. Then it
-# searches everything that the server and its tools have printed and served.
+# Passes passwords, tokens and private keys to the server in every possible way, right and wrong, at
+# the log level debug. Then it searches everything that the server and its tools have printed and
+# served.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -20,11 +21,15 @@ seen() {
 post() { curl -s -i -m 5 "$client/v3/$1" -d "$2" "${@:3}"; }
 root() { e --user "root:${secret[root]}" "$@"; }
 # token USER PASSWORD: authenticates through the gateway.
-token() { curl -s "$client/v3/auth/authenticate" -d "{\"name\":\"$1\",\"password\":\"$2\"}" | sed -n 's/.*"token":"\([^"]*\)".*/\1/p'; }
+token() {
+    curl -s "$client/v3/auth/authenticate" -d "{\"name\":\"$1\",\"password\":\"$2\"}" |
+        sed -n 's/.*"token":"\([^"]*\)".*/\1/p'
+}
 
 echo "-- flags, variables and files"
 ETCD_DISCOVERY_USER="root:${secret[variable]}" ETCD_ROOT_PASSWORD=${secret[foreign]} \
-    start secrets --log-level debug --enable-pprof --bcrypt-cost 4 --discovery-password "${secret[flag]}"
+    start secrets --log-level debug --enable-pprof --bcrypt-cost 4 --discovery-password \
+    "${secret[flag]}"
 like "the server runs" '"health":"true"' "$(curl -s "$client/health")"
 
 echo "-- users and passwords"
@@ -60,38 +65,51 @@ seen gateway post kv/put '{"key":"eg=="}' -H "Authorization: ${secret[token]}"
 seen gateway post "kv/range?token=${secret[token]}" "$key"
 seen gateway post "${secret[token]}" "$key"
 seen gateway post kv/range "$key" -H "Grpc-Timeout: 0x" -H "Authorization: ${secret[token]}"
-seen gateway curl -s -i -m 1 "$client/v3/watch" -H 'Connection: Upgrade' -H 'Upgrade: websocket' -H 'Sec-WebSocket-Version: 13' \
-    -H 'Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==' -H "Sec-WebSocket-Protocol: Bearer, ${secret[token]}"
+seen gateway curl -s -i -m 1 "$client/v3/watch" -H 'Connection: Upgrade' -H 'Upgrade: websocket' \
+    -H 'Sec-WebSocket-Version: 13' \
+    -H 'Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==' \
+    -H "Sec-WebSocket-Protocol: Bearer, ${secret[token]}"
 seen gateway curl -s -i "$client/health?token=${secret[token]}"
 seen ctl root user passwd ann --interactive=false <<<"${secret[changed]}"
 same "the new password" OK "$(e --user "ann:${secret[changed]}" put a 2)"
-like "the old token has ended" 'invalid auth token' "$(post kv/range "$key" -H "Authorization: ${secret[token]}")"
+like "the old token has ended" 'invalid auth token' \
+    "$(post kv/range "$key" -H "Authorization: ${secret[token]}")"
 seen ctl e --user "ann:${secret[user]}" get a
 
 seen ours "$mainstayctl" --endpoints "$client" --debug --user "ann:${secret[changed]}" get a
-seen ours "$mainstayctl" --endpoints "$client" --debug --user ann --password "${secret[wrong]}" get a
-ETCDCTL_USER=ann ETCDCTL_PASSWORD=${secret[changed]} seen ours "$mainstayctl" --endpoints "$client" --debug get a
-ETCDCTL_PASSWRD=${secret[changed]} seen ours "$mainstayctl" --endpoints "$client" --user "ann:${secret[changed]}" --password "${secret[wrong]}" get a
+seen ours "$mainstayctl" --endpoints "$client" --debug --user ann --password "${secret[wrong]}" \
+    get a
+ETCDCTL_USER=ann ETCDCTL_PASSWORD=${secret[changed]} seen ours "$mainstayctl" \
+    --endpoints "$client" --debug get a
+ETCDCTL_PASSWRD=${secret[changed]} seen ours "$mainstayctl" --endpoints "$client" \
+    --user "ann:${secret[changed]}" --password "${secret[wrong]}" get a
 seen ours "$mainstayctl" --endpoints "$client" --auth-jwt-token "${secret[token]}" --debug get a
 
 echo "-- pages"
-for path in metrics debug/vars debug/requests debug/pprof/ debug/pprof/cmdline 'debug/pprof/threads?seconds=1' version health; do
+for path in metrics debug/vars debug/requests debug/pprof/ debug/pprof/cmdline \
+    'debug/pprof/threads?seconds=1' version health; do
     seen pages curl -s -i "$client/$path"
 done
 like "the pages were read" 'discovery-password' "$(tr '\0' ' ' <"$dir/seen/pages")"
 stop
 
 echo "-- rejected configurations"
-ETCD_DISCOVERY_PASSWORD=${secret[variable]} rejects "a bad flag beside a secret" 1 'election' --election-timeout 1 --discovery-user "root:${secret[flag]}"
-config() { printf 'name: x\ndiscovery-config:\n  client:\n    auth:\n      username: root\n      password: %s\n%s\n' "$1" "$2" >"$dir/config.yaml"; }
+ETCD_DISCOVERY_PASSWORD=${secret[variable]} rejects "a bad flag beside a secret" 1 'election' \
+    --election-timeout 1 --discovery-user "root:${secret[flag]}"
+config() {
+    printf 'name: x\ndiscovery-config:\n  client:\n    auth:\n      username: root\n      password: %s\n%s\n' "$1" "$2" >"$dir/config.yaml"
+}
 config "[${secret[file]}]" ""
-rejects "a password of the wrong type in the file" 1 'cannot unmarshal' --config-file "$dir/config.yaml"
+rejects "a password of the wrong type in the file" 1 'cannot unmarshal' \
+    --config-file "$dir/config.yaml"
 config "${secret[file]}" "heartbeat-interval: soon"
 rejects "a bad file with a password" 1 'cannot unmarshal' --config-file "$dir/config.yaml"
 config "\"${secret[file]}" ""
 rejects "a file that is no YAML" 1 'yaml' --config-file "$dir/config.yaml"
-printf -- '-----BEGIN PRIVATE KEY-----\n%s\n-----END PRIVATE KEY-----\n' "${secret[key]}" >"$dir/bad.key"
-rejects "a private key that is none" 1 'auth' --auth-token "jwt,sign-method=RS256,priv-key=$dir/bad.key"
+printf -- '-----BEGIN PRIVATE KEY-----\n%s\n-----END PRIVATE KEY-----\n' "${secret[key]}" \
+    >"$dir/bad.key"
+rejects "a private key that is none" 1 'auth' \
+    --auth-token "jwt,sign-method=RS256,priv-key=$dir/bad.key"
 certs
 rejects "a TLS key that is none" 1 'key' --cert-file "$dir/server.crt" --key-file "$dir/bad.key"
 
@@ -111,6 +129,7 @@ cp "$dir"/*.log "$dir/seen/"
 like "the log has the level debug" '"level":"debug"|Running: ' "$(cat "$dir/seen/secrets.log")"
 for name in "${!secret[@]}"; do
     text=${secret[$name]}
-    same "nobody has seen the secret '$name'" "" "$(grep -rlaF -e "$text" -e "$(printf %s "$text" | base64 -w0 | tr -d =)" "$dir/seen")"
+    same "nobody has seen the secret '$name'" "" \
+        "$(grep -rlaF -e "$text" -e "$(printf %s "$text" | base64 -w0 | tr -d =)" "$dir/seen")"
 done
 verdict

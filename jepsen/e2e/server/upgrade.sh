@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# A rolling upgrade, a rollback, and the end of the upgrade. --format-level-max=1 stands for the older release.
+# A rolling upgrade, a rollback, and the end of the upgrade. --format-level-max=1 stands for the
+# older release.
 # scripts/upgrade-check does the same with the real programs of that release.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
@@ -34,14 +35,17 @@ an_upgrade() {
     restart 2
     soon "mixed releases" '^1 3/1 3/1 1/1$' levels
     like "the status offers a rollback" 'Rollback is possible' "$(c upgrade status)"
-    like "an old member is named" 'member "m3" \([0-9a-f]+\) supports only level 1' "$(c upgrade finalize 2>&1)"
+    like "an old member is named" 'member "m3" \([0-9a-f]+\) supports only level 1' \
+        "$(c upgrade finalize 2>&1)"
     restart 2 $old
     soon "a rollback" '^1 3/1 1/1 1/1$' levels
     restart 2
     restart 3
     soon "all are upgraded" '^1 3/1 3/1 3/1$' levels
-    same "the metrics before" "1 1 3" "$(metric 3 mainstay_format_level_cluster) $(metric 3 mainstay_format_level_store) $(metric 3 mainstay_format_level_supported)"
-    like "the doctor notes it" 'NOTE \[versions\] An upgrade is not finalized' "$(c doctor --verbose)"
+    same "the metrics before" "1 1 3" "$(metric 3 mainstay_format_level_cluster) $(metric 3 \
+        mainstay_format_level_store) $(metric 3 mainstay_format_level_supported)"
+    like "the doctor notes it" 'NOTE \[versions\] An upgrade is not finalized' \
+        "$(c doctor --verbose)"
     same "the doctor's check passes" ok "$(c doctor -w json | jq -r .checks.versions)"
 
     reserve 4
@@ -50,13 +54,15 @@ an_upgrade() {
     c member remove "$(c member list | awk -F, '/unstarted/ { print $1 }')" >/dev/null
     soon "finalize" 'has format level 3' c upgrade finalize
     soon "all stores are converted" '^3 3/3 3/3 3/3$' levels
-    same "the metrics after" "3 3 0" "$(metric 1 mainstay_format_level_cluster) $(metric 1 mainstay_format_level_store) $(metric 1 mainstay_store_converting)"
+    same "the metrics after" "3 3 0" "$(metric 1 mainstay_format_level_cluster) $(metric 1 \
+        mainstay_format_level_store) $(metric 1 mainstay_store_converting)"
     same "the hashes after" "$before" "$(hashes "$revision")"
 
     stop 3
     launch 3 $old
     ended 3
-    like "the old release rejects the directory" 'has format level 3, and this member supports only level 1' "$(cat m3.log)"
+    like "the old release rejects the directory" \
+        'has format level 3, and this member supports only level 1' "$(cat m3.log)"
     same "it suggests no repair" "" "$(grep -o 'mainstayutl [a-z]*' m3.log)"
     start 3
     soon "a member is added" 'Member .* added' c member add m4 --learner --peer-urls "${peers[4]}"
@@ -93,7 +99,8 @@ a_restore() {
     stop 1
     restore() {
         rm -rf m1.etcd
-        "$mainstayutl" snapshot restore backup.db --name m1 --data-dir m1.etcd --initial-cluster "m1=$peer" \
+        "$mainstayutl" snapshot restore backup.db --name m1 --data-dir m1.etcd \
+            --initial-cluster "m1=$peer" \
             --initial-advertise-peer-urls "$peer" "$@" 2>restore.log
     }
     restore

@@ -1,25 +1,31 @@
 #!/usr/bin/env bash
 # Archives of real clusters: random restore points, damage, retention, and the history of keys.
-# SERVER may be an etcd. archive_encryption.sh has the tests with an S3 server, and the loss of all machines.
+# SERVER may be an etcd. archive_encryption.sh has the tests with an S3 server, and the loss of all
+# machines.
 # ONLY=kills kills real archivers a thousand times.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 . "$repository/jepsen/harness/archive.sh"
 setup "$@"
 
-# equals FLAG: the restore point, as a backup, must have the hash that the cluster has for its revision, $restored.
+# equals FLAG: the restore point, as a backup, must have the hash that the cluster has for its
+# revision, $restored.
 equals() {
     rm -f "$dir/restored.db"
-    restored=$(restore "$1" --format etcd --output "$dir/restored.db" -w json 2>"$dir/error" | jq .revision)
-    # On a busy machine, the archiver may not have seen the cluster for a second. Then it rejects that time.
+    restored=$(restore "$1" --format etcd --output "$dir/restored.db" -w json 2>"$dir/error" |
+        jq .revision)
+    # On a busy machine, the archiver may not have seen the cluster for a second. Then it rejects
+    # that time.
     ! grep -q 'no exact time' "$dir/error" || return 1
-    same "the hash of $1$(cat "$dir/error")" "$(hash_at "${restored:-0}")" "$("$mainstayutl" hashkv "$dir/restored.db" -w json | jq .hash)"
+    same "the hash of $1$(cat "$dir/error")" "$(hash_at "${restored:-0}")" \
+        "$("$mainstayutl" hashkv "$dir/restored.db" -w json | jq .hash)"
 }
 
 # metrics NAME…: prints the values of the archiver's metrics.
 metrics() {
     local name
-    for name; do curl -s "$net.1:$spare_port/metrics" | grep -F "mainstay_archive_$name{archive=\"$archive\"}" | cut -d' ' -f2; done | xargs
+    for name; do curl -s "$net.1:$spare_port/metrics" |
+        grep -F "mainstay_archive_$name{archive=\"$archive\"}" | cut -d' ' -f2; done | xargs
 }
 restorer() { if is_mainstay; then echo "$mainstayutl"; else echo "$etcdutl"; fi; }
 verify() {
@@ -43,16 +49,22 @@ restore_points() {
         equals --at="$(date -u -d "@$time" +%FT%T.%3NZ)" || continue
         known=$((known + 1))
         same "writes on the wrong side of $time" "" \
-            "$(awk -v r="$restored" -v t="$time" '$1 > r ? $2 < t - 1.01 : $2 - $3 / 1000 > t + 0.01' "$dir/acknowledged")"
+            "$(awk -v r="$restored" -v t="$time" \
+                '$1 > r ? $2 < t - 1.01 : $2 - $3 / 1000 > t + 0.01' "$dir/acknowledged")"
     done < <(shuf -n 10 "$dir/acknowledged")
     like "times that the archive knows" '^([3-9]|10)$' $known
-    soon "the future" 'the archive ends with revision.*restorable: revisions 1 to' restore --at 2200-01-01T00:00:00Z --data-dir "$dir/never"
-    soon "the archiver's metrics" '^1 1 1 0$' eval 'metrics is_writer restorable_timestamp_seconds verified_timestamp_seconds status | sed -E "s/[0-9]{10}/1/g"'
+    soon "the future" 'the archive ends with revision.*restorable: revisions 1 to' restore \
+        --at 2200-01-01T00:00:00Z --data-dir "$dir/never"
+    soon "the archiver's metrics" '^1 1 1 0$' eval \
+        'metrics is_writer restorable_timestamp_seconds verified_timestamp_seconds status | sed -E "s/[0-9]{10}/1/g"'
     crash 11
-    soon "old restore points go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval 'archiver 1 --keep 3s --base-bytes 1; sleep 2; crash 11; status --verify'
+    soon "old restore points go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval \
+        'archiver 1 --keep 3s --base-bytes 1; sleep 2; crash 11; status --verify'
     equals --revision="$(revision)"
-    soon "an archive that has stopped" 'ERROR +the archive has not grown.*exit 2' status --max-lag 1s
-    soon "the same for Prometheus" $'\nmainstay_archive_status[^ ]* 2' status --max-lag 1s --prometheus
+    soon "an archive that has stopped" 'ERROR +the archive has not grown.*exit 2' status \
+        --max-lag 1s
+    soon "the same for Prometheus" $'\nmainstay_archive_status[^ ]* 2' status --max-lag 1s \
+        --prometheus
 }
 
 damage() {
@@ -71,7 +83,10 @@ damage() {
     until_true 30 eval 'c put other 1; [ -e "$dir/other/$segment" ]'
     crash 12
     cp "$dir/archive/$segment" "$dir/sound"
-    rejected() { soon "$1" "cannot give the latest state.*$segment $1.*restorable: revisions 1 to [12]," restore --data-dir "$dir/never"; }
+    rejected() {
+        soon "$1" "cannot give the latest state.*$segment $1.*restorable: revisions 1 to [12]," \
+            restore --data-dir "$dir/never"
+    }
     rm "$dir/archive/$segment"
     rejected "is missing"
     cp "$dir/other/$segment" "$dir/archive/$segment"
@@ -79,10 +94,13 @@ damage() {
     head -c -1 "$dir/sound" >"$dir/archive/$segment"
     rejected "is damaged"
     same "a rejected restore leaves nothing" "" "$(ls -d "$dir/never" 2>/dev/null)"
-    soon "the check finds it" "ERROR +the latest state cannot.*$segment is damaged.*exit 2" status --verify
+    soon "the check finds it" "ERROR +the latest state cannot.*$segment is damaged.*exit 2" status \
+        --verify
     archiver 1 --new-base
-    soon "a new base does not hide the loss" 'Restorable.*Restorable.*archive acknowledge.*exit 2' status --verify
-    like "it is acknowledged" "Acknowledged: .*$segment" "$(c archive acknowledge --from "$archive" --verify)"
+    soon "a new base does not hide the loss" 'Restorable.*Restorable.*archive acknowledge.*exit 2' \
+        status --verify
+    like "it is acknowledged" "Acknowledged: .*$segment" \
+        "$(c archive acknowledge --from "$archive" --verify)"
     soon "then all is well" 'Restorable.*Restorable.*exit 0' status --verify
     crash 11
     cp "$dir/sound" "$dir/archive/$segment"
@@ -107,10 +125,12 @@ damage() {
     } >/dev/null
     cp "$dir/sound" "$part"
     archiver 1
-    soon "a gap is lost history" 'Restorable.*Restorable.*ERROR.*has a gap after revision.*exit 2' status
+    soon "a gap is lost history" 'Restorable.*Restorable.*ERROR.*has a gap after revision.*exit 2' \
+        status
     c archive acknowledge --from "$archive" >/dev/null
     level
-    soon "a compaction that overtakes the archive" 'has a gap after' restore --revision $(($(revision) - 2)) --data-dir "$dir/never"
+    soon "a compaction that overtakes the archive" 'has a gap after' restore \
+        --revision $(($(revision) - 2)) --data-dir "$dir/never"
     equals --revision="$(revision)"
 }
 
@@ -119,7 +139,8 @@ old_losses() {
     local first
     use_files
     cluster 1
-    archiver 1 --interval 100ms --base-interval 1s --verify-interval 2s --listen-metrics "$net.1:$spare_port"
+    archiver 1 --interval 100ms --base-interval 1s --verify-interval 2s \
+        --listen-metrics "$net.1:$spare_port"
     soon "several bases" 'Bases +[4-9],' eval 'c put key x; status --quick'
     level
     rm "$dir/archive/log/00000000/000000000003"
@@ -136,7 +157,9 @@ old_losses() {
     mv "$dir/description" "$dir/archive/bases/$first"
     like "an expiry keeps the parts of a lost description" 'exit 0' "$(status --verify)"
     rm -r "$dir/archive"/*/
-    like "a service does not start over behind the header" 'there is no archive' "$(timeout 60 "$mainstayctl" --endpoints="${clients[1]}" archive run --to "$archive" --no-init 2>&1)"
+    like "a service does not start over behind the header" 'there is no archive' \
+        "$(timeout 60 "$mainstayctl" --endpoints="${clients[1]}" archive run --to "$archive" \
+            --no-init 2>&1)"
 }
 
 # What a restore must not take from the cluster, and what it must not miss.
@@ -165,7 +188,8 @@ leases_and_alarms() {
     restored
     crash 1
     rm -r "$dir/m1.etcd"
-    "$(restorer)" snapshot restore "$dir/restored.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
+    "$(restorer)" snapshot restore "$dir/restored.db" --name m1 --data-dir "$dir/m1.etcd" \
+        --initial-cluster "$initial" \
         --initial-advertise-peer-urls "${peers[1]}" >/dev/null 2>&1
     start 1
     like "also in a restore" 'TTL.5000s' "$(c lease timetolive 7)"
@@ -194,22 +218,29 @@ key_history() {
     } >/dev/null
     level
     for from in "" "--archive=$archive"; do
-        soon "history $from" ' 2 .*created +3 B.* 3 .*changed +6 B.* 6 .*deleted' c history /a/1 $from
-        soon "a lease in the history $from" "KEY. +4 .*$lease +/a/2" c history --prefix /a/ --from 4 $from
-        same "diff $from" "$(lines "deleted /a/1" "deleted /a/2" "changed /b")" "$(c diff --from 5 --to 7 / $from | awk '{ print $1, $NF }')"
-        like "a dry run $from" 'from revision 5.*put back +key +/a/1' "$(c undelete /a/1 --dry-run $from)"
+        soon "history $from" ' 2 .*created +3 B.* 3 .*changed +6 B.* 6 .*deleted' c history /a/1 \
+            $from
+        soon "a lease in the history $from" "KEY. +4 .*$lease +/a/2" c history --prefix /a/ \
+            --from 4 $from
+        same "diff $from" "$(lines "deleted /a/1" "deleted /a/2" "changed /b")" \
+            "$(c diff --from 5 --to 7 / $from | awk '{ print $1, $NF }')"
+        like "a dry run $from" 'from revision 5.*put back +key +/a/1' \
+            "$(c undelete /a/1 --dry-run $from)"
     done
     for flags_of_get in "" "--limit=2 --sort-by=VALUE --order=DESCEND" --min-mod-rev=4; do
-        same "get --at $flags_of_get" "$(c get --prefix / --rev 5 $flags_of_get)" "$(c get --prefix / --at "$before" --archive "$archive" $flags_of_get)"
+        same "get --at $flags_of_get" "$(c get --prefix / --rev 5 $flags_of_get)" \
+            "$(c get --prefix / --at "$before" --archive "$archive" $flags_of_get)"
     done
     {
         c compaction 8
         c lease revoke "$lease"
     } >/dev/null
     soon "compacted history" 'add --archive' c undelete /a/1 --at 5
-    soon "one command puts keys back" 'put back +key +/a/1.*skip +key +/a/2' c undelete --prefix /a/ --archive "$archive"
+    soon "one command puts keys back" 'put back +key +/a/1.*skip +key +/a/2' c undelete \
+        --prefix /a/ --archive "$archive"
     c undelete --prefix / --at "$before" --archive "$archive" --without-lease >/dev/null 2>&1
-    same "nothing is overwritten" "$(lines second two yy z)" "$(c get --prefix / --print-value-only)"
+    same "nothing is overwritten" "$(lines second two yy z)" \
+        "$(c get --prefix / --print-value-only)"
     c undelete /b --at 5 --archive "$archive" --overwrite >/dev/null
     same "unless the user wants that" x "$(c get /b --print-value-only)"
 
@@ -225,7 +256,9 @@ key_history() {
         at=2 revision
         at=2 c get /a/1 --print-value-only
     )"
-    same "and another cluster id" 2 "$(for at in 1 2; do c get x -w fields | grep ClusterID; done | sort -u | wc -l)"
+    same "and another cluster id" 2 "$(for at in 1 2; do
+        c get x -w fields | grep ClusterID
+    done | sort -u | wc -l)"
     at=2 c put tried it >/dev/null
     crash 2
     fork 3
@@ -234,8 +267,10 @@ key_history() {
     await 2
     same "a restart continues the fork" it "$(at=2 c get tried --print-value-only)"
     same "the archive is untouched" "$listing" "$(ls -lR "$dir/archive")"
-    soon "the flags of snapshot restore" '"new-latest-revision": 1005' restore --revision 5 --data-dir "$dir/m3" --wal-dir "$dir/m4" --name n \
-        --initial-cluster n=http://n:1 --initial-advertise-peer-urls http://n:1 --initial-cluster-token t --bump-revision 1000 --mark-compacted
+    soon "the flags of snapshot restore" '"new-latest-revision": 1005' restore --revision 5 \
+        --data-dir "$dir/m3" --wal-dir "$dir/m4" --name n \
+        --initial-cluster n=http://n:1 --initial-advertise-peer-urls http://n:1 \
+        --initial-cluster-token t --bump-revision 1000 --mark-compacted
 }
 
 wrong_clocks() {
@@ -257,19 +292,23 @@ wrong_clocks() {
         sleep 1
     done
     soon "a wrong clock deletes nothing" 'revisions 1 to 3,' status
-    same "an earlier time stays restorable" good "$(c get key --at "$before" --archive "$archive" --print-value-only)"
+    same "an earlier time stays restorable" good \
+        "$(c get key --at "$before" --archive "$archive" --print-value-only)"
     level
     before=$(date -u +%FT%T.%3NZ)
     c put key later >/dev/null
     level
-    same "and so is a later one" bad "$(c get key --at "$before" --archive "$archive" --print-value-only)"
+    same "and so is a later one" bad \
+        "$(c get key --at "$before" --archive "$archive" --print-value-only)"
     crash 11
     through=$(shifted -1h) archiver 1
     soon "a clock that stays wrong" 'has not grown for.*exit 2' status
     crash 11
-    like "a dry run" 'Would delete [1-9]' "$(c archive expire --from "$archive" --keep 1s --dry-run)"
+    like "a dry run" 'Would delete [1-9]' \
+        "$(c archive expire --from "$archive" --keep 1s --dry-run)"
     archiver 1 --base-interval 1s
-    soon "old bases still expire" 'Bases +[123],.*exit 0' eval 'c archive expire --from "$archive" --keep 1s; status'
+    soon "old bases still expire" 'Bases +[123],.*exit 0' eval \
+        'c archive expire --from "$archive" --keep 1s; status'
     crash 11
 }
 
@@ -285,7 +324,8 @@ mistakes() {
     archiver 1 --no-init --listen-metrics "$net.1:$spare_port"
     level
     rm -rf "$dir/archive"/*
-    soon "an emptied bucket gets a new base, and stays an error" 'Restorable.*is missing.*exit 2' status
+    soon "an emptied bucket gets a new base, and stays an error" 'Restorable.*is missing.*exit 2' \
+        status
     soon "also in the metrics" '^2$' metrics status
     crash 11
     archiver 1 --no-init --listen-metrics "$net.1:$spare_port"
@@ -301,25 +341,30 @@ mistakes() {
     } >/dev/null 2>&1
     level
     crash 11
-    soon "the doctor knows archives" 'archive at file:.*has not grown.*archive run' c doctor --backups "$archive" --max-backup-age 1ms
+    soon "the doctor knows archives" 'archive at file:.*has not grown.*archive run' c doctor \
+        --backups "$archive" --max-backup-age 1ms
     same "it starts no archiver, which could lack the key" "" "$(grep '\$ .*archive run' <<<"$got")"
     {
         c put key newer
         c del key
     } >/dev/null
-    soon "a stale archive puts back no old value" "may lack the latest changes" c undelete key --archive "$archive"
+    soon "a stale archive puts back no old value" "may lack the latest changes" c undelete key \
+        --archive "$archive"
     archiver 1
     level
     crash 11
-    soon "a late archiver knows no exact times" 'before 20.* deleted' c history key --archive "$archive" --from "$(revision)"
+    soon "a late archiver knows no exact times" 'before 20.* deleted' c history key \
+        --archive "$archive" --from "$(revision)"
     crash 1
     rm -r "$dir/m1.etcd"
     start 1
     soon "a replaced cluster with the same id" 'needs an archive of its own.*exit 2' status
     crash 1
     rm -r "$dir/m1.etcd"
-    "$mainstayutl" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
-        --initial-advertise-peer-urls "${peers[1]}" --bump-revision 1000 --mark-compacted 2>/dev/null
+    "$mainstayutl" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" \
+        --initial-cluster "$initial" \
+        --initial-advertise-peer-urls "${peers[1]}" --bump-revision 1000 \
+        --mark-compacted 2>/dev/null
     server=$bin/mainstay start 1
     archiver 2
     soon "a restored one whose revision was moved on" 'Raft log went back' cat "$dir/archiver2.log"
@@ -334,7 +379,8 @@ mistakes() {
     } >/dev/null
     sleep 2
     level
-    like "its own archive keeps the hash through a compaction" 'match the cluster.*exit 0' "$(verify)"
+    like "its own archive keeps the hash through a compaction" 'match the cluster.*exit 0' \
+        "$(verify)"
     crash 13
     : >"$(ls "$dir"/bumped/log/*/* | tail -1)"
     archiver 3
@@ -342,7 +388,8 @@ mistakes() {
     crash 13
 }
 
-# A source goes back to a snapshot and passes the archive's revision, whose last events are the same in both histories.
+# A source goes back to a snapshot and passes the archive's revision, whose last events are the same
+# in both histories.
 restored_source() {
     local compacts
     use_files
@@ -364,13 +411,16 @@ restored_source() {
         crash 11
         crash 1
         rm -r "$dir/m1.etcd"
-        "$(restorer)" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
+        "$(restorer)" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" \
+            --initial-cluster "$initial" \
             --initial-advertise-peer-urls "${peers[1]}" >/dev/null 2>&1
         start 1
         rounds other
         rounds more
         [ $compacts = no ] || c compaction $(($(revision) - 9)) >/dev/null
-        like "another history, compacted: $compacts" 'hash of revision .* differs' "$(timeout 60 "$mainstayctl" --endpoints="${clients[1]}" archive run --to "$archive" 2>&1)"
+        like "another history, compacted: $compacts" 'hash of revision .* differs' \
+            "$(timeout 60 "$mainstayctl" --endpoints="${clients[1]}" archive run \
+                --to "$archive" 2>&1)"
         like "a verification sees it too" 'keys differ from the hash.*exit 2' "$(verify)"
     done
     archive=file://$dir/archive
@@ -383,19 +433,23 @@ restored_source() {
     c compaction $(($(revision) - 10)) >/dev/null
     archiver 1
     level
-    same "the same history continues after a compaction, without a gap" 1 "$(status | grep -c Restorable)"
+    same "the same history continues after a compaction, without a gap" 1 \
+        "$(status | grep -c Restorable)"
     crash 11
     c compaction "$(revision)" >/dev/null
     rounds three
     archiver 1
     level
-    same "also if the archive's last revision is the compact revision" 1 "$(status | grep -c Restorable)"
+    same "also if the archive's last revision is the compact revision" 1 \
+        "$(status | grep -c Restorable)"
     like "a verification" 'match the cluster.*exit 0' "$(verify)"
     crash 11 1
     echo junk >"$dir/archive/log/00000000/000000000500"
-    like "a stray object does not end the log" 'Restored revision' "$(restore --format etcd --output "$dir/stray.db" 2>&1)"
+    like "a stray object does not end the log" 'Restored revision' \
+        "$(restore --format etcd --output "$dir/stray.db" 2>&1)"
     rm "$dir/archive/log/00000000/000000000500"
-    like "a restore without the hash" 'were not compared' "$(restore --skip-hash-check --format etcd --output "$dir/unchecked.db" 2>&1)"
+    like "a restore without the hash" 'were not compared' \
+        "$(restore --skip-hash-check --format etcd --output "$dir/unchecked.db" 2>&1)"
     like "one without the cluster" 'match the hash.*does not respond.*exit 0' "$(verify)"
 }
 
@@ -443,16 +497,20 @@ failing_bases() {
 upgrade() {
     use_files
     cp -r "$here/first-archive" "$dir/archive"
-    like "it is checked" 'revisions 1 to 4,.*Checked +the latest state' "$("$mainstayctl" --endpoints 127.0.0.1:1 archive status --from "$archive")"
-    same "an old time" 2 "$("$mainstayctl" get a --at 2026-12-28T10:45:18.182Z --archive "$archive" --print-value-only 2>&1)"
+    like "it is checked" 'revisions 1 to 4,.*Checked +the latest state' \
+        "$("$mainstayctl" --endpoints 127.0.0.1:1 archive status --from "$archive")"
+    same "an old time" 2 "$("$mainstayctl" get a --at 2026-12-28T10:45:18.182Z \
+        --archive "$archive" --print-value-only 2>&1)"
     restore --format etcd --output "$dir/latest.db" >/dev/null
-    "$(restorer)" snapshot restore "$dir/latest.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster m1=http://first:2380 \
+    "$(restorer)" snapshot restore "$dir/latest.db" --name m1 --data-dir "$dir/m1.etcd" \
+        --initial-cluster m1=http://first:2380 \
         --initial-advertise-peer-urls http://first:2380 >/dev/null 2>&1
     cluster 1
     same "the hash of its cluster" 2318553863 "$(hash_at 4)"
     c put more yes >/dev/null
     archiver 1
-    soon "an archiver continues it" 'Restorable +revisions 1 to 5,.*Verified +20.*exit 0' status --verify
+    soon "an archiver continues it" 'Restorable +revisions 1 to 5,.*Verified +20.*exit 0' status \
+        --verify
     crash 11
 }
 
@@ -478,4 +536,5 @@ kills() {
     for i in $(shuf -n 20 -i "2-$(revision)"); do equals --revision="$i"; done
 }
 
-cases restore_points damage old_losses leases_and_alarms key_history wrong_clocks mistakes restored_source frequent_compactions failing_bases upgrade
+cases restore_points damage old_losses leases_and_alarms key_history wrong_clocks mistakes \
+    restored_source frequent_compactions failing_bases upgrade

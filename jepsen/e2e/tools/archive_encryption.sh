@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Encrypted archives in a real S3 server: the loss of all machines, what the bucket reveals, forgery, keys, and object lock.
+# Encrypted archives in a real S3 server: the loss of all machines, what the bucket reveals,
+# forgery, keys, and object lock.
 # It needs minio, its client mc, age and zstd. SERVER may be an etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
@@ -16,7 +17,8 @@ without_key() (
     unset MAINSTAY_ARCHIVE_KEY_FILE
     "$@"
 )
-# outcome ARGUMENT…: runs mainstayctl, and prints its exit code too. An archiver that goes on has the code 124.
+# outcome ARGUMENT…: runs mainstayctl, and prints its exit code too. An archiver that goes on has
+# the code 124.
 outcome() {
     timeout 60 "$mainstayctl" --endpoints="${clients[1]}" "${access[@]}" "$@" 2>&1
     echo "exit $?"
@@ -32,7 +34,8 @@ has_bases() { [ "$(bases | wc -l)" -ge "$1" ]; }
 # restored_value KEY: reads a key from a restore of the latest state.
 restored_value() { c get "$1" --at "$(revision)" --archive "$archive" --print-value-only 2>&1; }
 
-# secrets PATH: prints the secrets that the names and the objects of an archive show, also in any zstd frame at any offset.
+# secrets PATH: prints the secrets that the names and the objects of an archive show, also in any
+# zstd frame at any offset.
 secrets() {
     local file offset
     download "$1"
@@ -40,7 +43,9 @@ secrets() {
         echo "$file"
         cat "$file"
         for offset in $(LC_ALL=C grep -obUaP '\x28\xb5\x2f\xfd' "$file" | cut -d: -f1); do tail -c +$((offset + 1)) "$file" | zstd -qdc; done
-    done 2>/dev/null | LC_ALL=C grep -aoE 'secret-(key|value)-(early|late)|secret-user|\$2[aby]\$04\$' | sed 's/^\$2.*/password hash/' | sort -u
+    done 2>/dev/null |
+        LC_ALL=C grep -aoE 'secret-(key|value)-(early|late)|secret-user|\$2[aby]\$04\$' |
+        sed 's/^\$2.*/password hash/' | sort -u
 }
 # more_writes COUNT: waits until the steady client has made this many further writes.
 more_writes() {
@@ -49,14 +54,16 @@ more_writes() {
 }
 archived_compaction() {
     rm -f "$dir/now.db"
-    restore --format etcd --output "$dir/now.db" >/dev/null 2>&1 && "$mainstayutl" hashkv "$dir/now.db" -w json | jq .compactRevision
+    restore --format etcd --output "$dir/now.db" >/dev/null 2>&1 &&
+        "$mainstayutl" hashkv "$dir/now.db" -w json | jq .compactRevision
 }
 # compact_at_a_deletion: etcd's releases differ in what they keep of such a revision.
 compact_at_a_deletion() {
     local deletion
     c put doomed yes >/dev/null
     deletion=$(c del doomed -w json | jq .header.revision)
-    soon "the archive has the deletion" ' deleted' c history doomed --from "$deletion" --archive "$archive"
+    soon "the archive has the deletion" ' deleted' c history doomed --from "$deletion" \
+        --archive "$archive"
     same "a compaction" "compacted revision $deletion" "$(c compaction --physical "$deletion")"
     soon "the archive has the compaction" "^$deletion$" archived_compaction
 }
@@ -77,7 +84,8 @@ lost_cluster() {
     } >/dev/null 2>&1
     access=(--user root:password)
     : >"$dir/acknowledged"
-    TOKEN=$(curl -s "${clients[1]}/v3/auth/authenticate" -d '{"name": "root", "password": "password"}' | jq -r .token) \
+    TOKEN=$(curl -s "${clients[1]}/v3/auth/authenticate" \
+        -d '{"name": "root", "password": "password"}' | jq -r .token) \
         steady 300 100 1000 >"$dir/acknowledged" &
     more_writes 50
     # The first base begins with such a compaction, and another one follows it.
@@ -86,7 +94,8 @@ lost_cluster() {
     for i in 1 2 3; do at=$i archiver $i; done
     MAINSTAY_ARCHIVE_KEY_FILE= archive=s3://backups/plain archiver 4 --allow-unencrypted
     soon "the archive begins" 'exit 0' status
-    archive=s3://backups/plain soon "the control begins" 'exit 0' without_key status --allow-unencrypted
+    archive=s3://backups/plain soon "the control begins" 'exit 0' without_key status \
+        --allow-unencrypted
     lease=$(c lease grant 7777 | cut -d' ' -f2)
     {
         c put leased yes --lease "$lease"
@@ -100,14 +109,19 @@ lost_cluster() {
     crash "${!pids[@]}"
     mkdir "$dir/burnt"
     mv "$dir"/m?.etcd "$dir/burnt"
-    like "a verification without the cluster" 'exit 0$' "$(outcome archive verify --from "$archive")"
+    like "a verification without the cluster" 'exit 0$' \
+        "$(outcome archive verify --from "$archive")"
     if is_mainstay; then
-        restored=$(restore --all-members --data-dir "$dir" --initial-cluster "$initial" -w json 2>"$dir/error" | jq .revision)
+        restored=$(restore --all-members --data-dir "$dir" --initial-cluster "$initial" \
+            -w json 2>"$dir/error" | jq .revision)
     else
-        restored=$(restore --format etcd --output "$dir/latest.db" -w json 2>"$dir/error" | jq .revision)
+        restored=$(restore --format etcd --output "$dir/latest.db" -w json 2>"$dir/error" |
+            jq .revision)
         for i in 1 2 3; do
-            "$etcdutl" snapshot restore "$dir/latest.db" --name m$i --data-dir "$dir/m$i.etcd" --initial-cluster "$initial" \
-                --initial-advertise-peer-urls "${peers[$i]}" --initial-cluster-token restored >>"$dir/error" 2>&1
+            "$etcdutl" snapshot restore "$dir/latest.db" --name m$i --data-dir "$dir/m$i.etcd" \
+                --initial-cluster "$initial" \
+                --initial-advertise-peer-urls "${peers[$i]}" --initial-cluster-token restored \
+                >>"$dir/error" 2>&1
         done
     fi
     [ -n "$restored" ] || die "the restore: $(cat "$dir/error")"
@@ -123,17 +137,20 @@ lost_cluster() {
     rm -r "$dir/burnt"
     like "the old cluster's hash" '^[0-9]+$' "$expected"
     cluster 3
-    for i in 1 2 3; do same "the hash of m$i" "$restored $expected" "$(at=$i revision) $(at=$i hash_at 0)"; done
+    for i in 1 2 3; do same "the hash of m$i" "$restored $expected" \
+        "$(at=$i revision) $(at=$i hash_at 0)"; done
     soon "the lease" 'TTL\(7777s\).*leased' c lease timetolive "$lease" --keys
     access=(--user secret-user:word)
     same "a user's password and role" yes "$(c get leased --print-value-only)"
     like "the limits of that role" 'permission denied' "$(c get secret-key-late 2>&1)"
     access=(--user root:password)
     same "a write" OK "$(c put after all)"
-    like "the old archive takes no new history" "needs an archive of its own.*$failure" "$(outcome archive run --to "$archive")"
+    like "the old archive takes no new history" "needs an archive of its own.*$failure" \
+        "$(outcome archive run --to "$archive")"
 
     same "the search finds the secrets in an unencrypted archive" \
-        "$(lines 'password hash' secret-key-{early,late} secret-user secret-value-{early,late})" "$(secrets plain)"
+        "$(lines 'password hash' secret-key-{early,late} secret-user secret-value-{early,late})" \
+        "$(secrets plain)"
     same "the encrypted archive shows none" "" "$(secrets one)"
     like "the search had objects to look at" 'bases.*log.*parts' "$(ls "$dir/one")"
 }
@@ -143,7 +160,8 @@ keys() {
     use_s3
     cluster 1
     for command in init run; do
-        like "$command: a bucket needs a key or the flag" "--archive-key-file.*--allow-unencrypted.*$failure" \
+        like "$command: a bucket needs a key or the flag" \
+            "--archive-key-file.*--allow-unencrypted.*$failure" \
             "$(without_key outcome archive $command --to "$archive")"
     done
     same "the bucket is still empty" "" "$(s3 find s3/backups)"
@@ -156,12 +174,17 @@ keys() {
     "$mainstayctl" archive keygen "$dir/b" >/dev/null 2>&1
     same "a key is private" 600 "$(stat -c %a "$dir/b")"
     before=$(s3 ls --recursive s3/backups)
-    for command in "init --to" "run --to" "status --from" "verify --from" "expire --keep 10ms --from" "restore --data-dir $dir/never --from"; do
-        like "$command: a wrong key" "key.*$failure" "$(with_key "$dir/b" outcome archive $command "$archive")"
-        like "$command: a missing file" "$dir/key.*$failure" "$(outcome archive $command "$archive")"
-        like "$command: no key" "encrypted.*--archive-key-file.*$failure" "$(without_key outcome archive $command "$archive" --allow-unencrypted)"
+    for command in "init --to" "run --to" "status --from" "verify --from" \
+        "expire --keep 10ms --from" "restore --data-dir $dir/never --from"; do
+        like "$command: a wrong key" "key.*$failure" \
+            "$(with_key "$dir/b" outcome archive $command "$archive")"
+        like "$command: a missing file" "$dir/key.*$failure" \
+            "$(outcome archive $command "$archive")"
+        like "$command: no key" "encrypted.*--archive-key-file.*$failure" \
+            "$(without_key outcome archive $command "$archive" --allow-unencrypted)"
     done
-    like "a key in place of its file is not printed" '^Error: [^-]*--archive-key-file takes the name' \
+    like "a key in place of its file is not printed" \
+        '^Error: [^-]*--archive-key-file takes the name' \
         "$(with_key "$(tail -n 1 "$dir/a")" outcome archive status --from "$archive")"
     same "they have written nothing" "$before" "$(
         s3 ls --recursive s3/backups
@@ -175,8 +198,10 @@ keys() {
     same "a further key causes a base" 0 $?
     c put key second >/dev/null
     level
-    same "both keys read all of the history" first "$(c get key --at 2 --archive "$archive" --print-value-only)"
-    soon "the older base expires" '^$' eval 'c archive expire --from "$archive" --keep 10ms >/dev/null; bases | grep -x "$first"'
+    same "both keys read all of the history" first \
+        "$(c get key --at 2 --archive "$archive" --print-value-only)"
+    soon "the older base expires" '^$' eval \
+        'c archive expire --from "$archive" --keep 10ms >/dev/null; bases | grep -x "$first"'
     stop 11
     cp "$dir/b" "$dir/key"
     archiver 1
@@ -185,7 +210,8 @@ keys() {
     stop 11
     like "the new key is enough" 'exit 0$' "$(outcome archive verify --from "$archive")"
     same "it reads the latest state" third "$(restored_value key)"
-    like "the removed key does not" "$failure" "$(with_key "$dir/a" outcome archive restore --from "$archive" --data-dir "$dir/never")"
+    like "the removed key does not" "$failure" \
+        "$(with_key "$dir/a" outcome archive restore --from "$archive" --data-dir "$dir/never")"
 
     # Standard tools turn a base into a backup of etcd.
     before=$(bases | wc -l)
@@ -193,18 +219,23 @@ keys() {
     until_true 60 has_bases $((before + 1))
     stop 11
     download one
-    for part in "$(ls -d "$dir"/one/parts/* | tail -n 1)"/*; do age -d -i "$dir/key" "$part"; done | zstd -d >"$dir/backup.db"
+    for part in "$(ls -d "$dir"/one/parts/* | tail -n 1)"/*; do
+        age -d -i "$dir/key" "$part"
+    done | zstd -d >"$dir/backup.db"
     initial_cluster 2
-    "$etcdutl" snapshot restore "$dir/backup.db" --name m2 --data-dir "$dir/m2.etcd" --initial-cluster "$initial" \
+    "$etcdutl" snapshot restore "$dir/backup.db" --name m2 --data-dir "$dir/m2.etcd" \
+        --initial-cluster "$initial" \
         --initial-advertise-peer-urls "${peers[2]}" >"$dir/etcdutl.log" 2>&1
     same "etcdutl accepts what age and zstd give" 0 $?
     server=$etcd start 2
     same "etcd serves it" third "$(at=2 c get key --print-value-only)"
 }
 
-# The forger can write to the bucket and knows the public key. The forger's cluster even has the right id.
+# The forger can write to the bucket and knows the public key. The forger's cluster even has the
+# right id.
 forgery() {
-    local public kind scope file rejected="(forged|damaged|not encrypted|none of the keys).*$failure"
+    local public kind scope file \
+        rejected="(forged|damaged|not encrypted|none of the keys).*$failure"
     use_s3
     cluster 1
     c put key true >/dev/null
@@ -235,7 +266,9 @@ forgery() {
     cp -r "$dir/own-key" "$dir/encrypted-again"
     # The identity of an archive is no secret.
     for kind in encrypted encrypted-again; do cp "$dir/one/identity" "$dir/$kind"; done
-    while read -r file; do age -r "$public" "$dir/plain/$file" >"$dir/encrypted/$file"; done < <(find "$dir/plain" -type f ! -name identity -printf '%P\n')
+    while read -r file; do
+        age -r "$public" "$dir/plain/$file" >"$dir/encrypted/$file"
+    done < <(find "$dir/plain" -type f ! -name identity -printf '%P\n')
     while read -r file; do
         age -d -i "$dir/own" "$dir/own-key/$file" | age -r "$public" >"$dir/encrypted-again/$file"
     done < <(find "$dir/own-key" -type f ! -name identity -printf '%P\n')
@@ -252,15 +285,19 @@ forgery() {
                 cp -r "$dir/$kind/$scope" "$dir/mixed/$scope"
             fi
             s3 mirror "$dir/mixed" "s3/backups/$kind-$scope" >/dev/null
-            like "$kind ${scope:-archive}: the restore" "$rejected" "$(outcome archive restore --from "$archive" --data-dir "$dir/never")"
+            like "$kind ${scope:-archive}: the restore" "$rejected" \
+                "$(outcome archive restore --from "$archive" --data-dir "$dir/never")"
             same "$kind ${scope:-archive}: no directory" "" "$(ls -d "$dir/never" 2>/dev/null)"
-            like "$kind ${scope:-archive}: the verification" "$rejected" "$(outcome archive verify --from "$archive" --dial-timeout 100ms)"
+            like "$kind ${scope:-archive}: the verification" "$rejected" \
+                "$(outcome archive verify --from "$archive" --dial-timeout 100ms)"
         done
     done
     s3 mirror "$dir/one" s3/backups/copy >/dev/null
-    like "a true copy passes" 'exit 0$' "$(outcome archive restore --from s3://backups/copy --data-dir "$dir/restored")"
+    like "a true copy passes" 'exit 0$' \
+        "$(outcome archive restore --from s3://backups/copy --data-dir "$dir/restored")"
     s3 cp "$dir/own-key/identity" s3/backups/copy/identity >/dev/null
-    like "another archive's header does not hide it" 'exit 0$' "$(outcome archive restore --from s3://backups/copy --data-dir "$dir/again")"
+    like "another archive's header does not hide it" 'exit 0$' \
+        "$(outcome archive restore --from s3://backups/copy --data-dir "$dir/again")"
 }
 
 object_lock() {
@@ -272,7 +309,8 @@ object_lock() {
     export $(s3_credentials writer) AWS_CHECKSUM_ALGORITHM=sha256
     cluster 1
     like "the writer starts the archive" 'exit 0$' "$(outcome archive init --to "$archive")"
-    archiver 1 --no-init --base-interval 2s --verify-interval 1s --listen-metrics "$net.1:$spare_port"
+    archiver 1 --no-init --base-interval 2s --verify-interval 1s \
+        --listen-metrics "$net.1:$spare_port"
     c put key value >/dev/null
     until_true 60 has_bases 2
     same "the archiver writes bases" 0 $?
@@ -280,9 +318,11 @@ object_lock() {
     same "no request was denied" "" "$(grep -i denied "$dir/archiver1.log")"
     first=$(bases | head -n 1)
     like "the objects are locked" COMPLIANCE "$(s3 retention info "s3/backups/one/$first")"
-    soon "the writer cannot delete" "AccessDenied.*$failure" outcome archive expire --from "$archive" --keep 10ms
+    soon "the writer cannot delete" "AccessDenied.*$failure" outcome archive expire \
+        --from "$archive" --keep 10ms
     same "the base is still there" "$first" "$(bases | head -n 1)"
-    like "another user can" 'exit 0$' "$(AWS_ACCESS_KEY_ID=expirer outcome archive expire --from "$archive" --keep 10ms)"
+    like "another user can" 'exit 0$' \
+        "$(AWS_ACCESS_KEY_ID=expirer outcome archive expire --from "$archive" --keep 10ms)"
     same "the base has expired" "" "$(bases | grep -x "$first")"
     like "the lock keeps its version" ' PUT ' "$(s3 ls --versions "s3/backups/one/$first")"
     c put key later >/dev/null

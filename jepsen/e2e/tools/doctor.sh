@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Causes faults in real clusters while a client writes. For each fault in $cured, the script runs all commands that
-# `mainstayctl doctor` prints, literally and in their order. Then the doctor must be silent, and every member must have every
-# acknowledged write. The cases in $named only check the report, because their remedy needs a person or new hardware.
-# With Mainstay, the members' logs must name the fault too. SERVER may be an etcd, and SHOW=1 prints the reports.
+# Causes faults in real clusters while a client writes. For each fault in $cured, the script runs
+# all commands that `mainstayctl doctor` prints, literally and in their order. Then the doctor must
+# be silent, and every member must have every acknowledged write. The cases in $named only check the
+# report, because their remedy needs a person or new hardware.
+# With Mainstay, the members' logs must name the fault too. SERVER may be an etcd, and SHOW=1 prints
+# the reports.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -41,15 +43,19 @@ systemctl() {
 boot() {
     local variables files
     variables=$(cat "$dir/m$1"/etc/default/* 2>/dev/null)
-    files=$(cat "$dir/m$1"/etc/systemd/system/*.service.d/*.conf 2>/dev/null | sed -n 's/^LimitNOFILE=//p')
+    files=$(cat "$dir/m$1"/etc/systemd/system/*.service.d/*.conf 2>/dev/null |
+        sed -n 's/^LimitNOFILE=//p')
     # Unlike systemd, the test may be unable to raise its hard limit.
     [ -z "$files" ] || [ "$files" -le "$(ulimit -Hn)" ] || files=$(ulimit -Hn)
     through="env $variables ${files:+prlimit --nofile=$files}" launch "$@"
 }
-# join ID: starts a new member with the settings that the last command has printed. They become flags, to override the harness.
+# join ID: starts a new member with the settings that the last command has printed. They become
+# flags, to override the harness.
 join() {
     rm -rf "$dir/m$1.etcd"
-    boot "$1" $(tr -d '"' <"$dir/obeyed" | awk -F= '/^ETCD_/ { name = tolower(substr($1, 6)); gsub("_", "-", name); print "--" name substr($0, length($1) + 1) }')
+    boot "$1" $(tr -d '"' <"$dir/obeyed" |
+        awk -F= \
+            '/^ETCD_/ { name = tolower(substr($1, 6)); gsub("_", "-", name); print "--" name substr($0, length($1) + 1) }')
     await "$1"
 }
 
@@ -63,12 +69,14 @@ doctor() {
 finds() {
     soon "$1" "$2" doctor "${@:3}"
     [ -z "${SHOW:-}" ] || printf '### %s\n%s\n' "$1" "$got"
-    same "$1: no command that loses writes" "" "$(grep -E '^    \$ .*(force-new-cluster|restore| del | rm )' <<<"$got")"
-    [[ $got != *"exit "[12] ]] || like "$1: a runbook" 'Runbook: /usr/share/doc/mainstay/runbooks/' "$got"
+    same "$1: no command that loses writes" "" \
+        "$(grep -E '^    \$ .*(force-new-cluster|restore| del | rm )' <<<"$got")"
+    [[ $got != *"exit "[12] ]] ||
+        like "$1: a runbook" 'Runbook: /usr/share/doc/mainstay/runbooks/' "$got"
 }
 silent() { soon "$1" '^exit 0$' doctor "${@:2}"; }
-# obey [REGEX]: runs the commands of the last report. A step that begins with "If" only runs if it matches. Each command must
-# succeed, unless it matches $in_vain.
+# obey [REGEX]: runs the commands of the last report. A step that begins with "If" only runs if it
+# matches. Each command must succeed, unless it matches $in_vain.
 obey() {
     local line instruction= machine count=0 outcome
     while IFS= read -r -u 3 line; do
@@ -80,21 +88,25 @@ obey() {
         # Without a list of the members, the doctor has a URL instead of a name.
         machine=$(sed -nE 's/.*\[at (m|http.*\.)([0-9])(:[0-9]+)?\]:$/\2/p' <<<"$instruction")
         [[ $line != *'>'*/etc/* ]] || die "the stand-ins cannot redirect this: $line"
-        # A cluster rejects changes of the membership for some seconds after its members have connected.
+        # A cluster rejects changes of the membership for some seconds after its members have
+        # connected.
         for _ in {1..100}; do
             eval "${line:6}" >"$dir/obeyed" 2>&1
             outcome=$?
-            [ $outcome != 0 ] && grep -qE 'unhealthy cluster|can only promote' "$dir/obeyed" && sleep 0.3 || break
+            [ $outcome != 0 ] && grep -qE 'unhealthy cluster|can only promote' "$dir/obeyed" &&
+                sleep 0.3 || break
         done
         count=$((count + 1))
-        [[ $line =~ ${in_vain:-^$} ]] || same "${line:6}" 0 "$outcome$([ $outcome = 0 ] || tail -n 5 "$dir/obeyed")"
+        [[ $line =~ ${in_vain:-^$} ]] ||
+            same "${line:6}" 0 "$outcome$([ $outcome = 0 ] || tail -n 5 "$dir/obeyed")"
     done 3<<<"$got"
     like "the doctor prints a command" '^[1-9]' $count
 }
 # write: starts a client that writes until the case ends, and notes what was acknowledged.
 write() {
     (for ((n = 1; ; n++)); do
-        c --command-timeout=2s put "acknowledged/$n" $n && echo "acknowledged/$n $n" >>"$dir/acknowledged"
+        c --command-timeout=2s put "acknowledged/$n" $n &&
+            echo "acknowledged/$n $n" >>"$dir/acknowledged"
         sleep 0.5
     done) >/dev/null 2>&1 &
     writer=$!
@@ -103,10 +115,12 @@ write() {
 patient() {
     cluster "$@"
     write
-    # A new cluster reaches its format level only while all members run. Otherwise, doctor would also advise to finalize it.
+    # A new cluster reaches its format level only while all members run. Otherwise, doctor would
+    # also advise to finalize it.
     ! is_mainstay || until_true 20 eval '[ "$(c upgrade status -w json | jq .cluster_level)" != 1 ]'
 }
-# recovered FLAG…: the doctor must be silent, writes must work, and no member may lack an acknowledged one.
+# recovered FLAG…: the doctor must be silent, writes must work, and no member may lack an
+# acknowledged one.
 recovered() {
     local id before
     silent "the doctor is content" "$@"
@@ -116,7 +130,8 @@ recovered() {
     kill $writer
     wait $writer 2>/dev/null
     for id in "${!pids[@]}"; do
-        soon "m$id has all acknowledged writes" '^$' eval 'at=$id c get --prefix acknowledged/ | paste -d" " - - | grep -vxFf - "$dir/acknowledged"'
+        soon "m$id has all acknowledged writes" '^$' eval \
+            'at=$id c get --prefix acknowledged/ | paste -d" " - - | grep -vxFf - "$dir/acknowledged"'
     done
 }
 # logs WHAT MEMBER REGEX: a warning of Mainstay must match, and say since when the problem exists.
@@ -130,7 +145,10 @@ only_mainstay() { is_mainstay || {
 }; }
 id_of() { c member list | awk -F', ' -v name="m$1" '$3 == name { print $1 }'; }
 save() { c snapshot save "$1" >/dev/null 2>&1 || die "snapshot save"; }
-restore() { "$(is_mainstay && echo "$mainstayutl" || echo "$etcdutl")" snapshot restore "$@" >/dev/null 2>&1 || die "snapshot restore"; }
+restore() {
+    "$(is_mainstay && echo "$mainstayutl" || echo "$etcdutl")" snapshot restore "$@" >/dev/null \
+        2>&1 || die "snapshot restore"
+}
 promoted() {
     finds "a learner" "m$1 is still a learner.*exit 1"
     obey
@@ -142,9 +160,12 @@ crashed_member() {
     patient 3
     silent "a healthy cluster"
     crash 3
-    finds "a dead static pod" 'm3 does not respond.*tail -n 50 /var/log/pods.*mv /etc/kubernetes/manifests/etcd.yaml' --supervisor=static-pod
+    finds "a dead static pod" \
+        'm3 does not respond.*tail -n 50 /var/log/pods.*mv /etc/kubernetes/manifests/etcd.yaml' \
+        --supervisor=static-pod
     logs "the log names the peer" 1 'prober detected unhealthy status'
-    finds "a dead member" 'ERROR \[health\] m3 does not respond.*member replace.*UNKNOWN \[.*disk.*\] m3 does not respond.*exit 2'
+    finds "a dead member" \
+        'ERROR \[health\] m3 does not respond.*member replace.*UNKNOWN \[.*disk.*\] m3 does not respond.*exit 2'
     obey
     recovered
 }
@@ -161,7 +182,8 @@ lost_quorum() {
     patient 3
     crash 2 3
     finds "no quorum" 'have no leader. 1 of 3 voters respond.*lost-quorum.md.*exit 2'
-    logs "the log names the missing voters" 1 'no quorum: 1 of 3 voters are connected, without m[23].*m[23]'
+    logs "the log names the missing voters" 1 \
+        'no quorum: 1 of 3 voters are connected, without m[23].*m[23]'
     obey 'it is down'
     recovered
     ! is_mainstay || soon "the log has the end" 'no leader' grep 'a problem has ended' "$dir/m1.log"
@@ -220,12 +242,15 @@ different_backups() {
     rm -r "$dir/m1.etcd"
     initial_cluster 1 2 3
     for id in 1:tuesday 2:tuesday 3:monday; do
-        restore ${id#*:} --name m${id%:*} --data-dir "$dir/m${id%:*}.etcd" --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[${id%:*}]}"
+        restore ${id#*:} --name m${id%:*} --data-dir "$dir/m${id%:*}.etcd" \
+            --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[${id%:*}]}"
     done
     cluster 3
-    finds "different data while idle" 'ERROR \[consistency\] m3 has other keys than the majority.*corrupt.md.*exit 2'
+    finds "different data while idle" \
+        'ERROR \[consistency\] m3 has other keys than the majority.*corrupt.md.*exit 2'
     write
-    finds "different data under load" 'ERROR \[consistency\] m3 has other keys than the majority.*exit 2'
+    finds "different data under load" \
+        'ERROR \[consistency\] m3 has other keys than the majority.*exit 2'
     obey 'does not repair itself'
     is_mainstay || {
         join 3
@@ -241,7 +266,8 @@ corrupt_alarm() {
     stop 3
     like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
     start 3
-    finds "the alarm CORRUPT" 'rebuild of m3 waits: --auto-repair is off.*alarm CORRUPT is on for m3.*exit 2'
+    finds "the alarm CORRUPT" \
+        'rebuild of m3 waits: --auto-repair is off.*alarm CORRUPT is on for m3.*exit 2'
     obey
     recovered
 }
@@ -249,7 +275,10 @@ corrupt_alarm() {
 flapping_leader() {
     local leader
     through="env ETCD_HEARTBEAT_INTERVAL=30 ETCD_ELECTION_TIMEOUT=300" patient 3
-    changes() { curl -s "${metrics[1]}/metrics" | awk '/^etcd_server_leader_changes_seen_total/ { print $2 }'; }
+    changes() {
+        curl -s "${metrics[1]}/metrics" |
+            awk '/^etcd_server_leader_changes_seen_total/ { print $2 }'
+    }
     leads() { [[ $(curl -sm 1 "${metrics[$1]}/metrics") == *$'\netcd_server_is_leader 1'* ]]; }
     # Each leader stalls until another one has taken over.
     stall() {
@@ -262,7 +291,8 @@ flapping_leader() {
         [ "$(changes)" -ge 8 ]
     }
     until_true 90 stall
-    finds "a leader that flaps" '^WARNING \[elections\] m. has seen [0-9]+ changes of the leader.*ELECTION_TIMEOUT=[12]000.*exit 1' --skip=disk
+    finds "a leader that flaps" \
+        '^WARNING \[elections\] m. has seen [0-9]+ changes of the leader.*ELECTION_TIMEOUT=[12]000.*exit 1' --skip=disk
     obey 'lengthen the timeouts'
     recovered
 }
@@ -274,7 +304,8 @@ moved_member() {
     crash 3
     peers[3]=http://$net.3:$spare_port
     launch 3
-    finds "a member that nobody can dial" 'm1 cannot reach m3.*m2 cannot reach m3.*member update.*exit 2'
+    finds "a member that nobody can dial" \
+        'm1 cannot reach m3.*m2 cannot reach m3.*member update.*exit 2'
     ! is_mainstay || same "the other direction works" 0 "$(grep -c 'm3 cannot reach' <<<"$got")"
     if is_mainstay; then obey; else PEER_URL=${peers[3]} in_vain=curl obey 'URL is wrong'; fi
     recovered
@@ -333,12 +364,15 @@ quota_full_of_keys() {
     finds "a full quota without history" 'No old revisions are left.*QUOTA_BACKEND_BYTES=8000000'
     obey 'raise the quota'
     recovered
-    like "all keys are there" "^($keys|$((keys + 1)))$" "$(c get --prefix key --keys-only | grep -c key)"
+    like "all keys are there" "^($keys|$((keys + 1)))$" "$(c get --prefix key --keys-only |
+        grep -c key)"
 }
 
 forgotten_alarm() {
     patient 1
-    curl -s "${clients[1]}/v3/maintenance/alarm" -d "{\"action\": \"ACTIVATE\", \"alarm\": \"NOSPACE\", \"memberID\": \"$(printf %u "0x$(id_of 1)")\"}" >/dev/null
+    curl -s "${clients[1]}/v3/maintenance/alarm" \
+        -d "{\"action\": \"ACTIVATE\", \"alarm\": \"NOSPACE\", \"memberID\": \"$(printf %u \
+            "0x$(id_of 1)")\"}" >/dev/null
     finds "an alarm without a cause" 'alarm NOSPACE.*No store is near its quota.*exit 2'
     obey
     recovered
@@ -361,7 +395,9 @@ expiring_peer_certificate() {
     finds "a certificate of kubeadm" 'kubeadm certs renew etcd-peer' --supervisor=static-pod
     finds "a certificate that expires" 'peer-cert-file of m1 expires in 5d.*exit 1'
     logs "the log names the certificate" 1 'peer-cert-file.*it expires at'
-    if is_mainstay; then obey; else ETCD_PEER_CERT_FILE=$dir/peer.crt ETCD_PEER_KEY_FILE=$dir/server.key obey; fi
+    if is_mainstay; then
+        obey
+    else ETCD_PEER_CERT_FILE=$dir/peer.crt ETCD_PEER_KEY_FILE=$dir/server.key obey; fi
     recovered
 }
 
@@ -369,7 +405,9 @@ expired_server_certificate() {
     use_tls
     patient 1 "${tls[@]}"
     age server.crt 366
-    finds "an expired certificate" 'ERROR \[certificates\] The certificate in --cert-file of .* expired on.*exit 2' --supervisor=systemd
+    finds "an expired certificate" \
+        'ERROR \[certificates\] The certificate in --cert-file of .* expired on.*exit 2' \
+        --supervisor=systemd
     ETCD_CERT_FILE=$dir/server.crt ETCD_KEY_FILE=$dir/server.key obey
     recovered
 }
@@ -385,9 +423,11 @@ expiring_client_certificate() {
 
 expiring_ca() {
     use_tls
-    certs ca --ca ca --subject "$(openssl x509 -in ca.crt -noout -subject -nameopt compat | cut -d= -f2-)" --from "360 days ago" --until "5 days"
+    certs ca --ca ca --subject "$(openssl x509 -in ca.crt -noout -subject -nameopt compat |
+        cut -d= -f2-)" --from "360 days ago" --until "5 days"
     patient 1 "${tls[@]}"
-    finds "a CA that expires" '--cacert of this client expires in 5d.*#the-certificate-of-a-ca.*exit 1'
+    finds "a CA that expires" \
+        '--cacert of this client expires in 5d.*#the-certificate-of-a-ca.*exit 1'
     obey
     recovered
 }
@@ -397,10 +437,12 @@ expiring_ca() {
 wrong_clock() {
     needs "a wrong clock" faketime && only_mainstay || return
     patient 3
-    soon "the doctor's own clock" 'clock of this machine is (89|90|91)s ahead' $(shifted +90) "$mainstayctl" --endpoints="${clients[1]}" doctor
+    soon "the doctor's own clock" 'clock of this machine is (89|90|91)s ahead' $(shifted +90) \
+        "$mainstayctl" --endpoints="${clients[1]}" doctor
     echo +90 >"$dir/m2.clock"
     crash 2
-    through="$(shifted +0 | sed 's/FAKETIME=+0//') FAKETIME_TIMESTAMP_FILE=$dir/m2.clock FAKETIME_CACHE_DURATION=1" launch 2
+    through="$(shifted +0 |
+        sed 's/FAKETIME=+0//') FAKETIME_TIMESTAMP_FILE=$dir/m2.clock FAKETIME_CACHE_DURATION=1" launch 2
     finds "a member's clock" '^WARNING \[clocks\] The clock of m2 is 90s ahead.*exit 1'
     obey
     recovered
@@ -410,7 +452,9 @@ wrong_clock() {
 few_files() {
     through="prlimit --nofile=512" cluster 1
     write
-    soon "JSON with a finding" '"status":"warning".*"check":"files".*"member":"m1".*"runbook":"/usr.*"files":"warning"' doctor -w json
+    soon "JSON with a finding" \
+        '"status":"warning".*"check":"files".*"member":"m1".*"runbook":"/usr.*"files":"warning"' \
+        doctor -w json
     finds "a low file limit" 'm1 may open only 51[12] files.*LimitNOFILE=65536.*exit 1'
     obey
     recovered
@@ -420,7 +464,8 @@ few_files() {
 
 old_backup() {
     patient 1
-    finds "no backup" 'No member has sent a backup for at least.*snapshot save.*exit 1' --max-backup-age=1s
+    finds "no backup" 'No member has sent a backup for at least.*snapshot save.*exit 1' \
+        --max-backup-age=1s
     mkdir "my backups"
     save "my backups/a.db"
     touch -d '3 days ago' "my backups/a.db"
@@ -440,7 +485,9 @@ broken_backup() {
     sed 's/acknowledged/Acknowledged/' backups/good.db >backups/new.db
     finds "a damaged backup" 'new.db, does not match its checksum.*exit 2' --backups=backups
     echo "Error: context deadline exceeded" >backups/new.db
-    finds "an error message as a backup" '^ERROR \[backup\] The newest backup, backups/new.db, is not a complete backup.*exit 2' --backups=backups
+    finds "an error message as a backup" \
+        '^ERROR \[backup\] The newest backup, backups/new.db, is not a complete backup.*exit 2' \
+        --backups=backups
     obey
     recovered --backups=backups
 }
@@ -457,11 +504,14 @@ foreign_backup() {
     at=2 save other.db
     stop 2
     patient 1
-    finds "another cluster's backup" 'is not one of this cluster: it has none of its members.*exit 2' --backups=other.db
-    finds "the backup of a cluster with the same ids" 'is not one of this cluster: its last write.*exit 2' --backups=twin.db
+    finds "another cluster's backup" \
+        'is not one of this cluster: it has none of its members.*exit 2' --backups=other.db
+    finds "the backup of a cluster with the same ids" \
+        'is not one of this cluster: its last write.*exit 2' --backups=twin.db
     obey
     recovered --backups=twin.db
-    like "the other backup is kept" '^[0-9a-f]+, 2, 1,' "$("$mainstayutl" snapshot status twin.db.[0-9]*)"
+    like "the other backup is kept" '^[0-9a-f]+, 2, 1,' \
+        "$("$mainstayutl" snapshot status twin.db.[0-9]*)"
 }
 
 # -- Faults that the doctor only names
@@ -474,8 +524,11 @@ split_cluster() {
     rm -r "$dir/m1.etcd"
     for id in 1 2 3; do restore backup.db --data-dir "$dir/m$id.etcd"; done
     cluster 3
-    ! is_mainstay || finds "a restore without the flags" 'cluster of m1 lacks 2 of the members.*split-cluster.md.*exit 2'
-    finds "three clusters with one id" "${clients[2]} belongs to another cluster.*${clients[3]} belongs to another.*exit 2" --endpoints="${clients[2]},${clients[3]}"
+    ! is_mainstay || finds "a restore without the flags" \
+        'cluster of m1 lacks 2 of the members.*split-cluster.md.*exit 2'
+    finds "three clusters with one id" \
+        "${clients[2]} belongs to another cluster.*${clients[3]} belongs to another.*exit 2" \
+        --endpoints="${clients[2]},${clients[3]}"
 }
 
 forced_cluster() {
@@ -484,17 +537,23 @@ forced_cluster() {
     stop 3
     start 3 --force-new-cluster --listen-peer-urls "http://$net.3:$spare_port"
     finds "a forced cluster beside the old one" "${clients[3]} belongs to another cluster.*exit 2"
-    same "nothing restarts or replaces it" "" "$(grep -E 'systemctl restart|member replace' <<<"$got")"
+    same "nothing restarts or replaces it" "" \
+        "$(grep -E 'systemctl restart|member replace' <<<"$got")"
 }
 
 unchecked() {
     cluster 1
-    finds "what was skipped" 'SKIPPED \[backup\].*SKIPPED \[clocks\]|SKIPPED \[clocks\].*SKIPPED \[backup\]' --verbose --skip=clocks
+    finds "what was skipped" \
+        'SKIPPED \[backup\].*SKIPPED \[clocks\]|SKIPPED \[clocks\].*SKIPPED \[backup\]' --verbose \
+        --skip=clocks
     like "the summary" 'No problem found. [0-9]+ of 14 checks passed, [0-9] skipped.*exit 0' "$got"
     save backup.db
     gzip backup.db
-    finds "a check that could not run" '^UNKNOWN \[backup\].*compressed.*examination is incomplete.*1 could not run.*exit 3' --backups=backup.db.gz
-    soon "the same as JSON" '^\{"status":"unknown","findings":\[\].*"backup":"unknown"' doctor -w json --backups=backup.db.gz
+    finds "a check that could not run" \
+        '^UNKNOWN \[backup\].*compressed.*examination is incomplete.*1 could not run.*exit 3' \
+        --backups=backup.db.gz
+    soon "the same as JSON" '^\{"status":"unknown","findings":\[\].*"backup":"unknown"' doctor \
+        -w json --backups=backup.db.gz
 }
 
 lost_certificate() {
@@ -502,7 +561,9 @@ lost_certificate() {
     use_tls
     cluster 1 "${tls[@]}"
     rm "$dir/peer.crt"
-    finds "a lost certificate" 'peer-cert-file of m1 cannot be read.*kubeadm init phase certs etcd-peer.*exit 2' --supervisor=static-pod
+    finds "a lost certificate" \
+        'peer-cert-file of m1 cannot be read.*kubeadm init phase certs etcd-peer.*exit 2' \
+        --supervisor=static-pod
     logs "the log names the file" 1 'new connections fail: open .*peer.crt'
     c --cert="$dir/foreign.crt" --key="$dir/foreign.key" --command-timeout=1s get a >/dev/null 2>&1
     logs "the log names a rejected certificate" 1 'rejected connection on client endpoint'
@@ -514,18 +575,24 @@ slow_disk() {
         return
     }
     cluster 3
-    delay() { through="strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_enter=$1" launch 3; }
+    delay() {
+        through="strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_enter=$1" launch 3
+    }
     crash 3
     delay 200ms
-    finds "a slow disk" 'WARNING \[disk\] The disk of m3 takes [2-4][0-9][0-9]ms for a sync.*ionice' --election-timeout=1s
+    finds "a slow disk" \
+        'WARNING \[disk\] The disk of m3 takes [2-4][0-9][0-9]ms for a sync.*ionice' \
+        --election-timeout=1s
     is_mainstay || return
-    # The sync must outlast the case. Between two shorter ones, the doctor would report a slow disk instead.
+    # The sync must outlast the case. Between two shorter ones, the doctor would report a slow disk
+    # instead.
     crash 3
     delay 600s:when=30+
     finds "a disk that hangs" 'ERROR \[disk\] The disk of m3 has not finished a write'
     logs "the log names the disk" 3 'slow disk of the log'
     # The killed member would linger until strace has ended the delay.
-    kill -KILL "${pids[3]}" $(awk '$1 == "TracerPid:" && $2 > 0 { print $2 }' "/proc/${pids[3]}/status")
+    kill -KILL "${pids[3]}" $(awk '$1 == "TracerPid:" && $2 > 0 { print $2 }' \
+        "/proc/${pids[3]}/status")
 }
 
 only_grpc() {
@@ -541,7 +608,8 @@ only_grpc() {
         c auth enable
     } >/dev/null
     finds "a wrong password" 'does not accept this user.*exit 2' --user=root:wrong
-    finds "no metrics" 'm1 serves no metrics.*--user=root doctor --metrics-endpoints.*exit 1' --user=root:sesame
+    finds "no metrics" 'm1 serves no metrics.*--user=root doctor --metrics-endpoints.*exit 1' \
+        --user=root:sesame
     same "the password stays secret" 0 "$(grep -c sesame <<<"$got")"
     silent "metrics from another port" --user=root:sesame --metrics-endpoints="${metrics[1]}"
 }
@@ -555,7 +623,8 @@ no_quorum_to_authenticate() {
         c auth enable
     } >/dev/null
     crash 2
-    finds "no quorum to authenticate" 'runs, but has no leader.*lost-quorum.md.*exit 2' --user=root:sesame
+    finds "no quorum to authenticate" 'runs, but has no leader.*lost-quorum.md.*exit 2' \
+        --user=root:sesame
 }
 
 etcd_with_different_backups() {
@@ -567,13 +636,18 @@ etcd_with_a_full_quota() {
     quota_full_of_history
 }
 
-cured=(flapping_leader frozen_member crashed_member lost_disk different_backups two_voters wrong_clock lost_quorum damaged_store corrupt_alarm
-    moved_member nobody_responds unstarted_member nearly_full_quota quota_full_of_history quota_full_of_keys forgotten_alarm few_files
-    expiring_peer_certificate expired_server_certificate expiring_client_certificate expiring_ca old_backup broken_backup foreign_backup
+cured=(flapping_leader frozen_member crashed_member lost_disk different_backups two_voters
+    wrong_clock lost_quorum damaged_store corrupt_alarm
+    moved_member nobody_responds unstarted_member nearly_full_quota quota_full_of_history
+    quota_full_of_keys forgotten_alarm few_files
+    expiring_peer_certificate expired_server_certificate expiring_client_certificate expiring_ca
+    old_backup broken_backup foreign_backup
     replaced_member etcd_with_different_backups etcd_with_a_full_quota)
-named=(slow_disk split_cluster forced_cluster unchecked lost_certificate only_grpc no_quorum_to_authenticate)
+named=(slow_disk split_cluster forced_cluster unchecked lost_certificate only_grpc
+    no_quorum_to_authenticate)
 
 # With all cases at once, the members would starve each other, and the doctor would rightly say so.
 left=(${ONLY:-${cured[@]} ${named[@]}}) result=0
-for ((first = 0; first < ${#left[@]}; first += 12)); do ONLY= cases "${left[@]:first:12}" || result=1; done
+for ((first = 0; first < ${#left[@]}; first += 12)); do ONLY= cases "${left[@]:first:12}" ||
+    result=1; done
 exit $result

@@ -1,9 +1,13 @@
 #!/usr/bin/env bash
-# `mainstayctl du` counts the same exact bytes with Mainstay and with etcd, before and after a compaction.
+# `mainstayctl du` counts the same exact bytes with Mainstay and with etcd, before and after a
+# compaction.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
-groups() { c du -w json "$@" | jq -r '[.groups[] | "\(.name) \(.keys) \(.live_bytes) \(.old_versions) \(.history_bytes)"] | join(", ")'; }
+groups() {
+    c du -w json "$@" |
+        jq -r '[.groups[] | "\(.name) \(.keys) \(.live_bytes) \(.old_versions) \(.history_bytes)"] | join(", ")'
+}
 
 for server in "$server" "$etcd"; do
     name=${server##*/}
@@ -15,7 +19,8 @@ for server in "$server" "$etcd"; do
     same "$name: live data and history" "/app/a/* 2 31 1 15, /app/b/* 0 0 2 23" "$(groups)"
     same "$name: --depth" "/app/* 2 31 3 38" "$(groups --depth 1)"
     same "$name: a prefix" "/app/b/* 0 0 2 23" "$(groups /app/b)"
-    like "$name: --top" $'\n\\(1 more\\) +0 .*LARGEST[^\n]*\n/app/a/one +20 B[^\n]*\n\nMOST HISTORY[^\n]*\n/app/b/one' "$(c du --top 1)"
+    like "$name: --top" \
+        $'\n\\(1 more\\) +0 .*LARGEST[^\n]*\n/app/a/one +20 B[^\n]*\n\nMOST HISTORY[^\n]*\n/app/b/one' "$(c du --top 1)"
     c compaction 4 >/dev/null
     same "$name: after a compaction" "/app/a/* 2 31 0 0, /app/b/* 0 0 2 23" "$(groups)"
     c put '/registry/pods/shop/a' $'k8s:enc:aescbc:v1:key:' >/dev/null

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# What backups and restores leave on the disk: nothing after a signal, and nothing that other users can read.
+# What backups and restores leave on the disk: nothing after a signal, and nothing that other users
+# can read.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -22,7 +23,8 @@ clean() {
     mkdir -p out/{tmp,volume/lost+found}
 }
 left() { find out -mindepth 1 | grep -vxE 'out/(tmp|volume|volume/lost\+found)' | xargs; }
-# interrupt SIGNAL PATTERN COMMAND…: sends a signal as soon as a file matches. $child is the command's child at that time.
+# interrupt SIGNAL PATTERN COMMAND…: sends a signal as soon as a file matches. $child is the
+# command's child at that time.
 interrupt() {
     local signal=$1 pattern=$2
     shift 2
@@ -45,20 +47,27 @@ leaves_nothing() {
 }
 
 kill -STOP "${pids[source]}"
-leaves_nothing "snapshot save" TERM out/backup.part "$mainstayctl" --endpoints "${clients[source]}" --command-timeout 1m snapshot save out/backup
+leaves_nothing "snapshot save" TERM out/backup.part "$mainstayctl" \
+    --endpoints "${clients[source]}" --command-timeout 1m snapshot save out/backup
 kill -CONT "${pids[source]}"
 stop source
 
 restore=("$mainstayctl" archive restore --from "$url")
-leaves_nothing "snapshot restore" INT 'out/new/data/member/store/*' "$mainstayutl" snapshot restore backup.db --data-dir out/new/data --wal-dir out/volume
-leaves_nothing "a salvage" TERM 'out/tmp/.tmp*/*' "$mainstayutl" snapshot restore source.etcd --data-dir out/data
-leaves_nothing "archive restore" TERM 'out/volume/member/store/*' "${restore[@]}" --data-dir out/volume
-leaves_nothing "a restore whose terminal closes" HUP 'out/volume/member/store/*' env --default-signal=HUP "${restore[@]}" --data-dir out/volume
-leaves_nothing "--all-members" TERM 'out/all/b.etcd' "${restore[@]}" --all-members --data-dir out/all --initial-cluster a=http://a:1,b=http://b:1
+leaves_nothing "snapshot restore" INT 'out/new/data/member/store/*' "$mainstayutl" snapshot \
+    restore backup.db --data-dir out/new/data --wal-dir out/volume
+leaves_nothing "a salvage" TERM 'out/tmp/.tmp*/*' "$mainstayutl" snapshot restore source.etcd \
+    --data-dir out/data
+leaves_nothing "archive restore" TERM 'out/volume/member/store/*' "${restore[@]}" \
+    --data-dir out/volume
+leaves_nothing "a restore whose terminal closes" HUP 'out/volume/member/store/*' env \
+    --default-signal=HUP "${restore[@]}" --data-dir out/volume
+leaves_nothing "--all-members" TERM 'out/all/b.etcd' "${restore[@]}" --all-members \
+    --data-dir out/all --initial-cluster a=http://a:1,b=http://b:1
 leaves_nothing "--format etcd" INT 'out/*.part' "${restore[@]}" --format etcd --output out/backup
 
 reserve fork
-fork=("$server" --data-dir out/fork --from-archive "$url" --listen-client-urls "${clients[fork]}" --advertise-client-urls "${clients[fork]}"
+fork=("$server" --data-dir out/fork --from-archive "$url" --listen-client-urls "${clients[fork]}"
+    --advertise-client-urls "${clients[fork]}"
     --listen-peer-urls "${peers[fork]}")
 leaves_nothing "--from-archive" TERM 'out/fork/member/store/*' "${fork[@]}"
 same "the server has waited for its child" gone "$([ -e "/proc/$child" ] || echo gone)"

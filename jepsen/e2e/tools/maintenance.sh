@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Maintenance by an operator with etcdctl, mainstayctl and mainstayutl: defragmentation while the member serves and while it
-# is stopped, a check of the cluster, a stop that loses nothing from the store, and the replacement of a dead member.
+# Maintenance by an operator with etcdctl, mainstayctl and mainstayutl: defragmentation while the
+# member serves and while it is stopped, a check of the cluster, a stop that loses nothing from the
+# store, and the replacement of a dead member.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -21,12 +22,15 @@ like "etcdctl defrag" "^Finished defragmenting etcd member\[$client\]" "$(e defr
 wait $puts
 same "puts during the defragmentation" 40 "$(grep -c '^OK$' "$dir/puts")"
 same "the file has shrunk" 1 "$(($(size) < before / 4))"
-like "defragmentations are counted" '^[1-9]' "$(metric etcd_disk_backend_defrag_duration_seconds_count)"
+like "defragmentations are counted" '^[1-9]' \
+    "$(metric etcd_disk_backend_defrag_duration_seconds_count)"
 same "none is running" 0 "$(metric etcd_disk_defrag_inflight)"
 like "mainstayctl defrag" "^Finished defragmenting" "$(c defrag --cluster 2>&1)"
 same "the gateway's response" '{}' "$(curl -s -XPOST "$client/v3/maintenance/defragment" -d '{}')"
-like "the hash of the store" '"hash":[0-9]+' "$(curl -s -XPOST "$client/v3/maintenance/hash" -d '{}')"
-like "a directory in use" "in use: stop the member first" "$("$mainstayutl" defrag --data-dir "$dir/one.etcd" 2>&1)"
+like "the hash of the store" '"hash":[0-9]+' \
+    "$(curl -s -XPOST "$client/v3/maintenance/hash" -d '{}')"
+like "a directory in use" "in use: stop the member first" \
+    "$("$mainstayutl" defrag --data-dir "$dir/one.etcd" 2>&1)"
 
 scale() { c check datascale "$@" 2>&1; }
 like "an unknown load" "unknown load option huge" "$(scale --load huge)"
@@ -41,10 +45,13 @@ same "check datascale leaves nothing" "" "$(e get --prefix /check/ --keys-only)"
 e put last write >/dev/null
 hash=$(hashed)
 stop
-like "the store has the last write after a stop" "^$hash, " "$("$mainstayutl" hashkv "$dir/one.etcd")"
-like "an offline defragmentation reports it like etcdutl" 'finished defragmenting directory' "$("$mainstayutl" defrag --data-dir "$dir/one.etcd" 2>&1 >/dev/null)"
+like "the store has the last write after a stop" "^$hash, " \
+    "$("$mainstayutl" hashkv "$dir/one.etcd")"
+like "an offline defragmentation reports it like etcdutl" 'finished defragmenting directory' \
+    "$("$mainstayutl" defrag --data-dir "$dir/one.etcd" 2>&1 >/dev/null)"
 like "and changes no key" "^$hash, " "$("$mainstayutl" hashkv "$dir/one.etcd")"
-like "nothing to migrate" "^Nothing to migrate" "$("$mainstayutl" migrate --data-dir "$dir/one.etcd" --target-version 3.6)"
+like "nothing to migrate" "^Nothing to migrate" \
+    "$("$mainstayutl" migrate --data-dir "$dir/one.etcd" --target-version 3.6)"
 
 # Three members, one of which dies.
 cluster 3
@@ -63,17 +70,20 @@ said=$(replace m3)
 like "the dead member is replaced" "is removed. Its replacement" "$said"
 like "the settings for its successor" 'ETCD_INITIAL_CLUSTER_STATE="existing"' "$said"
 old=$(sed -n 's/^mainstayctl member replace \([0-9a-f]*\) .*/\1/p' <<<"$said")
-like "the next step is to start it" "was never started" "$(replace "$old" --peer-urls="${peers[3]}")"
+like "the next step is to start it" "was never started" \
+    "$(replace "$old" --peer-urls="${peers[3]}")"
 rm -rf "$dir/m3.etcd"
 launch 3 --initial-cluster-state existing
 client=${clients[1]},${clients[2]}
 promoted() { replace "$old" --peer-urls="${peers[3]}" | grep -E "votes (now|already)"; }
 until_true 30 promoted
-like "the replacement is complete" "is already a voting member" "$(replace "$old" --peer-urls="${peers[3]}")"
+like "the replacement is complete" "is already a voting member" \
+    "$(replace "$old" --peer-urls="${peers[3]}")"
 same "the successor has the data" "b" "$(at=3 e get a --print-value-only)"
 same "three members vote" 3 "$(e member list | grep -c ' false$')"
 same "all members are defragmented" 3 "$(c defrag --cluster | grep -c '^Finished')"
 crash 1 2
 use 3
-like "without a quorum, nobody is replaced" "only while a quorum of the others serves" "$(replace m1)"
+like "without a quorum, nobody is replaced" "only while a quorum of the others serves" \
+    "$(replace m1)"
 verdict

@@ -8,7 +8,9 @@ ctl() { "$mainstayctl" "$@" 2>&1 </dev/null; }
 files="$dir/it's here"
 generate() { ctl setup --dir "$files" "$@"; }
 boot() { spawn "$1" "$server" --config-file "$files/m$1/mainstay.yaml"; }
-restore() { "$mainstayutl" snapshot restore "$1" --config-file "$files/m1/mainstay.yaml" "${@:2}" 2>&1; }
+restore() {
+    "$mainstayutl" snapshot restore "$1" --config-file "$files/m1/mainstay.yaml" "${@:2}" 2>&1
+}
 list() {
     local n
     for n; do echo "m$n=https://127.0.0.$n:2380"; done | paste -sd,
@@ -24,9 +26,11 @@ ctl setup --dir other m2=a >/dev/null
 echo 'wal-dir: /w' >>other/m2/mainstay.yaml
 like "a change must say whether the cluster has run" 'add --join' "$(ctl setup --dir other m2=b)"
 ctl setup --dir other --new m2=b >/dev/null
-like "a moved member keeps its changes" '//b:2379.*join: false.*wal-dir' "$(cat other/m2/mainstay.yaml)"
+like "a moved member keeps its changes" '//b:2379.*join: false.*wal-dir' \
+    "$(cat other/m2/mainstay.yaml)"
 echo 'client-cert-auth: true' >misplaced.yaml
-like "a misplaced key" 'unknown keys.*client-cert-auth' "$("$server" check-config --config-file misplaced.yaml 2>&1)"
+like "a misplaced key" 'unknown keys.*client-cert-auth' \
+    "$("$server" check-config --config-file misplaced.yaml 2>&1)"
 like "one member" 'Start m1' "$(generate m1=127.0.0.1 --san store.example --client shop)"
 same "the keys are private" 600 "$(stat -c %a "$files"/{,m1/}*.key | sort -u)"
 like "strict clients accept the further name" ': OK$' "$(openssl verify -x509_strict \
@@ -47,13 +51,16 @@ like "another client" 'permission denied' "$(
 )"
 
 on_terminal() { script -qec "timeout --foreground 5 $server $*" /dev/null </dev/null; }
-like "a port in use, on a terminal" 'ERROR failed to listen on a port.*already in use' "$(on_terminal)"
+like "a port in use, on a terminal" 'ERROR failed to listen on a port.*already in use' \
+    "$(on_terminal)"
 like "JSON on request" '"msg":"failed to listen' "$(on_terminal --log-format=json)"
 like "the greeting" "INFO .*Mainstay [0-9.]+ is ready.*default.*:3379.*$dir/default.etcd" \
-    "$(on_terminal --{listen,advertise}-client-urls=http://localhost:3379 --listen-peer-urls=http://localhost:3380)"
+    "$(on_terminal --{listen,advertise}-client-urls=http://localhost:3379 \
+        --listen-peer-urls=http://localhost:3380)"
 
 like "two more members" 'member add m3' "$(generate --join m2=127.0.0.2 m3=127.0.0.3)"
-like "the old file has them, and keeps its change" 'm3=.*join: true.*max-learners' "$(cat "$files/m1/mainstay.yaml")"
+like "the old file has them, and keeps its change" 'm3=.*join: true.*max-learners' \
+    "$(cat "$files/m1/mainstay.yaml")"
 boot 2
 boot 3
 soon "a member waits until it is added" 'does not list this member' cat m2.log
@@ -75,13 +82,15 @@ ctl auth disable >/dev/null
 ctl snapshot save backup.db >/dev/null
 like "a running member is not replaced" 'in use' "$(restore backup.db --replace)"
 stop 1
-like "an equal list needs no cluster" 'not changed' "$(ctl member sync "$(list 1)" --previous "$(list 1)")"
+like "an equal list needs no cluster" 'not changed' \
+    "$(ctl member sync "$(list 1)" --previous "$(list 1)")"
 like "old data is not overwritten" 'With --replace' "$(restore backup.db)"
 mkdir small
 mount -t tmpfs -o size=16k tmpfs small
 mkdir small/member
 echo old >small/member/file
-like "a restore on a full disk" 'moved the old data.*Error' "$(restore backup.db --replace --data-dir small)"
+like "a restore on a full disk" 'moved the old data.*Error' \
+    "$(restore backup.db --replace --data-dir small)"
 same "it puts the old data back" old "$(cat small/member/file)"
 like "a restore" 'moved the old data.*restored snapshot' "$(restore backup.db --replace)"
 boot 1
@@ -93,7 +102,8 @@ spawn archiver "$mainstayctl" archive run --to "$archive" --interval 20s
 until_true 60 "$mainstayctl" archive status --from "$archive"
 crash archiver
 sleep 3
-same "the lag begins after the interval" 0 "$(ctl archive status --from "$archive" --max-lag 1s | grep -c 'not grown')"
+same "the lag begins after the interval" 0 "$(ctl archive status --from "$archive" --max-lag 1s |
+    grep -c 'not grown')"
 stop 1
 rm -r "$files/m1.etcd/member"
 boot 1

@@ -2,8 +2,9 @@
 """Puts keys at a steady rate through the JSON gateway, until the time is up or the server fails.
 
 Use: steady.py URL SECONDS PUTS-PER-SECOND VALUE-BYTES
-Each acknowledged put prints its revision, the time of its response, its latency in ms, and its bytes. A value is random
-hex digits, so it shrinks to half at best. With authentication, the variable TOKEN has the token.
+Each acknowledged put prints its revision, the time of its response, its latency in ms, and its
+bytes. A value is random hex digits, so it shrinks to half at best. With authentication, the
+variable TOKEN has the token.
 """
 
 import base64

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# `mainstayctl top` in a real terminal, and the status page: with one member, three members, a dead member, an alarm,
-# members with different data, and a leader that flaps.
-# With SCREENSHOTS=DIR, it saves the terminal at 80 and 160 columns, and pictures of the page from chromium, light and dark.
+# `mainstayctl top` in a real terminal, and the status page: with one member, three members, a dead
+# member, an alarm, members with different data, and a leader that flaps.
+# With SCREENSHOTS=DIR, it saves the terminal at 80 and 160 columns, and pictures of the page from
+# chromium, light and dark.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -23,9 +24,12 @@ shows() {
     [ -n "${SCREENSHOTS:-}" ] || return 0
     for width in 80 160; do t capture-pane -peN -t "w$width" >"$SCREENSHOTS/$1-$width.txt"; done
     [ -z "$with_page" ] || for colors in dark:0 light:1; do
-        chromium --headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-component-update \
-            --disable-sync $([ "$(id -u)" != 0 ] || echo --no-sandbox) --user-data-dir="$dir/browser" --window-size=1200,800 \
-            --blink-settings=preferredColorScheme=${colors#*:} --screenshot="$SCREENSHOTS/$1-${colors%:*}.png" \
+        chromium --headless --disable-gpu --disable-quic --no-first-run \
+            --disable-background-networking --disable-component-update \
+            --disable-sync $([ "$(id -u)" != 0 ] || echo --no-sandbox) \
+            --user-data-dir="$dir/browser" --window-size=1200,800 \
+            --blink-settings=preferredColorScheme=${colors#*:} \
+            --screenshot="$SCREENSHOTS/$1-${colors%:*}.png" \
             "${metrics[1]}/status" >/dev/null 2>&1
     done
 }
@@ -35,7 +39,8 @@ writes() {
     local i large
     large=$(printf '%05000d' 0)
     for i in {1..1000}; do
-        lines "" "put /registry/pods/wild/"{a,b,c,d}" $i" "put /registry/configmaps/large/m $large" "put /<b>/k v" "" "" |
+        lines "" "put /registry/pods/wild/"{a,b,c,d}" $i" \
+            "put /registry/configmaps/large/m $large" "put /<b>/k v" "" "" |
             timeout 10 "$mainstayctl" --endpoints="$(endpoint)" "${access[@]}" txn
         c get /registry/pods/wild/a
         sleep 0.2
@@ -50,13 +55,17 @@ one_member() {
     } >/dev/null
     writes &
     open
-    shows one 'leader m1.*keys +6 +leases +2 .*HEALTHY.*m1 +leader.*pods/wild/' 'Healthy.*Keys</td><td>6<.*Leases</td><td>2<.*pods/wild/.*/&lt;b&gt;/'
-    soon "the budget and its heaviest client" 'budget [0-9.]+ ?[kKM]i?B of .* at m1 +heaviest client 127' screen 80
+    shows one 'leader m1.*keys +6 +leases +2 .*HEALTHY.*m1 +leader.*pods/wild/' \
+        'Healthy.*Keys</td><td>6<.*Leases</td><td>2<.*pods/wild/.*/&lt;b&gt;/'
+    soon "the budget and its heaviest client" \
+        'budget [0-9.]+ ?[kKM]i?B of .* at m1 +heaviest client 127' screen 80
     t send-keys -t w80 s
     soon "sorted by bytes" 'by bytes.*configmaps/large/.*pods/wild/' screen 80
     soon "one view of one prefix" 'pods/wild/' c top --once --prefix=/registry/pods/
     same "other prefixes are left out" 0 "$(grep -c configmaps <<<"$got")"
-    for _ in {1..100}; do head -c 1000000 /dev/urandom | c put /blobs/b >/dev/null 2>&1 || break; done
+    for _ in {1..100}; do
+        head -c 1000000 /dev/urandom | c put /blobs/b >/dev/null 2>&1 || break
+    done
     shows alarm 'ALARM +NOSPACE at m1.*QUOTA' 'Alarm NOSPACE at m1'
     t resize-window -t w80 -x 5 -y 3
     sleep 0.5
@@ -70,7 +79,8 @@ three_members() {
     cluster 3 $with_page
     writes &
     open
-    shows three 'members +3/3.*HEALTHY.*m1 .*m2 .*m3 .*pods/wild/' 'Healthy.*m2.*connected for.*m3.*connected for.*pods/wild/'
+    shows three 'members +3/3.*HEALTHY.*m1 .*m2 .*m3 .*pods/wild/' \
+        'Healthy.*m2.*connected for.*m3.*connected for.*pods/wild/'
     crash 3
     shows dead 'leader m[12].*members +2/3.*DOWN +m3: .*pods/wild/' 'm3 is not connected'
     crash 2
@@ -108,14 +118,17 @@ different_data() {
     rm -r "$dir/m1.etcd"
     initial_cluster 1 2 3
     for id in 1 2 3; do
-        "$(is_mainstay && echo "$mainstayutl" || echo "$etcdutl")" snapshot restore $backup --name m$id --data-dir "$dir/m$id.etcd" \
+        "$(is_mainstay && echo "$mainstayutl" || echo "$etcdutl")" snapshot restore $backup \
+            --name m$id --data-dir "$dir/m$id.etcd" \
             --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[$id]}"
         backup=new
     done >/dev/null 2>&1
     cluster 3 $with_page
     # m1 only lacks the last write, so all hashes at its own revision are equal.
-    unwell "different data" 'DIFFERENT DATA +m1 has other keys' 'm1 has other keys than the majority'
-    [ -z "$with_page" ] || soon "the page of another member" 'm1 has other keys' curl -s "${metrics[2]}/status"
+    unwell "different data" 'DIFFERENT DATA +m1 has other keys' \
+        'm1 has other keys than the majority'
+    [ -z "$with_page" ] || soon "the page of another member" 'm1 has other keys' curl \
+        -s "${metrics[2]}/status"
 }
 
 flapping_leader() {
@@ -124,7 +137,8 @@ flapping_leader() {
     for id in $(for _ in 1 2 3; do c member list | cut -d, -f1; done); do
         until_true 30 c --endpoints="${clients[2]},${clients[3]}" move-leader "$id"
     done
-    unwell "a leader that flaps" 'ELECTIONS +m1 has seen [0-9]+ changes of the leader' 'm1 has seen [0-9]+ changes of the leader'
+    unwell "a leader that flaps" 'ELECTIONS +m1 has seen [0-9]+ changes of the leader' \
+        'm1 has seen [0-9]+ changes of the leader'
 }
 
 guarded_page() {
@@ -142,11 +156,14 @@ guarded_page() {
     same "the page is read-only" 405 "$(page "${trusted[@]}" -X POST -w '%{http_code}')"
     soon "top over TLS" 'HEALTHY' c top --metrics-endpoints="${metrics[1]}"
     got=$(curl -s "${trusted[@]}" "${clients[1]}/metrics")
-    for name in mainstay_version mainstay_leases mainstay_election_timeout_seconds mainstay_disk_wait_seconds mainstay_time_seconds \
-        mainstay_memory_budget_bytes mainstay_memory_used_bytes mainstay_memory_waits_total mainstay_memory_rejections_total mainstay_memory_client_bytes \
+    for name in mainstay_version mainstay_leases mainstay_election_timeout_seconds \
+        mainstay_disk_wait_seconds mainstay_time_seconds \
+        mainstay_memory_budget_bytes mainstay_memory_used_bytes mainstay_memory_waits_total \
+        mainstay_memory_rejections_total mainstay_memory_client_bytes \
         mainstay_memory_rejected_recently \
         mainstay_leader_changes_recent mainstay_initial_members_absent mainstay_flag_info \
-        mainstay_backup_last_timestamp_seconds mainstay_certificate_not_before_seconds mainstay_certificate_not_after_seconds; do
+        mainstay_backup_last_timestamp_seconds mainstay_certificate_not_before_seconds \
+        mainstay_certificate_not_after_seconds; do
         like "the metric $name" $'\n'"${name}[ {]" "$got"
     done
     {

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# `undelete` with plain keys, and reading history from a stale archive or over a slow link. SERVER may be an etcd.
+# `undelete` with plain keys, and reading history from a stale archive or over a slow link. SERVER
+# may be an etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -29,15 +30,20 @@ leases() {
         c del --prefix /a/
         c lease revoke "$ended"
     } >/dev/null
-    like "a key with a lease needs a flag" 'only keys with leases.*--with-lease.*exit 1' "$(undelete /a/lock)"
-    like "the plan names them" 'put back +key +/a/config.*skip +key +/a/ended.*skip +key +/a/lock +it had a lease.*exit 0' "$(undelete --prefix /a/)"
+    like "a key with a lease needs a flag" 'only keys with leases.*--with-lease.*exit 1' \
+        "$(undelete /a/lock)"
+    like "the plan names them" \
+        'put back +key +/a/config.*skip +key +/a/ended.*skip +key +/a/lock +it had a lease.*exit 0' "$(undelete --prefix /a/)"
     same "and they stay deleted" /a/config "$(keys /a/)"
-    like "the flags exclude each other" 'either.*exit 128' "$(undelete /a/lock --with-lease --without-lease)"
-    like "--with-lease" '/a/ended: its lease has ended.*Put back 1 key.*exit 1' "$(undelete --prefix /a/ --with-lease --yes)"
+    like "the flags exclude each other" 'either.*exit 128' \
+        "$(undelete /a/lock --with-lease --without-lease)"
+    like "--with-lease" '/a/ended: its lease has ended.*Put back 1 key.*exit 1' \
+        "$(undelete --prefix /a/ --with-lease --yes)"
     like "the key has its lease" /a/lock "$(c lease timetolive "$live" --keys)"
     like "--without-lease" 'Put back 1 key.*exit 0' "$(undelete --prefix /a/ --without-lease)"
     c put /a/config held --lease "$live" >/dev/null
-    like "an overwrite takes no lease away" 'it has a lease now' "$(undelete /a/config --at "$before" --overwrite)"
+    like "an overwrite takes no lease away" 'it has a lease now' \
+        "$(undelete /a/config --at "$before" --overwrite)"
     same "the value" held "$(c get /a/config --print-value-only)"
 }
 
@@ -48,9 +54,14 @@ bulk() {
     c del --prefix /a/ >/dev/null
     before=$(revision)
     like "a dry run" '/a/00000.*/a/00299.exit 0' "$(undelete --prefix /a/ --dry-run)"
-    like "without a terminal, it needs --yes" '/a/00299.*nothing was changed.*--yes.*exit 1' "$(undelete --prefix /a/)"
+    like "without a terminal, it needs --yes" '/a/00299.*nothing was changed.*--yes.*exit 1' \
+        "$(undelete --prefix /a/)"
     needs "the question" script || return
-    ask() { script -qefc "'$mainstayctl' --endpoints $client --command-timeout 30s undelete --prefix /a/" /dev/null; }
+    ask() {
+        script -qefc \
+            "'$mainstayctl' --endpoints $client --command-timeout 30s undelete --prefix /a/" \
+            /dev/null
+    }
     like "the user says no" 'Put back 300 keys\?.*nothing was changed' "$(echo n | ask)"
     same "nothing was written" "$before" "$(revision)"
     {
@@ -58,7 +69,8 @@ bulk() {
         c put /a/00150 newer >/dev/null
         echo y
     } | ask >asked
-    like "a key that has changed meanwhile" '\[#+ +\] 100 of 300.*/a/00150: somebody has written it.*Put back 299 keys' "$(cat asked)"
+    like "a key that has changed meanwhile" \
+        '\[#+ +\] 100 of 300.*/a/00150: somebody has written it.*Put back 299 keys' "$(cat asked)"
     same "keeps its value" "newer 300" "$(c get /a/00150 --print-value-only) $(count /a/)"
     like "the keys share transactions" '^1?[0-9]$' $(($(revision) - before))
 }
@@ -79,7 +91,8 @@ limits() {
     soon "a second run continues" 'exit 0' undelete --prefix /a/ --yes
     same "each key was written once" "$expected" "$(contents /a/)"
     like "in batches that the server accepts" '^[5-9][0-9]$' $(($(revision) - before))
-    like "a third run has nothing to do" 'No key of revision [0-9]+ is missing.*exit 0' "$(undelete --prefix /a/)"
+    like "a third run has nothing to do" 'No key of revision [0-9]+ is missing.*exit 0' \
+        "$(undelete --prefix /a/)"
 }
 
 stale_archive() {
@@ -95,17 +108,23 @@ stale_archive() {
     c put key first >/dev/null
     soon "the archiver works" 'first.exit 0$' archived get key
     c put key good >/dev/null
-    same "a command waits for changes on their way" "$(lines key good 'exit 0')" "$(archived get key)"
+    same "a command waits for changes on their way" "$(lines key good 'exit 0')" \
+        "$(archived get key)"
     crash 20
     c del key >/dev/null
     for command in "get key -w json" "history key" "diff --from 2" "undelete key"; do
-        like "$command" '^exit 1.*ends with revision 3 at 20.*cluster is at revision 4.*--allow-stale' "$(archived $command)"
+        like "$command" \
+            '^exit 1.*ends with revision 3 at 20.*cluster is at revision 4.*--allow-stale' \
+            "$(archived $command)"
     done
-    like "--allow-stale" '^key.good.exit 0.Note: the archive ends with revision 3 at 20' "$(archived get key --allow-stale)"
-    same "an earlier point does not depend on the end" "$(lines key first 'exit 0')" "$(archived get key --at 2)"
+    like "--allow-stale" '^key.good.exit 0.Note: the archive ends with revision 3 at 20' \
+        "$(archived get key --allow-stale)"
+    same "an earlier point does not depend on the end" "$(lines key first 'exit 0')" \
+        "$(archived get key --at 2)"
     like "neither does a diff of two" '^changed.*exit 0$' "$(archived diff --from 2 --to 3)"
     net= start other
-    like "another cluster" '^exit 1.*ends with revision 3.*another cluster' "$(at=other archived get key)"
+    like "another cluster" '^exit 1.*ends with revision 3.*another cluster' \
+        "$(at=other archived get key)"
     crash 1
     rm -r m1.etcd
     start 1
@@ -115,7 +134,8 @@ stale_archive() {
     like "no cluster, with the flag" '^key.good.exit 0' "$(archived get key --allow-stale)"
     needs "an old archive" faketime || return
     like "no cluster, and an old archive" '^Error.*ends with revision 3.*cannot be asked' \
-        "$($(shifted +1h) "$mainstayctl" --endpoints "$client" --dial-timeout 100ms get key --archive "$url" 2>&1)"
+        "$($(shifted +1h) "$mainstayctl" --endpoints "$client" --dial-timeout 100ms get key \
+            --archive "$url" 2>&1)"
 }
 
 slow_link() {

@@ -1,4 +1,4 @@
-//! Fuzzes every decoder that reads bytes from outside, and the ports of a running member.
+//! Fuzzes the decoders in [`TARGETS`], and the ports of a running member.
 //!
 //! Each target has a few valid inputs. libFuzzer changes them, guided by the code that they reach.
 //! An input fails if one of these things happens:

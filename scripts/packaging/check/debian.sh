@@ -22,16 +22,20 @@ names() { inside readlink --canonicalize-existing /usr/bin/etcd{,ctl,utl}; }
 make_older_package() {
     local clone=$dir/previous programs=$dir/older packaging="its own packaging"
     works "a clone" git clone --quiet --shared --no-checkout "$repository" "$clone" || return
-    works "the previous commit" git -C "$clone" checkout --quiet "$(git -C "$repository" rev-parse HEAD~)" || return
+    works "the previous commit" git -C "$clone" checkout \
+        --quiet "$(git -C "$repository" rev-parse HEAD~)" || return
     if [ ! -e "$clone/scripts/package" ]; then
         cp -r "$repository"/scripts/{package,packaging} "$clone/scripts"
         packaging="the current packaging (it has none)"
     fi
     mkdir "$programs"
     ln -s "${old:-$from}"/mainstay{,ctl,utl} "$from/mainstay-manuals" "$programs"
-    echo "The upgrade starts from commit $(git -C "$clone" rev-parse --short HEAD), with $packaging and the programs in ${old:-$from}."
-    [ -n "$old" ] || echo "Both packages hold the same programs, so the upgrade tests no older data format. Use --old for that."
-    works "the older package" "$clone/scripts/package" --fast --only deb --from "$programs" --out "$packages/old"
+    echo "The upgrade starts from commit $(git -C "$clone" rev-parse \
+        --short HEAD), with $packaging and the programs in ${old:-$from}."
+    [ -n "$old" ] ||
+        echo "Both packages hold the same programs, so the upgrade tests no older data format. Use --old for that."
+    works "the older package" "$clone/scripts/package" --fast --only deb --from "$programs" \
+        --out "$packages/old"
 }
 
 install_and_upgrade() {
@@ -42,28 +46,37 @@ install_and_upgrade() {
     local pid
     pid=$(property MainPID)
     works "the newer commit has the higher version" dpkg --compare-versions \
-        "$(dpkg-deb --field "$packages"/new/*.deb Version)" gt "$(dpkg-deb --field "$packages"/old/*.deb Version)"
+        "$(dpkg-deb --field "$packages"/new/*.deb Version)" gt \
+        "$(dpkg-deb --field "$packages"/old/*.deb Version)"
     works "the upgrade" install_debs --force-confold '/packages/new/*.deb' || return
     works "the upgrade restarts the server" test "$(property MainPID)" != "$pid"
-    same "the new program runs" /usr/bin/mainstay "$(inside readlink "/proc/$(property MainPID)/exe")"
+    same "the new program runs" /usr/bin/mainstay \
+        "$(inside readlink "/proc/$(property MainPID)/exe")"
     same "the upgrade keeps the data" hello "$(value greeting)"
     like "the upgrade keeps the settings" 123456789 "$(inside etcdctl endpoint status -w json)"
     same "etcd's names lead to Mainstay" "$(lines /usr/bin/mainstay{,ctl,utl})" "$(names)"
     for name in {mainstay,etcd}{,ctl,utl}; do
         works "the manual of $name" inside zgrep -q '^\.TH' "/usr/share/man/man1/$name.1.gz"
-        works "bash completes $name" inside bash -c ". /usr/share/bash-completion/completions/$name && complete -p $name"
-        works "zsh has a file for $name" inside grep -qw "^#compdef $name" "/usr/share/zsh/vendor-completions/_$name"
-        works "fish has a file for $name" inside grep -qw "complete -c $name" "/usr/share/fish/vendor_completions.d/$name.fish"
+        works "bash completes $name" inside bash \
+            -c ". /usr/share/bash-completion/completions/$name && complete -p $name"
+        works "zsh has a file for $name" inside grep -qw "^#compdef $name" \
+            "/usr/share/zsh/vendor-completions/_$name"
+        works "fish has a file for $name" inside grep -qw "complete -c $name" \
+            "/usr/share/fish/vendor_completions.d/$name.fish"
     done
 }
 
-# check_hardening SERVICE: afterwards, a forbidden system call kills the service, so the service cannot ignore the error.
+# check_hardening SERVICE: afterwards, a forbidden system call kills the service, so the service
+# cannot ignore the error.
 check_hardening() {
-    same "systemd-analyze verify: $1" "" "$(inside systemd-analyze verify --man=no "$1.service" || echo failed)"
-    works "systemd-analyze security: $1" inside systemd-analyze security --offline=yes --threshold=17 "$1.service"
+    same "systemd-analyze verify: $1" "" "$(inside systemd-analyze verify --man=no "$1.service" ||
+        echo failed)"
+    works "systemd-analyze security: $1" inside systemd-analyze security --offline=yes \
+        --threshold=17 "$1.service"
     grep -o 'Overall exposure.*' "$dir/output"
     lines '[Service]' SystemCallErrorNumber= >"$root/srv/kill.conf"
-    works "the strict filter" inside install -D -m 644 -t "/run/systemd/system/$1.service.d" /srv/kill.conf
+    works "the strict filter" inside install -D -m 644 -t "/run/systemd/system/$1.service.d" \
+        /srv/kill.conf
     inside systemctl daemon-reload
 }
 
@@ -75,10 +88,13 @@ check_unit() {
     same "the server has notified systemd" "notify running" "$(property Type) $(property SubState)"
     like "the server compacts" '"auto-compaction-retention":"12h' "$(journal mainstay)"
     same "the server has its own user" mainstay "$(inside stat -c %U "/proc/$pid")"
-    like "the hardening applies" 'CapBnd:.0{16}.*NoNewPrivs:.1.*Seccomp:.2' "$(inside cat "/proc/$pid/status")"
-    like "the system is read-only" 'Read-only' "$(inside nsenter --target "$pid" --mount touch /var/lib/file)"
+    like "the hardening applies" 'CapBnd:.0{16}.*NoNewPrivs:.1.*Seccomp:.2' \
+        "$(inside cat "/proc/$pid/status")"
+    like "the system is read-only" 'Read-only' \
+        "$(inside nsenter --target "$pid" --mount touch /var/lib/file)"
     like "the limit on files" 'Max open files +[0-9]{5}' "$(inside cat "/proc/$pid/limits")"
-    like "the server reads /proc" 'process_start_time_seconds [1-9]' "$(page "$machine" localhost:2379/metrics | grep ^process_)"
+    like "the server reads /proc" 'process_start_time_seconds [1-9]' \
+        "$(page "$machine" localhost:2379/metrics | grep ^process_)"
     works "maintenance and backups" inside sh -ec \
         'etcdctl put a b; etcdctl compact --physical 3; etcdctl defrag; etcdctl snapshot save /tmp/b; etcdutl snapshot status /tmp/b'
     same "the server made no forbidden call" "$pid 0" "$(property MainPID) $(property NRestarts)"
@@ -94,15 +110,21 @@ check_ends() {
 
     # The unit now runs one of two members. Its settings come from etcd's file.
     local cluster=node1=http://localhost:2380,other=http://localhost:3380 id
-    lines ETCD_DATA_DIR=/var/lib/mainstay/pair ETCD_INITIAL_ADVERTISE_PEER_URLS=http://localhost:2380 \
-        ETCD_INITIAL_CLUSTER=$cluster ETCD_QUOTA_BACKEND_BYTES=987654321 DAEMON_ARGS=--strict-reconfig-check=false >"$root/etc/default/etcd"
+    lines ETCD_DATA_DIR=/var/lib/mainstay/pair \
+        ETCD_INITIAL_ADVERTISE_PEER_URLS=http://localhost:2380 \
+        ETCD_INITIAL_CLUSTER=$cluster ETCD_QUOTA_BACKEND_BYTES=987654321 \
+        DAEMON_ARGS=--strict-reconfig-check=false >"$root/etc/default/etcd"
     inside timeout 2 systemctl start mainstay
-    same "the unit waits for a quorum" "start infinity" "$(property SubState) $(property TimeoutStartUSec)"
-    inside systemd-run --quiet --unit other mainstay --name other --data-dir /tmp/other --initial-cluster $cluster \
-        --{listen,advertise}-client-urls=http://localhost:3379 --{listen,initial-advertise}-peer-urls=http://localhost:3380 \
+    same "the unit waits for a quorum" "start infinity" \
+        "$(property SubState) $(property TimeoutStartUSec)"
+    inside systemd-run --quiet --unit other mainstay --name other --data-dir /tmp/other \
+        --initial-cluster $cluster \
+        --{listen,advertise}-client-urls=http://localhost:3379 \
+        --{listen,initial-advertise}-peer-urls=http://localhost:3380 \
         --strict-reconfig-check=false
     works "the unit is ready with a quorum" until_true 60 is SubState running
-    like "Mainstay's file overrides etcd's file" 123456789 "$(inside etcdctl endpoint status -w json)"
+    like "Mainstay's file overrides etcd's file" 123456789 \
+        "$(inside etcdctl endpoint status -w json)"
     until_true 30 inside etcdctl --endpoints localhost:3379 endpoint health
     # A leader that removes itself might stop before the other member can respond to the client.
     inside etcdctl move-leader "$(member_id other inside etcdctl)" >/dev/null
@@ -129,11 +151,14 @@ check_setup() {
 check_removal() {
     works "a start before the removal" inside systemctl start mainstay
     works "the removal" inside dpkg --remove mainstay
-    same "the removal stops all units" "$(lines inactive{,,})" "$(inside systemctl is-active mainstay{,-archive,-archive-expire.timer})"
+    same "the removal stops all units" "$(lines inactive{,,})" \
+        "$(inside systemctl is-active mainstay{,-archive,-archive-expire.timer})"
     works "the purge" inside dpkg --purge mainstay
-    same "the purge leaves no file or link" "" "$(inside find /etc /usr -name '*mainstay*' ! -path /etc/mainstay -o -name '*etcd*')"
+    same "the purge leaves no file or link" "" \
+        "$(inside find /etc /usr -name '*mainstay*' ! -path /etc/mainstay -o -name '*etcd*')"
     works "a new installation" install_debs '/packages/new/*.deb'
-    same "an installation starts nothing" "inactive disabled" "$(property ActiveState) $(property UnitFileState)"
+    same "an installation starts nothing" "inactive disabled" \
+        "$(property ActiveState) $(property UnitFileState)"
     works "a start after the purge" inside systemctl start mainstay
     same "the purge has left the data" hello "$(value greeting)"
     inside systemctl stop mainstay
@@ -143,7 +168,8 @@ check_removal() {
 # etcd_is_intact WHEN PID
 etcd_is_intact() {
     same "$1: etcd's files" "" "$(inside dpkg --verify etcd-server etcd-client)"
-    same "$1: etcd's process" "$2 /usr/bin/etcd" "$(property MainPID etcd) $(inside readlink "/proc/$2/exe")"
+    same "$1: etcd's process" "$2 /usr/bin/etcd" \
+        "$(property MainPID etcd) $(inside readlink "/proc/$2/exe")"
     same "$1: etcd's data" etcd "$(value owner)"
 }
 
@@ -162,8 +188,10 @@ check_beside_etcd() {
     works "a backup of etcd" inside mainstayctl snapshot save /tmp/etcd.db
     inside systemctl stop etcd
     inside systemctl start mainstay >/dev/null
-    same "no empty store responds for etcd" "failed 78" "$(property ActiveState) $(property ExecMainStatus)"
-    works "Mainstay restores the backup" inside sh -ec 'mainstayutl snapshot restore /tmp/etcd.db --data-dir /var/lib/mainstay/default
+    same "no empty store responds for etcd" "failed 78" \
+        "$(property ActiveState) $(property ExecMainStatus)"
+    works "Mainstay restores the backup" inside sh \
+        -ec 'mainstayutl snapshot restore /tmp/etcd.db --data-dir /var/lib/mainstay/default
         chown -R mainstay: /var/lib/mainstay; systemctl start mainstay'
     same "Debian's etcdctl reads from Mainstay" etcd "$(value owner)"
     works "the purge of etcd" inside dpkg --purge etcd-server etcd-client

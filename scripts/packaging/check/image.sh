@@ -1,4 +1,5 @@
-# Runs the image in namespaces, for scripts/package-check. A container gets /proc and its volumes, and no file of this machine.
+# Runs the image in namespaces, for scripts/package-check. A container gets /proc and its volumes,
+# and no file of this machine.
 # The file $dir/NAME.json describes a container with its user, command, env and mounts.
 
 declare -A networks containers
@@ -8,14 +9,19 @@ check_image() {
     needs "the image" skopeo umoci docker-compose || return
     local archive=("$packages"/new/*.image.tar) before=$failures
     rootfs=$dir/bundle/rootfs
-    works "skopeo reads the archive" skopeo --insecure-policy copy "docker-archive:${archive[0]}" "oci:$dir/oci:image" || return
+    works "skopeo reads the archive" skopeo --insecure-policy copy "docker-archive:${archive[0]}" \
+        "oci:$dir/oci:image" || return
     works "umoci unpacks the image" umoci unpack --image "$dir/oci:image" "$dir/bundle" || return
     skopeo inspect --config "docker-archive:${archive[0]}" | jq .config >"$dir/image.json"
-    same "the settings of etcd's image" '[null,["/usr/local/bin/etcd"],"/var/lib/etcd",["2379/tcp","2380/tcp"]]' \
-        "$(jq -c '[.Entrypoint, .Cmd, (.WorkingDir | rtrimstr("/")), (.ExposedPorts | keys)]' "$dir/image.json")"
+    same "the settings of etcd's image" \
+        '[null,["/usr/local/bin/etcd"],"/var/lib/etcd",["2379/tcp","2380/tcp"]]' \
+        "$(jq -c '[.Entrypoint, .Cmd, (.WorkingDir | rtrimstr("/")), (.ExposedPorts | keys)]' \
+            "$dir/image.json")"
     same "the files besides libraries and licenses" \
-        "$(lines etc/nsswitch.conf etc/ssl/certs/ca-certificates.crt usr/local/bin/{etcd,mainstay}{,ctl,utl})" \
-        "$(find "$rootfs" ! -type d ! -name '*.so.*' -printf '%P\n' | grep -vE '^(usr/share|var/lib/dpkg)/' | sort)"
+        "$(lines etc/nsswitch.conf etc/ssl/certs/ca-certificates.crt \
+            usr/local/bin/{etcd,mainstay}{,ctl,utl})" \
+        "$(find "$rootfs" ! -type d ! -name '*.so.*' -printf '%P\n' |
+            grep -vE '^(usr/share|var/lib/dpkg)/' | sort)"
     same "anybody can write temporary files" 1777 "$(stat -c %a "$rootfs/tmp")"
     echo "127.0.0.1 localhost" >"$rootfs/etc/hosts"
     mkdir -p "$rootfs/proc" "$dir/volumes"
@@ -25,7 +31,8 @@ check_image() {
 }
 
 check_alone() {
-    jq '{user: .User, command: .Cmd, env: [], mounts: ["alone " + .WorkingDir]}' "$dir/image.json" >"$dir/alone.json"
+    jq '{user: .User, command: .Cmd, env: [], mounts: ["alone " + .WorkingDir]}' "$dir/image.json" \
+        >"$dir/alone.json"
     mkdir "$dir/volumes/alone"
     create_network alone
     create_container alone
@@ -88,7 +95,8 @@ create_container() {
     done < <(field "$1" '.mounts[]')
 }
 
-# exec_in NAME COMMAND…: replaces this shell by the parent of the command, which is the first process in its namespaces.
+# exec_in NAME COMMAND…: replaces this shell by the parent of the command, which is the first
+# process in its namespaces.
 exec_in() {
     local variables user
     mapfile -t variables < <(
@@ -96,8 +104,10 @@ exec_in() {
         field "$1" '.env[]'
     )
     user=$(field "$1" .user)
-    exec nsenter --target "${networks[$1]}" --net env -i "${variables[@]}" unshare --mount --pid --uts --ipc --fork --mount-proc \
-        --root "$dir/root-$1" --wd "$(field image .WorkingDir)" --setuid "${user%:*}" --setgid "${user#*:}" "${@:2}"
+    exec nsenter --target "${networks[$1]}" --net env -i "${variables[@]}" unshare --mount --pid \
+        --uts --ipc --fork --mount-proc \
+        --root "$dir/root-$1" --wd "$(field image .WorkingDir)" --setuid "${user%:*}" \
+        --setgid "${user#*:}" "${@:2}"
 }
 run_in() (exec_in "$@")
 
@@ -109,7 +119,8 @@ start_container() {
     containers[$1]=$!
 }
 
-# stop_container NAME [SIGNAL]: returns the container's exit code. Like the kubelet, it kills the container after 30 seconds.
+# stop_container NAME [SIGNAL]: returns the container's exit code. Like the kubelet, it kills the
+# container after 30 seconds.
 stop_container() {
     local pid
     pid=$(child "${containers[$1]}")

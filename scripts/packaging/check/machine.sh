@@ -1,8 +1,10 @@
-# Boots systemd in a copy of the fresh Debian, for scripts/package-check. The machine has only a loopback network.
+# Boots systemd in a copy of the fresh Debian, for scripts/package-check. The machine has only a
+# loopback network.
 
 machine= cgroup=
 
-# boot WHAT: $root is then the machine's root, and $machine its first process. The artifacts are in /packages.
+# boot WHAT: $root is then the machine's root, and $machine its first process. The artifacts are in
+# /packages.
 boot() {
     needs "$1" debootstrap || return
     local cgroups
@@ -33,7 +35,8 @@ boot() {
     }
 }
 
-# start_systemd ROOT PACKAGES: runs in the new namespaces with `set -e`. The kernel's settings are read-only there.
+# start_systemd ROOT PACKAGES: runs in the new namespaces with `set -e`. The kernel's settings are
+# read-only there.
 start_systemd() {
     mount --bind "$1" "$1"
     cd "$1" || exit
@@ -47,7 +50,8 @@ start_systemd() {
     pivot_root . mnt
     umount --lazy /mnt
     mount --make-rshared /
-    exec setpriv --bounding-set -sys_module,-sys_time,-sys_rawio,-syslog,-audit_control,-audit_read \
+    exec setpriv --bounding-set \
+        -sys_module,-sys_time,-sys_rawio,-syslog,-audit_control,-audit_read \
         env -i container=package-check /lib/systemd/systemd
 }
 
@@ -63,7 +67,8 @@ power_off() {
 
 # inside COMMAND…: runs a command on the machine as root. It prints errors to the standard output.
 inside() {
-    timeout 120 nsenter --target "${machine:?}" --all env -i DEBIAN_FRONTEND=noninteractive ETCDCTL_COMMAND_TIMEOUT=30s \
+    timeout 120 nsenter --target "${machine:?}" --all env -i DEBIAN_FRONTEND=noninteractive \
+        ETCDCTL_COMMAND_TIMEOUT=30s \
         PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@" 2>&1 </dev/null
 }
 # page PID URL [FLAG…]: fetches a URL in the network of a process.

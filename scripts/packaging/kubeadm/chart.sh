@@ -8,7 +8,9 @@ hn() { on 1 helm -n $namespace "$@"; }
 change() { hn upgrade mainstay "$chart" --reuse-values "$@"; }
 in_pod() { kn exec mainstay-0 -- mainstayctl "$@"; }
 pod_ids() { kn get pods "$@" -o 'jsonpath={.items[*].metadata.uid}'; }
-certificates() { kn get secrets -l app.kubernetes.io/name=mainstay -o 'jsonpath={..data}' | md5sum; }
+certificates() {
+    kn get secrets -l app.kubernetes.io/name=mainstay -o 'jsonpath={..data}' | md5sum
+}
 lose() {
     local n
     kn delete $(for n; do echo {pvc/data-,pod/}mainstay-$n; done) --wait=false
@@ -30,7 +32,8 @@ writes() { cat "$dir/node1/var/log/writer.log"; }
 has_written() { [ "$(writes | grep -c ^ack)" -gt "$1" ]; }
 # missing_writes [TIME]: prints the writes before that time that the cluster lacks.
 missing_writes() {
-    writes | awk -v until="${1:-9e99}" '/^ack/ && $4 < until + 0 { print $2, $3 }' | sort >"$dir/acks"
+    writes | awk -v until="${1:-9e99}" '/^ack/ && $4 < until + 0 { print $2, $3 }' |
+        sort >"$dir/acks"
     in_pod get --prefix w/ -w json | jq -r '.kvs[] | "\(.key | @base64d) \(.mod_revision)"' | sort |
         comm -13 - "$dir/acks"
 }
@@ -52,13 +55,15 @@ new_namespace() {
     must "a namespace" k create namespace "$1"
     must "the strictest policy" k label namespace "$1" pod-security.kubernetes.io/enforce=restricted
     must "the archive's secret" kn create secret generic archive --from-file=archive.key \
-        $(printf -- '--from-literal=%s ' $(s3_credentials writer) "AWS_ENDPOINT=$s3_url" AWS_ALLOW_HTTP=true)
+        $(printf -- '--from-literal=%s ' $(s3_credentials writer) "AWS_ENDPOINT=$s3_url" \
+            AWS_ALLOW_HTTP=true)
 }
 offer_volumes() {
     local name
     for name in volume{1..20}; do
         mkdir "$dir/node1/var/lib/$name"
-        jq -n --arg name $name '{kind: "PersistentVolume", apiVersion: "v1", metadata: {$name}, spec: {
+        jq -n --arg name $name \
+            '{kind: "PersistentVolume", apiVersion: "v1", metadata: {$name}, spec: {
             capacity: {storage: "10Gi"}, accessModes: ["ReadWriteOnce"], local: {path: "/var/lib/\($name)"},
             nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [
                 {key: "kubernetes.io/hostname", operator: "Exists"}]}]}}}}'
@@ -71,7 +76,8 @@ grow_without_first_pod() {
     on 1 pkill -STOP -f '^mainstay --name=mainstay-0' && change --set members=3 --no-hooks || return
     sleep 25
     like "a blank pod waits" 'no quorum' "$(kn logs mainstay-2)"
-    same "no blank pod serves" "" "$(for n in 1 2; do kn logs mainstay-$n; done | grep 'ready to serve')"
+    same "no blank pod serves" "" "$(for n in 1 2; do kn logs mainstay-$n; done |
+        grep 'ready to serve')"
     on 1 pkill -KILL -f '^mainstay --name=mainstay-0'
     change
 }
@@ -105,7 +111,8 @@ step_chart() {
     like "authentication is on" 'Status: true' "$(in_pod auth status)"
     like "nobody may bootstrap any more" NotFound "$(kn get configmap mainstay-bootstrap 2>&1)"
     for file in ca.crt tls.crt tls.key; do
-        kn get secret mainstay-client-root -o "jsonpath={.data.${file/./\\.}}" | base64 -d >"$dir/$file"
+        kn get secret mainstay-client-root -o "jsonpath={.data.${file/./\\.}}" |
+            base64 -d >"$dir/$file"
     done
     on 1 systemd-run --unit=writer bash -c "$(declare -f write_for_ever)"'; write_for_ever "$@"' - \
         "$etcdctl" --endpoints mainstay.store.svc:2379 --cacert "$dir/ca.crt" \
@@ -151,18 +158,21 @@ step_chart() {
     on 1 pkill -STOP -f '^mainstayctl archive run'
     must "all pods lose their volumes" lose 0 1 2
     new_namespace restored
-    must "the restore" hn "${install[@]}" --set restore.url=s3://backups/later,restore.secret=archive \
+    must "the restore" hn "${install[@]}" \
+        --set restore.url=s3://backups/later,restore.secret=archive \
         --set archive.url=s3://backups/new,archive.secret=archive
     must "three restored voters" has_voters 3
     same "the restore lacks at most two seconds" "" "$(missing_writes $((lost_at - 1)))"
     like "the revision has moved on" '"revision":1000' "$(in_pod get any -w json)"
     soon "the new archive is level" ' 0 revisions' kn exec deployment/mainstay-archiver -- \
         mainstayctl archive status --from s3://backups/new
-    same "three blank pods form no cluster" "3 running, 0 ready" "$(k -n store get pods mainstay-{0,1,2} |
-        awk '/Running/ { running++ } /1\/1/ { ready++ } END { print running " running, " ready + 0 " ready" }')"
+    same "three blank pods form no cluster" "3 running, 0 ready" \
+        "$(k -n store get pods mainstay-{0,1,2} |
+            awk '/Running/ { running++ } /1\/1/ { ready++ } END { print running " running, " ready + 0 " ready" }')"
     must "an earlier restore point" hn install early "$chart" --set "image=$image,members=1" \
         --set restore.url=s3://backups/old,restore.secret=archive,restore.at=200
-    like "it has that revision" '"revision":1000000200' "$(kn exec early-0 -- mainstayctl get a -w json)"
+    like "it has that revision" '"revision":1000000200' \
+        "$(kn exec early-0 -- mainstayctl get a -w json)"
     on 1 systemctl stop writer
     kill "$s3_pid"
     must "the deletion" k delete namespace store restored --wait=false

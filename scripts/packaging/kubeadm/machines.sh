@@ -1,5 +1,6 @@
-# The machines of scripts/kubeadm-check, and their images. Machine N is called nodeN and has the address 10.78.0.N. It consists of
-# namespaces and a cgroup, and its files are in $dir/nodeN. `boot` describes what it can do.
+# The machines of scripts/kubeadm-check, and their images. Machine N is called nodeN and has the
+# address 10.78.0.N. It consists of namespaces and a cgroup, and its files are in $dir/nodeN. `boot`
+# describes what it can do.
 
 runtime=$repository/target/kubeadm/runtime
 cgroups=$(findmnt -n -o TARGET -t cgroup2 | head -n 1)/kubeadm-check-$$
@@ -10,12 +11,14 @@ switch=     # the process that holds the network between them
 fetch_runtime() {
     local file
     [ ! -e "$runtime" ] || return 0
-    mkdir -p "$dir/debs" "$runtime.new" && env -C "$dir/debs" apt-get download containerd runc containernetworking-plugins || return
+    mkdir -p "$dir/debs" "$runtime.new" &&
+        env -C "$dir/debs" apt-get download containerd runc containernetworking-plugins || return
     for file in "$dir"/debs/*.deb; do dpkg -x "$file" "$runtime.new" || return; done
     mv "$runtime.new" "$runtime"
 }
 
-# image FILE ENTRYPOINT NAME…: turns $dir/root into $dir/images/FILE.tar, in the format of `docker save`.
+# image FILE ENTRYPOINT NAME…: turns $dir/root into $dir/images/FILE.tar, in the format of `docker
+# save`.
 image() {
     local work=$dir/image
     mkdir -p "$work" "$dir/images"
@@ -24,7 +27,8 @@ image() {
         --arg layer "sha256:$(sha256sum <"$work/layer.tar" | cut -d' ' -f1)" \
         '{os: "linux", $architecture, config: {Env: ["PATH=/usr/local/bin"], Entrypoint: $entrypoint},
           rootfs: {type: "layers", diff_ids: [$layer]}}' >"$work/config.json"
-    jq -n '[{Config: "config.json", Layers: ["layer.tar"], RepoTags: $ARGS.positional}]' --args "${@:3}" >"$work/manifest.json"
+    jq -n '[{Config: "config.json", Layers: ["layer.tar"], RepoTags: $ARGS.positional}]' \
+        --args "${@:3}" >"$work/manifest.json"
     tar -C "$work" -cf "$dir/images/$1.tar" manifest.json config.json layer.tar
     rm -r "$work" "$dir/root"
 }
@@ -52,7 +56,8 @@ first_process() { tr -d ' ' <"/proc/${machines[$1]}/task/${machines[$1]}/childre
 # on N COMMAND…: runs a command on a machine.
 on() {
     nsenter --net --mount --pid --uts --ipc --cgroup --target "$(first_process "$1")" \
-        env -i -C "$dir/node$1/root" HOME="$dir/node$1/root" PATH="$(machine_path)" KUBECONFIG=/etc/kubernetes/admin.conf \
+        env -i -C "$dir/node$1/root" HOME="$dir/node$1/root" PATH="$(machine_path)" \
+        KUBECONFIG=/etc/kubernetes/admin.conf \
         PYTHONPATH="$PYTHONPATH" PYTHONDONTWRITEBYTECODE=1 \
         sh -c '[ -e /run/shielded ] && echo $$ >/sys/fs/cgroup/cgroup.procs && exec "$@"' - "${@:2}"
 }
@@ -64,20 +69,25 @@ power_on() {
     if [ -z "$switch" ]; then
         unshare --net sleep infinity &
         switch=$!
-        until_true 10 grep -qx sleep "/proc/$switch/comm" && at_switch ip link add name switch up type bridge || die "no network"
+        until_true 10 grep -qx sleep "/proc/$switch/comm" &&
+            at_switch ip link add name switch up type bridge || die "no network"
     fi
     mkdir -p "$cgroups/node$n"
     (
         echo $BASHPID >"$cgroups/node$n/cgroup.procs"
-        exec env -i PATH="$(machine_path)" unshare --net --mount --pid --uts --ipc --cgroup --fork --kill-child --mount-proc \
+        exec env -i PATH="$(machine_path)" unshare --net --mount --pid --uts --ipc --cgroup --fork \
+            --kill-child --mount-proc \
             "$here/boot" "$n" "$dir/node$n" "$runtime"
     ) >"$dir/node$n.log" 2>&1 &
     machines[n]=$!
     until_true 60 on "$n" test -S /run/containerd/containerd.sock &&
-        at_switch ip link add "node$n" master switch up type veth peer name eth0 netns "$(first_process "$n")" &&
-        on "$n" sh -ec "ip address add 10.78.0.$n/24 dev eth0; ip link set eth0 up; ip route add default dev eth0" ||
+        at_switch ip link add "node$n" master switch up type veth peer name eth0 netns \
+            "$(first_process "$n")" &&
+        on "$n" sh \
+            -ec "ip address add 10.78.0.$n/24 dev eth0; ip link set eth0 up; ip route add default dev eth0" ||
         die "node$n does not start"
-    for file in "$dir"/images/*.tar; do on "$n" ctr -n k8s.io images import "$file" >/dev/null || die "node$n cannot load $file"; done
+    for file in "$dir"/images/*.tar; do on "$n" ctr -n k8s.io images import "$file" >/dev/null ||
+        die "node$n cannot load $file"; done
 }
 # power_off: ends all machines. Their files stay.
 power_off() {

@@ -6,6 +6,8 @@
 //!
 //! [`undelete`] plans how deleted objects come back. This crate does no I/O of its own.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod changes;
 mod key;
 mod protobuf;

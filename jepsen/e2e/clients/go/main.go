@@ -1,4 +1,5 @@
-// The official Go client against one server: KV, txn, watch, lease, and the calls that operators' programs make.
+// The official Go client against one server: KV, txn, watch, lease, and the calls that operators'
+// programs make.
 // Use: interop ENDPOINT, or `interop failover` as the program of failover.sh
 package main
 

@@ -1,5 +1,6 @@
-// The official Java client, jetcd, as the program of failover.sh: authentication, TLS, keys, transactions, locks, elections, and a
-// watch and a lease that survive the death of each member. Use: java -cp 'DIRECTORY-OF-JARS/*' Interop.java
+// The official Java client, jetcd, as the program of failover.sh: authentication, TLS, keys,
+// transactions, locks, elections, and a watch and a lease that survive the death of each member.
+// Use: java -cp 'DIRECTORY-OF-JARS/*' Interop.java
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
@@ -138,7 +139,8 @@ public final class Interop {
         renewals.close();
         long last = done(client.getLeaseClient().revoke(lease)).getHeader().getRevision();
 
-        // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and repeated nothing.
+        // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and
+        // repeated nothing.
         Map<String, Long> versions = new HashMap<>();
         for (long revision = 0; revision < last; ) {
             WatchResponse response = watch.responses.poll(30, SECONDS);

@@ -1,5 +1,5 @@
-// The npm client etcd3 as the program of failover.sh: authentication, TLS, and a watch and a lease that survive the death of
-// each member. Use: node failover.js
+// The npm client etcd3 as the program of failover.sh: authentication, TLS, and a watch and a lease
+// that survive the death of each member. Use: node failover.js
 'use strict';
 const assert = require('node:assert/strict');
 const { readFileSync } = require('node:fs');
@@ -53,7 +53,8 @@ async function main() {
   const first = await lease.put(prefix + 'leased').value('x').exec();
   const events = [];
   let next = Number(first.header.revision);
-  // The client resumes a watch by itself, except if a member rejects it. Then another watch begins after the last event.
+  // The client resumes a watch by itself, except if a member rejects it. Then another watch begins
+  // after the last event.
   const follow = async () => {
     const watcher = await insist(() => client.watch().prefix(prefix).startRevision(next).create());
     watcher.on('data', response => {
@@ -79,7 +80,8 @@ async function main() {
   await lease.revoke();
   await until('the end of the lease on the watch', () => events.some(event => event.type === 'Delete'));
 
-  // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and repeated nothing.
+  // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and
+  // repeated nothing.
   const versions = {};
   for (const { type, kv } of events) {
     const key = kv.key.toString();

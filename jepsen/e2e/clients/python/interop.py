@@ -1,5 +1,6 @@
-"""Python without a gRPC library, as the program of failover.sh: the JSON gateway with authentication and TLS, and a watch and a
-lease that survive the death of each member. Only the standard library is needed. Use: interop.py
+"""Python without a gRPC library, as the program of failover.sh: the JSON gateway with
+authentication and TLS, and a watch and a lease that survive the death of each member. Only the
+standard library is needed. Use: interop.py
 """
 
 import http.client
@@ -81,7 +82,8 @@ class Client:
 
 
 class Watch(threading.Thread):
-    """Collects the events of a prefix. If the stream ends, another one begins after the last event."""
+    """Collects the events of a prefix. If the stream ends, another one begins after the last
+    event."""
 
     def __init__(self, prefix, revision):
         super().__init__(daemon=True)
@@ -148,7 +150,8 @@ def main():
         time.sleep(0.02)
     assert watch.streams > 1, "no member's death has reached the watch"
 
-    # Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and repeated nothing.
+    # Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and
+    # repeated nothing.
     versions = {}
     for event in watch.events:
         key = b64decode(event["kv"]["key"]).decode()

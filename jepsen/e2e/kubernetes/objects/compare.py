@@ -1,4 +1,5 @@
-"""Compares the output of `get --decode -w json` with the objects that the API server returns. Prints the encodings, or the differences."""
+"""Compares the output of `get --decode -w json` with the objects that the API server returns.
+Prints the encodings, or the differences."""
 
 import json
 import sys
