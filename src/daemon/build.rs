@@ -15,7 +15,7 @@ fn git(args: &[&str]) -> Option<String> {
 
 /// Returns the short id of HEAD, and tells cargo to run this script again when HEAD moves.
 fn head() -> Option<String> {
-    // NB: Cargo would run the script in every build if a watched path did not exist.
+    // NB: Watch only paths that exist. A missing path makes Cargo rerun this script in every build.
     let watch = |path: &Path| println!("cargo::rerun-if-changed={}", path.display());
     let path_of = |name: &str| git(&["rev-parse", "--git-path", name]);
     watch(Path::new(&path_of("HEAD")?));

@@ -25,8 +25,8 @@ pub trait Bucket: Send + Sync {
     /// Returns an object, or `None` if there is none.
     async fn get(&self, name: &str) -> io::Result<Option<Bytes>>;
 
-    /// Returns the objects below a folder whose whole names are greater than `after`, in order. A
-    /// listing may lack objects that are created meanwhile.
+    /// Lists the objects in `folder` whose full names sort after `after`, in name order. Objects
+    /// that are created during the listing may be missing.
     async fn list(&self, folder: &str, after: &str) -> io::Result<Vec<Object>>;
 
     /// Deletes objects. A missing one is no error.

@@ -17,8 +17,8 @@ const PAUSE_MAX_MS: u64 = 60_000;
 const SPANS_MAX: usize = 32;
 
 impl Position {
-    /// Starts a new clock span at the next segment, unless `now_ms` closely follows the end of the
-    /// last span.
+    /// Notes that archiving resumes at `now_ms`. If the clock went back or a long pause has passed,
+    /// the next segment starts a new span (a stretch of the log without clock jumps).
     pub(crate) fn set_clock(&mut self, now_ms: u64) {
         let last = self.spans.last().map(|span| span.last_ms);
         if last.is_some_and(|last| (last..last + PAUSE_MAX_MS).contains(&(now_ms + TOLERANCE_MS))) {
@@ -40,8 +40,8 @@ impl Position {
             first_ms: now_ms,
             last_ms: now_ms,
         });
-        // Merge the two adjacent spans with the shortest pause between them. If the clock went back
-        // between every pair, drop the oldest span instead.
+        // To stay within the limit, merge the two adjacent spans with the shortest pause between
+        // them. If the clock went back between every pair, drop the oldest span instead.
         if self.spans.len() > SPANS_MAX {
             let pause = |at: usize| self.spans[at].first_ms.checked_sub(self.spans[at - 1].last_ms);
             match (1..self.spans.len()).filter_map(|at| Some((pause(at)?, at))).min() {
@@ -57,7 +57,7 @@ impl Position {
     }
 
     /// Returns the latest time that `base` and the log up to this position can restore. The base's
-    /// own time counts only if it is from the current clock span.
+    /// own timestamp is ignored if the clock has jumped or archiving has paused since.
     pub(crate) fn reached_ms(&self, base: &Base) -> u64 {
         let is_comparable = base.after.sequence >= self.span_start();
         self.complete_ms.max(if is_comparable { base.time_ms } else { 0 })

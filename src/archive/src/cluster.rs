@@ -68,8 +68,8 @@ pub(crate) fn other_history(evidence: &str) -> Error {
     ))
 }
 
-/// Returns a number that changes with users, roles and the auth switch: the auth revision times
-/// two, plus 1 if authentication is on.
+/// Returns a number that changes whenever users or roles change, or authentication is enabled or
+/// disabled. It is twice the auth revision, plus 1 if authentication is on.
 pub(crate) async fn auth_version(client: &Client) -> Result<u64, Error> {
     match client.auth_status(AuthStatusRequest {}, Some(CALL_LIMIT)).await {
         Ok(status) => Ok(status.auth_revision << 1 | u64::from(status.enabled)),
@@ -100,13 +100,15 @@ pub(crate) async fn checkpoint(
     if is_compacted && present_within(client, HASH_LIMIT).await?.revision != revision {
         return Ok(None);
     }
-    // The first row has revision 2, so a compaction at 1 changes nothing.
+    // The first write has revision 2, so a compaction at 1 removes nothing. Report it as 0 (never
+    // compacted).
     let compacted = Some(found.compact_revision).filter(|it| *it > 1).unwrap_or(0);
     Ok(Some(Checkpoint { revision, compacted, hash: found.hash, digest: Bytes::new() }))
 }
 
-/// Returns a cluster's compact revision if it is above 1 and above `known`, and else `known`. The
-/// user must be allowed to read `key`.
+/// Returns the cluster's compact revision. `known` is the last value that the caller has seen. It
+/// is returned unchanged unless the cluster has compacted beyond both `known` and revision 1. The
+/// query reads `key`, so the user needs read permission for it.
 ///
 /// # Errors
 /// If the cluster does not respond.
@@ -121,9 +123,9 @@ async fn compact_revision_within(
     limit: Duration,
 ) -> Result<i64, Error> {
     let revision = known.max(1);
-    // A watch on a compacted revision is cancelled with the compact revision. But an accepted watch
-    // would make the server read its whole history, so first check with a cheap range that
-    // `revision` is compacted.
+    // To learn the compact revision, watch a compacted revision: the cancellation reports it. But
+    // if the watch were accepted, the server would read its whole history. So first check with a
+    // cheap range that `revision` is compacted.
     let request =
         RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };
     match client.range(request, Some(limit)).await {

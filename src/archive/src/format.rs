@@ -23,8 +23,8 @@ use crate::{Defect, Error};
 
 const MAGIC: &[u8] = b"mainstay-archive";
 const VERSION: u8 = 1;
-/// The version of an encrypted archive's header. It stops releases that would continue the archive
-/// without encryption.
+/// The format version in an encrypted archive's header. Releases without encryption reject it, so
+/// they cannot append plaintext to the archive.
 const ENCRYPTED: u8 = 2;
 const HASH_BYTES: usize = 32;
 
@@ -130,10 +130,11 @@ pub(crate) struct Segment {
 /// The state of the log after a segment. An archiver needs nothing else to continue there.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Position {
-    /// The number of the segment. The first one has 1.
+    /// The number of the segment, counted from 1.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
-    /// The number of the first segment after the last gap.
+    /// The number of the first segment after the last gap in the history. If two segments have the
+    /// same value, there is no gap between them.
     #[prost(uint64, tag = "2")]
     pub run: u64,
     #[prost(int64, tag = "3")]
@@ -182,7 +183,7 @@ pub(crate) struct Checkpoint {
     pub compacted: i64,
     #[prost(fixed32, tag = "3")]
     pub hash: u32,
-    /// The log's digest at this revision.
+    /// The running hash of the archived events up to `revision`. See `Position::digest`.
     #[prost(bytes = "bytes", tag = "4")]
     pub digest: Bytes,
 }
@@ -202,7 +203,7 @@ pub(crate) struct Span {
 /// Readers use it to tell what is overdue or lost.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Upkeep {
-    /// The settings of the archiver.
+    /// This field and the next two are the archiver's configured intervals.
     #[prost(uint64, tag = "1")]
     pub interval_ms: u64,
     #[prost(uint64, tag = "2")]
@@ -212,7 +213,8 @@ pub(crate) struct Upkeep {
     /// When an archiver first created this record. Later archivers keep the value.
     #[prost(uint64, tag = "4")]
     pub began_ms: u64,
-    /// A segment number. All later segments must exist, unless a waiver covers them.
+    /// Every segment with a higher number than this must exist, unless a waiver records that it has
+    /// expired or that its loss was accepted.
     #[prost(uint64, tag = "5")]
     pub promised_after: u64,
     /// The name of the newest base.
@@ -230,8 +232,8 @@ pub(crate) struct Upkeep {
     /// The error of the last verification. Empty if it succeeded.
     #[prost(string, tag = "10")]
     pub verify_failure: String,
-    /// The last losses that archivers have found, oldest first. A waiver for one covers all earlier
-    /// ones.
+    /// The most recent losses that archivers have found, oldest first. Acknowledging one of them
+    /// also acknowledges all earlier ones.
     #[prost(message, repeated, tag = "11")]
     pub losses: Vec<Loss>,
 }
@@ -239,7 +241,8 @@ pub(crate) struct Upkeep {
 /// History that cannot be restored any more.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Loss {
-    /// Together with `time_ms`, the `Label` from which on bases are unaffected by this loss.
+    /// `(sequence, time_ms)` is the loss's position in the history. Bases at or after that position
+    /// are unaffected.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
     #[prost(uint64, tag = "2")]
@@ -249,7 +252,8 @@ pub(crate) struct Loss {
 }
 
 impl Upkeep {
-    /// Records a loss, if it is later than the known ones.
+    /// Records a loss at the history position `label`, unless one is already recorded there or
+    /// later.
     pub(crate) fn note_loss(&mut self, label: Label, text: String) {
         if self.loss_label() < label {
             self.add_loss(label, text);
@@ -262,8 +266,8 @@ impl Upkeep {
         self.losses.drain(..self.losses.len().saturating_sub(LOSSES_MAX));
     }
 
-    /// Returns the place of the latest loss. Only bases with at least this `Label` are unaffected
-    /// by all recorded losses.
+    /// Returns the position of the latest loss in the history. Only bases at or after it are
+    /// unaffected by all recorded losses.
     pub(crate) fn loss_label(&self) -> Label {
         self.losses.iter().map(Loss::label).max().unwrap_or_default()
     }
@@ -293,7 +297,7 @@ pub(crate) struct Revision {
 pub(crate) struct LeaseNote {
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// The granted seconds, or 0 if the lease has ended.
+    /// The granted TTL in seconds, or 0 if the lease has ended.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
     #[prost(uint64, tag = "3")]
@@ -321,16 +325,17 @@ pub(crate) struct Base {
     /// The hash of each stored part.
     #[prost(bytes = "bytes", repeated, tag = "7")]
     pub parts: Vec<Bytes>,
-    /// Twice the revision of users and roles before the backup, plus 1 if authentication was on.
+    /// Twice the cluster's auth revision just before the backup, plus 1 if authentication was on.
+    /// It is used to detect later changes of users and roles.
     #[prost(uint64, tag = "8")]
     pub auth_version: u64,
     /// The length of each stored part.
     #[prost(uint64, repeated, tag = "9")]
     pub part_bytes: Vec<u64>,
-    /// The cluster's hash for `revision`, unless a compaction came first.
+    /// The cluster's HashKV for `revision`. `None` if that revision was already compacted.
     #[prost(message, optional, tag = "10")]
     pub checkpoint: Option<Checkpoint>,
-    /// The name of the base before it.
+    /// The name of the previous base, or empty if there is none.
     #[prost(string, tag = "11")]
     pub previous: String,
     /// The ids of the encryption keys that can decrypt this base.
@@ -347,6 +352,7 @@ pub(crate) struct Base {
 }
 
 impl Base {
+    /// Returns this base's position in the history, for ordering it against losses and other bases.
     pub(crate) fn label(&self) -> Label {
         (self.after.sequence, self.time_ms)
     }
@@ -383,8 +389,8 @@ pub(crate) fn label_of(name: &str) -> Option<Label> {
     Some((sequence.parse().ok().filter(|_| sequence.len() == 12)?, time.parse().ok()?))
 }
 
-/// Returns the lowest `Label` that a base must have to be unaffected by the loss of the object
-/// `name`. Returns `None` if the name has no place in the history.
+/// Returns the earliest history position at which a base is unaffected by the loss of the object
+/// `name`. Returns `None` for names without a position, such as the header's.
 pub(crate) fn label_after(name: &str) -> Option<Label> {
     let after_base = || label_of(name).map(|(sequence, time)| (sequence, time.saturating_add(1)));
     sequence_of(name).map(|sequence| (sequence, 0)).or_else(after_base)
@@ -424,6 +430,7 @@ pub(crate) fn encode_object(message: &impl Message) -> Bytes {
     encode_version(VERSION, message)
 }
 
+/// Encodes an object as the magic, `version`, the compressed message, and a checksum of all three.
 fn encode_version(version: u8, message: &impl Message) -> Bytes {
     let mut encoded = [MAGIC, &[version], &compress(&message.encode_to_vec())].concat();
     encoded.extend_from_slice(&hash(&encoded));

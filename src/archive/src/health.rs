@@ -20,19 +20,18 @@ const GRACE_MS: u64 = 15_000;
 /// It is an error if the archived users and roles were last confirmed longer ago than this.
 const USERS_AGE_MAX_MS: u64 = 300_000;
 
-/// How far in the future an archive may end without an error. It grows while it is examined, and
-/// clocks differ a little.
+/// How far the archive's last timestamp may be in the future before that is an error. Some slack is
+/// needed, because the archive grows during the check and clocks differ a little.
 const FUTURE_MAX_MS: u64 = 60_000;
 
-/// How much of an archive is read.
+/// How much of an archive a health check reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    /// The listings. They show missing objects, and parts of the wrong size.
+    /// Relies on the bucket's listings. They reveal missing objects, and objects of the wrong size.
     Listings,
-    /// Also all that the latest state needs. The state is rebuilt, and compared with the hash that
-    /// the cluster has reported.
+    /// Also rebuilds the latest state, and compares it with the cluster's archived HashKV result.
     Latest,
-    /// Also all older objects.
+    /// Also reads all older objects.
     All,
 }
 
@@ -75,13 +74,13 @@ pub struct Report {
     pub base_ms: u64,
     /// Whether the next base is late.
     pub is_base_overdue: bool,
-    /// When the cluster was last seen to have the users and roles of that base.
+    /// When the cluster was last seen to have the users and roles of the newest usable base.
     pub users_ms: u64,
     /// When the archiver last restored the archive and found it equal to the cluster.
     pub verified_ms: u64,
     /// Whether the cluster has responded to [`Archive::compare`].
     pub is_compared: bool,
-    /// The number of revisions that only the cluster has, if it was asked.
+    /// How many revisions the archive lags behind the cluster. `None` if the two were not compared.
     pub lag_revisions: Option<i64>,
 }
 
@@ -197,7 +196,7 @@ impl Archive {
         };
         match ask.await {
             Ok(version) if newest.as_ref().is_none_or(|base| base.auth_version == version) => {}
-            // The report has this problem already.
+            // The archiver has noticed the change too, so `report` already lists it.
             Ok(_) if newest.as_ref().is_some_and(|base| have_users_changed(end, base)) => {}
             Ok(_) => problems.push(Problem::warning(format!("{USERS_CHANGED}. {NEXT_BASE}"))),
             Err(Error::Rejected(text)) => problems.push(Problem::error(text)),
@@ -230,13 +229,13 @@ fn have_users_changed(end: &Position, base: &Base) -> bool {
     knows(end, base) && end.upkeep.as_ref().is_some_and(|it| it.auth_version != base.auth_version)
 }
 
-/// Returns the last time at which the cluster is known to have had the users of a base.
+/// Returns when the cluster was last known to have the same users and roles as `base`.
 fn users_ms(end: &Position, base: &Base) -> u64 {
     if knows(end, base) { end.users_ms } else { base.after.complete_ms }
 }
 
-/// Tells whether the base after `base` is overdue. It never is if `base` is newer than the end of
-/// the log.
+/// Tells whether a successor to `base` is overdue at the log position `end`. Returns `false` if
+/// `base` is newer than `end`.
 pub(crate) fn is_base_overdue(end: &Position, base: &Base) -> bool {
     let is_newer = base.after.sequence >= end.span_start() && base.time_ms > end.complete_ms;
     !is_newer

@@ -29,8 +29,7 @@ const AGE_MAGIC: &[u8] = b"age-encryption.org/v1\n";
 const TAG_BYTES: usize = 32;
 const KEYS_MAX: usize = 16;
 
-/// The secret keys of an archive. The default has none, and stands for an archive without
-/// encryption.
+/// The secret keys of an archive. The default value is empty, which means no encryption.
 #[derive(Clone, Default)]
 pub struct Keys(Arc<Vec<Key>>);
 
@@ -43,6 +42,7 @@ struct Key {
 }
 
 impl Key {
+    /// Parses an age secret key, and derives the HMAC key and the key id from it.
     fn parse(line: &str) -> Option<Self> {
         let secret = line.to_ascii_uppercase();
         let identities = IdentityFile::from_buffer(secret.as_bytes()).ok()?.into_identities();
@@ -105,6 +105,7 @@ impl Keys {
         ids
     }
 
+    /// Returns an encryptor with all keys as recipients, or `None` if age cannot combine them.
     fn encryptor(&self) -> Option<Encryptor> {
         // age's recipients cannot be shared between threads, so build them anew for each call.
         let mut recipients = Vec::new();

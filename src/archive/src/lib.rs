@@ -87,7 +87,7 @@ pub enum Error {
     /// The wall clock has jumped.
     #[error("the clock has jumped")]
     Clock,
-    /// A backup is not a database of etcd.
+    /// A backup is not a valid etcd database.
     #[error(transparent)]
     File(#[from] FileError),
     /// An object is missing, is damaged, or belongs to another archive.

@@ -24,13 +24,13 @@ pub struct Expired {
     pub bases: usize,
     /// The number of segments.
     pub segments: usize,
-    /// The oldest restore point that stays, in milliseconds since the Unix epoch.
+    /// The time of the oldest remaining restore point, in milliseconds since the Unix epoch.
     pub oldest_ms: u64,
 }
 
 impl Archive {
-    /// Writes a waiver for the losses that an examination at `depth` finds, and returns their
-    /// descriptions. It deletes nothing.
+    /// Accepts the losses that a health check at `depth` finds, so that they are no longer
+    /// reported. It records them in a waiver, deletes nothing, and returns their descriptions.
     ///
     /// # Errors
     /// If the bucket fails, or if no usable base follows the losses.
@@ -86,8 +86,8 @@ impl Archive {
             ];
             match ages.map(|age| age.map(|age| age >= millis(keep))) {
                 [Some(true), Some(true)] => last = Some(base),
-                // The age is unknown, because a timestamp is in the future. Keep scanning: this
-                // base expires once a later one is old enough.
+                // The age is unknown, for example because a timestamp is in the future. Keep
+                // scanning: this base expires once a later one is old enough.
                 [None | Some(true), None | Some(true)] => {}
                 _ => break,
             }
@@ -128,7 +128,8 @@ impl Archive {
         if let Some(oldest) =
             oldest.filter(|_| !bases.is_empty() || parts.iter().any(|it| is_old(it.0)))
         {
-            // Verify this base's parts before deleting the older bases that could replace it.
+            // Verify the oldest base that stays, before deleting the older ones that a restore
+            // could fall back on.
             self.parts(oldest, |_, _| Ok(())).await?;
             sequences = self.sequences(0).await?;
             sequences.retain(|sequence| *sequence < oldest.after.sequence);
@@ -145,8 +146,8 @@ impl Archive {
         }
         waivers.retain(|(label, _)| is_old(*label));
         parts.retain(|(label, _)| {
-            // Keep the parts of a base that a later base refers to. Its description is lost, but an
-            // operator may still put it back.
+            // If a base's manifest is lost but a later base refers to it, keep its parts. An
+            // operator may still put the manifest back.
             let is_named = self
                 .bases
                 .iter()

@@ -20,8 +20,9 @@ use crate::{Archive, Error, RestorePoint, Scratch, State, millis, offload};
 /// The maximum number of leases whose TTL is compared. Each one costs an RPC.
 const TTLS_MAX: usize = 1000;
 
-/// How long a verification waits for another missing lease to appear in the log. The archiver lists
-/// the leases only every eight seconds, and then fetches each TTL.
+/// A verification waits for missing leases to appear in the log, and gives up after this long
+/// without progress. Leases arrive late, because the archiver lists them only every eight seconds,
+/// and then fetches each TTL.
 const LEASE_DELAY_MS: u64 = 30_000;
 
 /// The result of a verification that has found no difference.
@@ -29,7 +30,7 @@ const LEASE_DELAY_MS: u64 = 30_000;
 pub struct Verified {
     /// The restored revision.
     pub revision: i64,
-    /// Its time in milliseconds since the Unix epoch.
+    /// The time of the restored state, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The revision up to which the keys match a hash that the cluster has reported to the
     /// archiver.
@@ -142,9 +143,9 @@ impl Archive {
         Ok((verified, Some(error)))
     }
 
-    /// Checks that each lease in `alive` is among the restored `ttls`, or soon appears in a segment
-    /// after `end`. Returns `false` if the check is inconclusive, because the log has stopped
-    /// growing or a new clock span has begun.
+    /// Checks that each of the cluster's leases in `alive` is among the restored `ttls`, or soon
+    /// appears in a segment after `end`. Returns `false` if the check is inconclusive, because
+    /// archiving has stopped or paused, or the archiver's clock has jumped.
     async fn compare_leases(
         &self,
         client: &Client,
@@ -184,7 +185,7 @@ impl Archive {
                 return Ok(false);
             }
         }
-        // A lease that has ended in the meantime is not a mismatch.
+        // Ask the cluster again, because a lease that has ended in the meantime is not a mismatch.
         let suspects = suspects.into_iter().take(TTLS_MAX).collect();
         match granted_ttls(client, suspects).await?.first_key_value() {
             Some((id, _)) => Err(Error::Mismatch(format!(
@@ -195,7 +196,7 @@ impl Archive {
     }
 }
 
-/// Returns the TTLs of those leases that still exist.
+/// Returns the granted TTL by lease id, for those of `ids` that still exist in the cluster.
 async fn granted_ttls(client: &Client, ids: Vec<i64>) -> Result<BTreeMap<i64, i64>, Error> {
     let ask = |id| {
         client.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false }, Some(CALL_LIMIT))
@@ -235,7 +236,8 @@ async fn accounts_of(client: &Client) -> Result<Accounts, Error> {
     Ok(accounts)
 }
 
-/// Writes the backup that `archive restore` would import, and reads it back.
+/// Writes the backup that `archive restore` would import, reads it back, and checks its hashes.
+/// `live` is the running cluster's HashKV result to compare with, if there is one.
 fn restore(state: &State, live: Option<&Checkpoint>, scratch: &Scratch) -> Result<Restored, Error> {
     state.check()?;
     if let Some(live) = live {

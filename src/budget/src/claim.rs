@@ -24,7 +24,7 @@ pub struct RequestKind {
     pub is_vital: bool,
 }
 
-/// The use of a pool by one connection. Clones share it.
+/// The account through which one connection draws memory from a pool. Clones share the account.
 #[derive(Clone)]
 pub struct Account(Arc<OpenAccount>);
 
@@ -64,9 +64,10 @@ impl Account {
         }
     }
 
-    /// Transfers a connection's own claim to this account, if the account belongs to a known
-    /// client. If the account cannot afford it, the connection stays in the unauthenticated pool.
-    /// It can still make short calls there, until newer connections displace it.
+    /// Makes this account pay for `connection`, the claim for the connection's own buffers. Does
+    /// nothing unless the account belongs to a known client. If the account cannot afford the
+    /// claim, the connection stays in the unauthenticated pool. The connection can still make short
+    /// calls there, until newer connections displace it.
     ///
     /// # Errors
     /// If the connection could not be transferred, and the request is long-lived.
@@ -81,7 +82,7 @@ impl Account {
         Ok(())
     }
 
-    /// Opens a claim for memory that cannot be refused.
+    /// Opens a claim without an admission check, for memory that is already allocated.
     pub fn claim(&self) -> Claim {
         self.open_claim(&mut self.0.budget.ledger(), 0, PREPAID)
     }
@@ -96,6 +97,7 @@ impl Account {
         self.open_claim(&mut self.0.budget.ledger(), bytes + PREPAID, 0)
     }
 
+    /// Opens a claim that starts with `held` long-lived bytes and `base` transient bytes.
     fn open_claim(&self, ledger: &mut Ledger, held: usize, base: usize) -> Claim {
         let signals = Arc::new(Signals::default());
         let id = ledger.open_claim(self.0.id, signals.clone());
@@ -144,20 +146,23 @@ impl OpenClaim {
             || self.budget().ledger().try_reserve(self.id, bytes)
     }
 
-    /// Charges `bytes` unconditionally. Only charges beyond `PREPAID` need the ledger's lock.
+    /// Charges `bytes` unconditionally. The ledger already counts the first `PREPAID` bytes of each
+    /// claim, so it needs an update only when the total exceeds them.
     fn add(&self, bytes: usize) {
         if bytes > 0 && self.signals.charged.fetch_add(bytes, Ordering::Relaxed) + bytes > PREPAID {
             self.budget().ledger().update(self.id, |_| ());
         }
     }
 
+    /// Frees `bytes`. Updates the ledger only if the total exceeded the `PREPAID` bytes.
     fn remove(&self, bytes: usize) {
         if self.signals.charged.fetch_sub(bytes, Ordering::Relaxed) > PREPAID {
             self.budget().ledger().update(self.id, |_| ());
         }
     }
 
-    /// Waits in the queue until the ledger has added the bytes.
+    /// Queues a reservation of `bytes`, and waits until the ledger grants or rejects it. Meanwhile,
+    /// regularly makes the ledger check whether the queue is stuck.
     async fn wait(&self, bytes: usize) -> Result<(), Shortage> {
         let (runtime, (reply, result)) = (&self.budget().0.runtime, oneshot::channel());
         let place = self.budget().ledger().enqueue(Waiter { claim: self.id, bytes, reply })?;
@@ -192,7 +197,7 @@ impl Drop for Waiting<'_> {
 }
 
 impl Claim {
-    /// Charges memory before it is allocated. Waits while the pool is short.
+    /// Charges memory before it is allocated. Waits while the pool is short of memory.
     ///
     /// # Errors
     /// If the bytes cannot fit beside the long-lived memory.
@@ -253,8 +258,8 @@ impl Claim {
         }
     }
 
-    /// Completes when the claim has to give its memory to others. Only the task that polled last is
-    /// woken.
+    /// Completes when the claim is shed, which means that its owner must abort and free its memory.
+    /// Only the task that polled last is woken.
     pub fn poll_shed(&self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(open) = &self.0 else { return Poll::Pending };
         open.signals.on_shed.register(cx.waker());
@@ -266,12 +271,12 @@ impl Claim {
         std::future::poll_fn(|cx| self.poll_shed(cx)).await;
     }
 
-    /// Returns the pool that pays for the claim.
+    /// Returns the pool that pays for the claim, or `None` for an unlimited claim.
     pub fn pool(&self) -> Option<Pool> {
         self.0.as_ref().map(|open| open.account().pool)
     }
 
-    /// Returns the identity that pays for the claim.
+    /// Returns the identity (user or address) that pays, or `None` for an unlimited claim.
     pub fn identity(&self) -> Option<IdentityId> {
         self.0.as_ref().map(|open| open.account().identity)
     }
@@ -289,6 +294,7 @@ impl Claim {
         self.transfer_for(to, RequestKind::default());
     }
 
+    /// Like `transfer`. If `kind` is vital, the transfer may also use the pool's reserve.
     fn transfer_for(&self, to: &Account, kind: RequestKind) {
         let Some(open) = self.0.as_ref().filter(|it| it.transferred.get().is_none()) else {
             return;
@@ -358,7 +364,7 @@ impl Charge {
         bytes <= self.bytes
     }
 
-    /// Grows to at least `bytes`, like [`Claim::reserve`].
+    /// Grows the charge to at least `bytes`. Waits for the memory, like [`Claim::reserve`].
     ///
     /// # Errors
     /// As for [`Claim::reserve`].
@@ -370,7 +376,7 @@ impl Charge {
         Ok(())
     }
 
-    /// Grows or shrinks to exactly `bytes`, like [`Claim::charge`].
+    /// Sets the charge to exactly `bytes`. Like [`Claim::charge`], it never waits or fails.
     pub fn set(&mut self, bytes: usize) {
         if bytes > self.bytes {
             self.claim.0.iter().for_each(|open| open.add(bytes - self.bytes));

@@ -20,8 +20,8 @@ use tokio::sync::oneshot;
 
 use crate::{Demand, Pool, Shortage, Sizes, Usage};
 
-/// A claim pays for this many bytes of charges in advance. So a small request needs the ledger only
-/// to begin and to end, and it never waits.
+/// The bytes that are charged to each claim up front. A request that stays within them never waits
+/// for memory, and locks the ledger only to open and close its claim.
 pub(crate) const PREPAID: usize = 2 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +79,7 @@ pub(crate) struct Sums {
     pub held: usize,
     /// The memory that is freed when requests end.
     pub transient: usize,
-    /// The part of `transient` whose requests do not wait for more.
+    /// The part of `transient` that belongs to requests that are not queued for more memory.
     pub running: usize,
 }
 
@@ -103,7 +103,8 @@ impl Sums {
 /// its claim, and a serial number of its own.
 pub(crate) type Ticket = (u64, u64, u64);
 
-/// The place of an identity among those that wait. The one with the fewest running bytes is first.
+/// The sort key of an identity that has waiters: its `Sums::running`, the ticket of its first
+/// waiter, and its id. So the identity whose running requests use the least memory is served first.
 type QueuePosition = (usize, Ticket, IdentityId);
 
 /// A reservation in a queue.
@@ -116,23 +117,24 @@ pub(crate) struct Waiter {
 #[derive(Default)]
 pub(crate) struct PoolRow {
     pub sums: Sums,
-    /// The part of the sums whose claims were shed, and are about to be freed.
+    /// The part of `sums` that is about to be freed, because its claims were shed (told to abort).
     pub leaving: Sums,
     names: BTreeMap<Arc<str>, IdentityId>,
     /// The number of identities with transient memory.
     pub active: usize,
-    /// The identities with more long-lived memory than `Sizes::margin`.
+    /// The identities with more long-lived memory than `Sizes::margin`. Only they can be evicted to
+    /// make room for another identity's long-lived memory.
     pub large: BTreeSet<IdentityId>,
     /// The identities that have waiters, in the order in which they are served.
     turns: BTreeSet<QueuePosition>,
-    /// The virtual time of the queues, in bytes.
+    /// The virtual time for fair queuing, in bytes: the largest finish time of any served waiter.
     pub clock: u64,
-    /// Whether a waiter was served since the last review.
+    /// Whether a waiter was served since the last `Ledger::review`. If not, the queue may be stuck.
     pub has_moved: bool,
     pub next_review: Instant,
     pub waits: u64,
     pub rejections: u64,
-    /// The bytes in use at the last [`Ledger::take_demand`], and the demand since then.
+    /// The bytes in use at the last [`Ledger::take_demand`]. `demand.peak` is relative to them.
     baseline: usize,
     demand: Demand,
 }
@@ -171,7 +173,8 @@ pub(crate) struct ClaimRow {
     pub is_leaving: bool,
     pub serial: u64,
     pub signals: Arc<Signals>,
-    /// The progress counter at the last review, and when a review first saw that value.
+    /// The value of `signals.progress` at the last `Ledger::review`, and the time when a review
+    /// first saw that value. A value that stays the same for long reveals a stalled request.
     pub seen: Option<(usize, Instant)>,
 }
 
@@ -183,14 +186,14 @@ pub(crate) struct Ledger {
     /// A temporary cap on `clients` and its expiry time, set while a large log entry borrows the
     /// clients' memory.
     pub loan: Option<(usize, Instant)>,
-    /// The last report for [`Pool::Tables`].
+    /// The bytes in the lease, user and role tables, as last reported for [`Pool::Tables`].
     pub tables: usize,
     pools: [PoolRow; Pool::ALL.len()],
     pub identities: Table<IdentityId, IdentityRow>,
     pub accounts: Table<AccountId, AccountRow>,
     pub claims: Table<ClaimId, ClaimRow>,
     pub serial: u64,
-    /// The last rejection that is not in the log yet: the identity, and the reason.
+    /// The last rejection that has not been logged yet: the identity's name, and the reason.
     pub unlogged: Option<(Arc<str>, &'static str)>,
 }
 
@@ -232,6 +235,7 @@ impl Ledger {
         Usage { used: sums.total(), held: sums.held, identities, waits, rejections }
     }
 
+    /// Returns the demand of all pools since the last call, and starts a new measuring period.
     pub(crate) fn take_demand(&mut self) -> Demand {
         self.pools.iter_mut().fold(Demand::default(), |sum, pool| {
             pool.baseline = pool.sums.total();
@@ -240,6 +244,7 @@ impl Ledger {
         })
     }
 
+    /// Opens an account for the identity `name`, and creates that identity if it is new.
     pub(crate) fn open_account(&mut self, pool: Pool, name: &str) -> AccountId {
         let names = &mut self.pools[pool as usize].names;
         let identity = names.get(name).copied().unwrap_or_else(|| {
@@ -307,7 +312,8 @@ impl Ledger {
         self.count(claim, Sums { held, transient, running });
     }
 
-    /// Like [`Ledger::edit`], for a change of the account or of `is_leaving`.
+    /// Like [`Ledger::edit`], but may change `account` or `is_leaving`. These fields decide which
+    /// totals include the claim, so its bytes are first subtracted from the old totals.
     pub(crate) fn refile(&mut self, claim: ClaimId, edit: impl FnOnce(&mut ClaimRow)) {
         self.count(claim, Sums::default());
         self.edit(claim, edit);

@@ -49,7 +49,8 @@ const BYTES_MIN: usize = 32 << 20;
 
 /// The default budget leaves at least this much of a cgroup's limit for the rest of the process.
 const OUTSIDE_BYTES_MIN: usize = 40 << 20;
-/// The minimum room for requests, in bytes. It is enough for a sorted range request.
+/// The minimum memory that is left for running requests, in bytes. It is enough for a sorted range
+/// request.
 const ROOM_MIN: usize = 8 << 20;
 /// How long the clients' pool stays reduced after it has lent memory to a large log entry. The
 /// entry is in the store by then.
@@ -57,7 +58,8 @@ const LOAN_TIME: Duration = Duration::from_secs(10);
 /// The time between two log lines about the same client and reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A use of the budget.
+/// A part of the budget with one purpose. A pool marked "Shared" is divided among connections. Each
+/// other pool has one owner, which reports its usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pool {
     /// The connections, requests and watchers of known clients. Shared.
@@ -109,7 +111,8 @@ impl Pool {
 struct Sizes {
     budget: usize,
     clients: usize,
-    /// The extra long-lived memory for vital requests and light identities when a pool is full.
+    /// The reserve of long-lived memory beyond a pool's limit. It is for lease renewals, health
+    /// probes, and identities that hold much less than the heaviest one.
     margin: usize,
     room_min: usize,
     peers: usize,
@@ -227,7 +230,8 @@ impl Budget {
         self.0.sizes.budget
     }
 
-    /// Returns the most bytes that a pool may use. Only the limit of the tables changes.
+    /// Returns the maximum bytes that a pool may use. The result is constant, except for
+    /// `Pool::Tables`.
     pub fn limit(&self, pool: Pool) -> usize {
         let Sizes { budget, clients, peers, log, .. } = self.0.sizes;
         match pool {
@@ -275,7 +279,8 @@ impl Budget {
         is_short
     }
 
-    /// Waits until the shed clients have gone, but at most three seconds.
+    /// Waits until the clients that `make_room` disconnected have freed their memory, but at most
+    /// three seconds.
     pub async fn room_is_made(&self) {
         for _ in 0..12 {
             let have_left = self.ledger()[Pool::Clients].leaving.held == 0;
@@ -294,8 +299,8 @@ impl Budget {
         (unused / 6).clamp(self.0.sizes.margin, self.bytes() / 12)
     }
 
-    /// Compares the charges with the real use of memory, and logs the last rejection since the
-    /// previous call. Call it several times a second.
+    /// Resizes the clients' pool to fit the memory that the process really has left. Also logs the
+    /// last rejection since the previous call. Call it several times a second.
     pub fn tick(&self) {
         let (real, now) = (self.0.runtime.anonymous_bytes().unwrap_or(0), self.0.runtime.now());
         // Treat only 7/8 of the usable memory as available. The kernel and the program's code need
@@ -325,7 +330,7 @@ impl Budget {
         self.ledger().check();
     }
 
-    /// Notes how many bytes the owner of a pool uses.
+    /// Records the current usage of a pool that has a single owner, such as the Raft log.
     pub fn report(&self, pool: Pool, bytes: usize) {
         let before = self.0.reported[pool as usize].swap(bytes, Ordering::Relaxed);
         self.0.reported_growth.fetch_add(bytes.saturating_sub(before), Ordering::Relaxed);

@@ -22,7 +22,7 @@ const TRANSIENT_COST: usize = 2;
 /// An identity gets no optional buffers (`has_spare`) beyond this much transient memory.
 const SPARE_BYTES_MAX: usize = 64 << 20;
 
-/// The reasons for rejections in the log.
+/// This and the following constants are the reasons that are logged for rejections.
 pub(crate) const TOO_MUCH_HELD: &str = "too many connections, streams, watchers or leases";
 const TOO_MANY_REQUESTS: &str = "too many requests at once";
 const TOO_LARGE: &str = "a request needs too much memory";
@@ -33,6 +33,7 @@ impl Ledger {
     /// Returns the current size of a shared pool, and its limit for long-lived memory.
     fn size(&self, pool: Pool) -> (usize, usize) {
         let sizes = &self.sizes;
+        // `kept` is the part of the pool that long-lived memory must leave free for requests.
         let (size, tables, kept) = match pool {
             Pool::Clients => (self.clients, self.tables, ROOM_MIN),
             Pool::Unauthenticated => (self.unused().max(2 * sizes.margin), 0, 0),
@@ -70,7 +71,8 @@ impl Ledger {
         self.tables + Pool::SHARED.iter().map(|pool| self[*pool].sums.held).sum::<usize>()
     }
 
-    /// Reduces the long-lived memory to `allowed` bytes, and keeps it there until `end`.
+    /// Frees memory for a large log entry. Sheds clients until their long-lived memory and the
+    /// tables fit into `allowed` bytes, and caps the clients' pool until `end`.
     pub(crate) fn lend(&mut self, allowed: usize, end: Instant) {
         self.clients = self.clients.min(allowed + ROOM_MIN);
         self.loan = Some((self.clients, end));
@@ -100,7 +102,7 @@ impl Ledger {
         }
     }
 
-    /// Returns the most transient bytes of one claim.
+    /// Returns the limit for the transient bytes of a single request.
     pub(crate) fn request_max(&self, pool: Pool) -> usize {
         self.room(pool) / 4 * 3
     }
@@ -115,6 +117,7 @@ impl Ledger {
         (of_identity, of_identity / (identity.active + usize::from(own.transient == 0)))
     }
 
+    /// Tells whether `account` would stay within its fair share with `more` extra transient bytes.
     fn is_within_share(&self, account: AccountId, more: usize) -> bool {
         let (_, share) = self.shares(account, self.room(self.owner(account).pool));
         self.accounts[account].sums.transient.saturating_add(more) <= share
@@ -127,8 +130,9 @@ impl Ledger {
         self.unlogged = Some((name, reason));
     }
 
-    /// Admits or rejects a new request. Beyond its fair share, a vital request may fill the whole
-    /// room, and any other request 7/8 of it.
+    /// Admits or rejects a new request that needs `bytes`. An account within its fair share is
+    /// always admitted. Otherwise, the pool's transient memory must stay within 7/8 of `room`, or
+    /// within all of it if the request `is_vital` (a lease renewal or health probe).
     pub(crate) fn admit(
         &mut self,
         account: AccountId,
@@ -197,15 +201,18 @@ impl Ledger {
         } else if after > room / 8 * 9 || self.check_size(claim, bytes).is_err() {
             return false;
         }
-        // Compute the shares from the free room. With shares of the whole room, the first clients
-        // of a burst would keep their large shares, and later clients would overflow the pool.
+        // Compute the fair shares from the memory that is still free, not from all of `room`.
+        // Otherwise, the first clients of a burst would keep large shares, and later clients would
+        // overflow the pool.
         let free = room.saturating_sub(after);
-        self.accounts[account].sums.transient + bytes <= self.shares(account, free.max(room / 8)).1
+        let (_, account_share) = self.shares(account, free.max(room / 8));
+        self.accounts[account].sums.transient + bytes <= account_share
             || identity.sums.running + bytes <= self.shares(account, free).0
             || (after <= room && self.runs_alone(claim))
     }
 
-    /// Tells whether the other running requests have so little memory that waiting is useless.
+    /// Tells whether the other running requests use so little memory that `claim` would gain
+    /// nothing by waiting for them to finish.
     fn runs_alone(&self, claim: ClaimId) -> bool {
         let (claim, pool) = (&self.claims[claim], self.owner(self.claims[claim].account).pool);
         self[pool].sums.running - claim.sums.running <= self.room(pool) / 16
@@ -240,6 +247,8 @@ impl Ledger {
         is_granted
     }
 
+    /// Charges `bytes` to the claim, and resets its stall timer. The unauthenticated pool only
+    /// borrows unused memory, so it may have to shrink afterwards.
     fn grant(&mut self, claim: ClaimId, bytes: usize) {
         self.edit(claim, |row| {
             row.signals.charged.fetch_add(bytes, Ordering::Relaxed);
@@ -272,7 +281,8 @@ impl Ledger {
         Ok((identity, ticket))
     }
 
-    /// Responds to the next waiters of all pools, until one does not fit.
+    /// Grants queued reservations in order, in each pool, until one does not fit. Rejects those
+    /// that exceed the limit for a single request.
     pub(crate) fn serve_waiters(&mut self) {
         for pool in Pool::SHARED {
             while let Some((identity, ticket, &Waiter { claim, bytes, .. })) =
@@ -300,8 +310,8 @@ impl Ledger {
         let ClaimRow { account, sums, is_leaving, .. } = self.claims[claim];
         if sums.total() > before {
             let pool = self.owner(account).pool;
-            // Other shed claims keep their memory until their tasks run. So on a large overflow,
-            // shed the growing claim itself: only its task can free memory at once.
+            // On a large overflow, shed the growing claim itself. Its task is running, so it can
+            // free memory at once. Any other victim would keep its memory until its task is polled.
             if self[pool].sums.transient > self.room(pool) / 8 * 9
                 && sums.transient > 0
                 && !is_leaving
@@ -324,8 +334,8 @@ impl Ledger {
             let is_eligible = |it: &Self, claim: &ClaimRow| !it.is_within_share(claim.account, 0);
             self.shed(pool, |it| it.transient, room / 8 * 7, TOO_MANY_REQUESTS, is_eligible);
         }
-        // The client behind a new connection is still unknown. So these pools accept every
-        // connection, and shed existing ones when they are full.
+        // The unauthenticated and peer pools accept every new connection, because its client is
+        // still unknown. So they enforce their limit here, by shedding connections.
         if pool != Pool::Clients && sums.held - leaving.held > held_max {
             self.shed(pool, |it| it.held, held_max / 16 * 15, TOO_MUCH_HELD, |_, _| true);
         }
@@ -354,8 +364,8 @@ impl Ledger {
             && let Some((.., &Waiter { claim, bytes, .. })) = self.next_waiter(pool)
         {
             if self.runs_alone(claim) {
-                // The waiting requests themselves hold the memory, so shed others to let the first
-                // one proceed.
+                // Running requests hold almost no memory, so the waiters are blocking each other.
+                // Shed other waiters to let the first one proceed.
                 let (serial, target) =
                     (self.claims[claim].serial, self.room(pool).saturating_sub(bytes));
                 let is_eligible = |_: &Self, it: &ClaimRow| it.waiters > 0 && it.serial != serial;
@@ -387,6 +397,7 @@ impl Ledger {
         self.serve_waiters();
     }
 
+    /// Sheds one claim: signals its task to abort, and counts its bytes as about to be freed.
     fn mark_shed(&mut self, claim: ClaimId, reason: &'static str) {
         self.refile(claim, |row| (row.is_leaving, row.seen) = (true, None));
         let ClaimRow { account, ref signals, .. } = self.claims[claim];

@@ -44,7 +44,8 @@ pub fn write(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Describes the command line of the server, which has a parser of its own.
+/// Builds a clap definition of the server's flags, only for the manual and the completions. The
+/// server itself does not parse them with clap.
 fn server() -> Command {
     let flags = config::described().map(|flag| {
         let arg: Arg = match flag.name {

@@ -26,7 +26,7 @@ pub enum Credentials {
         /// The password.
         password: String,
     },
-    /// By a token from elsewhere.
+    /// By a token that the caller has already obtained.
     Token(String),
 }
 
@@ -66,9 +66,9 @@ pub(super) fn signed<T>(mut request: Request<T>, token: Option<AsciiMetadataValu
 }
 
 impl Client {
-    /// Waits for a connection, and returns it with the token for a call. If the connection breaks
-    /// during authentication, the client authenticates at the next endpoint, because a second token
-    /// does no harm.
+    /// Waits for a connection, and returns it with the auth token, or with `None` if no token is
+    /// needed. If the connection breaks during authentication, retries at the next endpoint. That
+    /// is safe, because creating a second token does no harm.
     ///
     /// # Errors
     /// [`Error::Authenticate`] if the server rejects user or password.
@@ -88,8 +88,8 @@ impl Client {
         }
     }
 
-    /// Returns the token for a call over this channel, after authenticating if that was not done
-    /// yet.
+    /// Returns the cached auth token, or authenticates over `channel` to get one. Returns `None` if
+    /// the client has no credentials, or authentication is off.
     async fn token(&self, channel: &Channel) -> Result<Option<AsciiMetadataValue>, Error> {
         let known = self.shared.token.lock().unwrap_or_else(PoisonError::into_inner).clone();
         match known {
@@ -131,8 +131,8 @@ impl Client {
         can_help
     }
 
-    /// Opens a stream with the client's token, and once more with a new one if the server rejects
-    /// the first. Returns the stream and its channel.
+    /// Calls `open` to open a stream with the client's auth token. If the server rejects the token,
+    /// retries once with a new token. Returns the stream and its channel.
     pub(super) async fn open_signed<T, F, A>(&self, mut open: F) -> Result<(T, Channel), Error>
     where
         F: FnMut(Channel, Option<AsciiMetadataValue>) -> A,

@@ -90,10 +90,10 @@ calls! {
     downgrade = MaintenanceClient(DowngradeRequest) -> DowngradeResponse, Writes;
     /// Asks for the format levels of all members.
     upgrade_status = UpgradeClient(UpgradeStatusRequest) -> UpgradeStatusResponse, Reads;
-    /// Raises the format level of the cluster. A repetition does no harm.
+    /// Raises the format level of the cluster. It is idempotent, so it is retried like a read.
     finalize_upgrade = UpgradeClient(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse, Reads;
-    /// Compares and swaps the cluster's fence, the replicated row that stops all service. It is
-    /// safe to retry.
+    /// Compares and swaps the cluster's fence, the replicated row that stops all service. Repeating
+    /// the call is safe, so it is retried like a read.
     change_fence = UpgradeClient(FenceChange) -> ChangeFenceResponse, Reads;
     /// Reads, raises or clears alarms.
     alarm = MaintenanceClient(AlarmRequest) -> AlarmResponse, Writes;
@@ -139,8 +139,9 @@ calls! {
 }
 
 impl Client {
-    /// Adds the deadline to a message, so that the server can stop when the caller does not wait
-    /// any more.
+    /// Builds a request with `limit` as its `grpc-timeout`, so that the server stops when the
+    /// caller gives up. A `patient` client sends no timeout, because its `limit` only bounds idle
+    /// time.
     fn bounded<T>(&self, message: T, limit: Option<Duration>) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(limit) = limit.filter(|_| !self.is_patient) {

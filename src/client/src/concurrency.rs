@@ -14,14 +14,15 @@ use super::{Client, Error, WatchSpec};
 /// A candidate for a lock or for the leadership of an election.
 #[derive(Clone, Debug)]
 pub struct Candidate {
-    /// The key. The candidate can be the owner only as long as it exists.
+    /// The candidate's key, `NAME/LEASE`. The candidate loses its place if the key is deleted.
     pub key: Bytes,
     prefix: Bytes,
     created: i64,
 }
 
-/// Reads one key below a prefix that ends with a slash: the one that was created first, or the last
-/// one that was created up to `created_max`.
+/// Builds a request for one key under `prefix`, which must end with a slash. Without `created_max`,
+/// it selects the oldest key: the owner. Otherwise, it selects the newest key created at or before
+/// that revision: a candidate's predecessor.
 fn one_below(prefix: &Bytes, created_max: Option<i64>) -> RangeRequest {
     let mut end = prefix.to_vec();
     end.pop();
@@ -39,7 +40,8 @@ fn one_below(prefix: &Bytes, created_max: Option<i64>) -> RangeRequest {
 }
 
 impl Client {
-    /// Puts a candidate at the end of a queue. No other candidate may have the same lease.
+    /// Joins the queue for the lock or election `name`, by creating a key on `lease`. No other
+    /// candidate in this queue may use the same lease.
     ///
     /// # Errors
     /// When the server rejects the key. If the result is unknown, the key may exist until its lease
@@ -57,8 +59,9 @@ impl Client {
         Ok(Candidate { key, prefix, created })
     }
 
-    /// Waits until a candidate is the owner, and returns its key. The response is empty if its key
-    /// does not exist any more.
+    /// Waits until all earlier candidates are gone, so that `candidate` owns the lock or
+    /// leadership. Returns a read of its key. The response is empty if that key was deleted
+    /// meanwhile.
     ///
     /// # Errors
     /// When the server permanently rejects the read or the watch.

@@ -2,8 +2,8 @@
 
 use mainstay_runtime::{Resolver, Service};
 
-/// Returns the servers that a domain lists for clients, and whether each one uses TLS. `suffix` is
-/// the end of the name of the service, or an empty string.
+/// Looks up the client SRV records of `domain`. Returns `(uses_tls, server)` pairs. A non-empty
+/// `suffix` extends the service name, as in `_etcd-client-SUFFIX._tcp`.
 ///
 /// # Errors
 /// If there are neither records for servers with TLS nor for servers without it.

@@ -45,7 +45,7 @@ impl FromStr for Endpoint {
             let rest = rest.split('/').next().unwrap_or_default();
             let address: Address = rest.parse().map_err(|_| bad())?;
             match address {
-                // A port without a host is on this machine.
+                // An endpoint without a host, such as `:2379`, means localhost.
                 Address::Tcp { host, port } if host.is_empty() => Address::tcp("localhost", port),
                 address => address,
             }

@@ -85,8 +85,8 @@ fn sized(status: Status) -> Status {
 }
 
 impl Error {
-    /// Converts a status. If the status is about a deadline, the result is `Deadline`, no matter
-    /// who noticed it.
+    /// Converts a gRPC status. A deadline that expired on the server becomes `Deadline`, just like
+    /// a local timeout.
     pub(super) fn of(status: Status) -> Self {
         match status.code() {
             Code::DeadlineExceeded => Self::Deadline(None),
@@ -113,8 +113,7 @@ impl Error {
         }
     }
 
-    /// Returns all details, including the reason why there was no connection. The printed message
-    /// is shorter.
+    /// Returns a longer message than `Display`, with the gRPC code and any connection error.
     #[must_use]
     pub fn detail(&self) -> String {
         match self {

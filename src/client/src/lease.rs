@@ -26,7 +26,7 @@ pub struct KeepAlive {
     pause: Option<Duration>,
 }
 
-/// A stream of renewals, and its channel.
+/// The request sender and the responses of a keep-alive stream, and the connection that carries it.
 type Stream = ((mpsc::Sender<LeaseKeepAliveRequest>, Streaming<LeaseKeepAliveResponse>), Channel);
 
 impl Client {
@@ -72,8 +72,8 @@ impl KeepAlive {
             let id = self.id;
             let open = |channel, token| async move {
                 let (sender, receiver) = mpsc::channel(1);
-                // Send the first request at once, because a server may not respond to the stream
-                // before it.
+                // Queue the first renewal before opening the stream, because the server may not
+                // send its response headers until it has a request.
                 let _ = sender.send(LeaseKeepAliveRequest { id }).await;
                 let request = signed(Request::new(ReceiverStream::new(receiver)), token);
                 let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;

@@ -174,7 +174,8 @@ struct Channels {
     channels: Vec<Channel>,
     /// The index of the preferred channel. It changes when the channel fails.
     first: AtomicUsize,
-    /// The number of changes of all channels. A new number wakes calls that wait for a connection.
+    /// Incremented whenever a channel connects, fails to connect or disconnects. This wakes the
+    /// calls that wait for a connection.
     changes: latest::Receiver<u64>,
     /// Why the last attempt to connect failed.
     failure: Arc<Mutex<Option<String>>>,
@@ -271,7 +272,7 @@ impl Client {
             in_order().for_each(Channel::connect);
             tokio::select! {
                 biased;
-                // The sender exists as long as the channels, so this always means a change.
+                // `changed` cannot fail, because the channels keep its sender alive.
                 _ = changes.changed() => {}
                 () = shared.runtime.sleep(CONNECT_PAUSE) => {}
             }
@@ -296,14 +297,15 @@ impl Client {
         }
     }
 
-    /// Makes the next call begin with the next endpoint. Calls skip endpoints without a connection,
-    /// so this also reconnects them.
+    /// Makes the next call prefer the next endpoint. Also starts to reconnect all channels, because
+    /// a call would skip a disconnected endpoint.
     fn move_on(&self) {
         self.shared.channels.iter().for_each(Channel::connect);
         self.shared.first.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Runs a call until there is a response, a permanent error, or the deadline has passed.
+    /// Runs a unary `call` with retries, until it succeeds, fails permanently, or exceeds `limit`.
+    /// `effect` says whether to retry a call that the server may already have executed.
     async fn run<T, F, A>(
         &self,
         effect: Effect,

@@ -13,21 +13,25 @@ use mainstay_runtime::{Elapsed, Runtime, timeout};
 
 use super::{Client, WINDOW_BYTES};
 
-/// If other calls receive data faster than this, a silent response may just be queued behind them.
+/// Above this incoming data rate, the connection counts as busy. A call that receives nothing may
+/// then just be queued behind other calls, so its idle timeout is extended.
 const BUSY_BYTES_PER_SECOND: u128 = 4000;
 
-/// A silent response times out once other calls have received this many bytes, because no more can
-/// be queued ahead of it. This is two stream windows: one for a watch and one for a backup.
+/// A call's idle timeout is no longer extended once other calls have received this many bytes,
+/// because no more can be queued ahead of it. This is two stream windows: one for a watch and one
+/// for a backup.
 const QUEUE_BYTES_MAX: u64 = 2 * WINDOW_BYTES as u64;
 
 impl Client {
-    /// Returns a clone that applies the limit of each call as [`Client::unless_silent`] does.
+    /// Returns a clone that treats each call's `limit` as an idle timeout instead of a deadline.
+    /// See [`Client::unless_silent`].
     #[must_use]
     pub fn patient(&self) -> Self {
         Self { is_patient: true, ..self.clone() }
     }
 
-    /// Waits for a future that reads responses of this client.
+    /// Waits for `future`, which reads responses through this client, with an idle timeout of
+    /// `limit`.
     ///
     /// # Errors
     /// If the future receives nothing for `limit`, unless its data may be queued behind that of

@@ -32,14 +32,14 @@ pub struct WatchSpec {
     pub progress_notify: bool,
 }
 
-/// Tells whether an error is permanent. If a member has no leader, it ends its watches with such an
-/// error, and the caller must learn about it, as with etcd's client.
+/// Tells whether a watch error goes to the caller instead of being retried. As in etcd's client,
+/// that includes "no leader", although its code is `Unavailable`.
 fn is_final(status: &tonic::Status) -> bool {
     !matches!(status.code(), Code::Unavailable | Code::Internal)
         || Rejection::of(status) == Some(Rejection::NoLeader)
 }
 
-/// The pause before a broken watch is made again.
+/// The pause before a broken watch is reopened.
 const RESUME_PAUSE: Duration = Duration::from_millis(100);
 
 /// A watch. Invariant: `spec.revision` is the first revision that the caller has not got yet. A new
@@ -48,10 +48,10 @@ pub struct Watcher {
     client: Client,
     spec: WatchSpec,
     stream: Option<(Stream, Channel)>,
-    /// Whether the first response of the server was returned. After a new connection, it is not
-    /// returned again.
+    /// Whether the caller has received the `created` response. The server sends another one after
+    /// each reconnect, and those are skipped.
     created: bool,
-    /// Whether the watch continues on a new connection.
+    /// Whether to reopen the watch when its connection breaks, instead of failing.
     resumes: bool,
 }
 
@@ -132,7 +132,7 @@ impl Watcher {
     pub async fn request_progress(&mut self) {
         if let Some((stream, _)) = &self.stream {
             let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
-            // If the stream is broken, `next` notices it.
+            // Ignore the error: if the stream is broken, `next` will notice.
             let _ = stream.requests.send(WatchRequest { request_union: Some(request) }).await;
         }
     }
@@ -173,8 +173,8 @@ impl Watcher {
                 // The channel is empty and its receiver exists, so this cannot fail.
                 let _ = requests.send(create).await;
                 let mut request = signed(Request::new(ReceiverStream::new(receiver)), token);
-                // With this, a member without a leader ends the stream. Otherwise, the stream would
-                // be silent.
+                // Ask the member to end the stream if it has no leader. Otherwise, a watch on a
+                // partitioned member would silently receive nothing.
                 request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
                 let mut client = WatchClient::new(channel).max_decoding_message_size(bytes_max);
                 let responses = client.watch(request).await?;

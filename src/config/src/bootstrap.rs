@@ -46,9 +46,9 @@ impl Config {
         addresses.into_iter().collect()
     }
 
-    /// Checks the flags that a new member, which has no WAL yet, needs. The error messages are
-    /// etcd's. For each address from [`Config::addresses_to_resolve`], `resolved` contains an
-    /// address with a numeric host, or the reason why the lookup failed.
+    /// Checks the bootstrap flags of a new member (one without a WAL), with etcd's error messages.
+    /// `resolved` has the DNS result for each address from [`Config::addresses_to_resolve`]: either
+    /// `ip:port`, or the reason why the lookup failed.
     pub fn check_bootstrap(
         &self,
         resolved: &BTreeMap<String, Result<String, String>>,
@@ -75,7 +75,8 @@ impl Config {
         Ok(())
     }
 
-    /// Checks that this member's entry has the URLs that the member advertises.
+    /// Checks that `listed`, this member's URLs in `--initial-cluster`, match its advertised peer
+    /// URLs.
     fn check_advertised(
         &self,
         listed: &[Url],
@@ -129,7 +130,8 @@ fn same_places(a: &[Url], b: &[Url]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.names_same_place(b))
 }
 
-/// Compares two sorted lists and uses the DNS results if they differ as strings.
+/// Checks that two sorted URL lists have the same addresses. If they differ as written, it compares
+/// them again with the DNS results in `resolved`. The error describes the difference.
 fn same_after_lookup(
     a: &[Url],
     b: &[Url],

@@ -15,7 +15,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use crate::goflag;
 
-/// Why no command runs: a help text (code 0) or an error.
+/// The output of a command line that runs no command: a help text (code 0) or an error.
 pub struct Stop {
     /// The exit code of the process.
     pub code: u8,
@@ -23,11 +23,11 @@ pub struct Stop {
     pub text: String,
 }
 
-/// Moves the names of the command to the front, because clap only accepts the flags of a command
-/// after its name.
+/// Moves the subcommand names (such as `member list`) before all flags, because clap only accepts a
+/// subcommand's flags after its name.
 ///
-/// The names are found as in etcdctl: the first word that is neither a flag nor the value of one.
-/// An unknown flag counts as a flag with a value.
+/// As in etcdctl, the next name is the first argument that is neither a flag nor a flag's value. An
+/// unknown flag is assumed to take a value.
 pub fn command_first(root: &Command, args: &[OsString]) -> Vec<OsString> {
     let Some((program, rest)) = args.split_first() else { return Vec::new() };
     let (mut names, mut rest) = (vec![program.clone()], rest.to_vec());
@@ -49,7 +49,8 @@ pub fn command_first(root: &Command, args: &[OsString]) -> Vec<OsString> {
     names
 }
 
-/// Returns the index of the first argument that is neither a flag nor the value of one.
+/// Returns the index of the first argument that is neither a flag nor the value of one. `at` is the
+/// subcommand that has been selected so far.
 fn first_word(root: &Command, at: &Command, args: &[OsString]) -> Option<usize> {
     let is_switch = |name: &str| {
         let mut flags = root.get_arguments().chain(at.get_arguments());
@@ -74,14 +75,14 @@ fn first_word(root: &Command, at: &Command, args: &[OsString]) -> Option<usize> 
     None
 }
 
-/// Returns the subcommand with this name or unique prefix.
+/// Returns the subcommand named `word`, or else the only one whose name starts with `word`.
 fn named<'c>(parent: &'c Command, word: &str) -> Option<&'c Command> {
-    let mut begin_so = parent.get_subcommands().filter(|it| it.get_name().starts_with(word));
-    let first = begin_so.next().filter(|_| begin_so.next().is_none());
+    let mut candidates = parent.get_subcommands().filter(|it| it.get_name().starts_with(word));
+    let first = candidates.next().filter(|_| candidates.next().is_none());
     parent.find_subcommand(word).or(first)
 }
 
-/// Prints the reason why a command line does not run: its help, or an error. Returns the exit code.
+/// Prints clap's `error`, which is either a help text or a usage error. Returns the exit code.
 pub fn report(error: &clap::Error, args: &[OsString]) -> u8 {
     let stop = stop(error, args);
     if stop.code == 0 {
@@ -181,7 +182,7 @@ pub fn text(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).help(help).allow_hyphen_values(true).value_name("string")
 }
 
-/// Makes a flag with a list. Its items are separated by commas, or the flag is repeated.
+/// Declares a flag that takes a list, either separated by commas or by repeating the flag.
 pub fn list(name: &'static str, help: &'static str) -> Arg {
     text(name, help).action(ArgAction::Append).value_delimiter(',')
 }

@@ -11,15 +11,16 @@ use super::{flags, legacy};
 /// The first part of the name of each variable.
 const PREFIX: &str = "ETCD_";
 
-/// The variable in which a package or an image gives its own default for
-/// `--auto-compaction-retention`. The flag's usual variable cannot do that: it would conflict with
-/// the operator's flag, and its duration would be invalid with the mode `revision`.
+/// The environment variable with which a package or container image changes the default of
+/// `--auto-compaction-retention`. `ETCD_AUTO_COMPACTION_RETENTION` is unsuitable for that. It would
+/// conflict with an operator's flag, and a duration in it would be invalid if the operator chose
+/// the mode `revision`.
 const DEFAULT_RETENTION: &str = "MAINSTAY_DEFAULT_COMPACTION_RETENTION";
 
 /// The reason why the environment cannot be used.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Rejection {
-    /// A variable and a flag set the same value. The log contains the error already.
+    /// The same setting is given as both a variable and a flag. The error is already logged.
     Conflict,
     /// The value of a variable is bad, for this reason.
     BadValue(String),
@@ -30,7 +31,8 @@ pub(super) fn variable(flag: &str) -> String {
     format!("{PREFIX}{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Sets the flags that the command line does not contain.
+/// Sets flags from the `ETCD_*` variables in `env`. It is a conflict if such a flag is also on the
+/// command line.
 ///
 /// As in etcd, a conflict is reported before a bad value. Among several bad values, the last one in
 /// the order of the flags' names is reported.
@@ -72,7 +74,8 @@ pub(super) fn apply(
         used.insert(key);
     }
     for (key, value) in env.iter().filter(|(key, _)| !used.contains(*key)) {
-        // NB: An empty variable sets no flag, but it still counts as a conflict.
+        // NB: An empty variable sets no flag, but still conflicts with the same flag on the command
+        // line.
         if on_command_line.contains(key) {
             let text = "conflicting environment variable is shadowed by corresponding \
                         command-line flag (either unset environment variable or disable flag))";
@@ -90,8 +93,8 @@ pub(super) fn apply(
     bad.map_or(Ok(()), |text| Err(Rejection::BadValue(text)))
 }
 
-/// Uses [`DEFAULT_RETENTION`], unless a flag, a variable or the configuration file has chosen a
-/// retention or another mode.
+/// Takes the compaction retention from the variable [`DEFAULT_RETENTION`], unless the operator has
+/// set a retention or a mode other than `periodic`.
 pub(super) fn apply_default_retention(raw: &mut Raw, env: &BTreeMap<String, String>) {
     if let Some(retention) = env.get(DEFAULT_RETENTION)
         && !raw.given.contains("auto-compaction-retention")

@@ -28,7 +28,7 @@ pub enum Feature {
     LeaseCheckpoint,
     /// The members store the remaining time of leases.
     LeaseCheckpointPersist,
-    /// Connections to peers start from the first usable address that this member advertises.
+    /// Outgoing peer connections use this member's first usable advertised IP as source address.
     SetMemberLocalAddr,
     /// The leader renews a lease without waiting until it has applied all committed entries.
     FastLeaseKeepAlive,

@@ -137,7 +137,7 @@ pub(super) fn place(flag: &'static str) -> Option<Vec<&'static str>> {
     }
 }
 
-/// Stores the value of a key. A null value changes nothing.
+/// Sets `flag` from a YAML `value`, unless that is null. `key` is the YAML path, for errors.
 fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), Rejection> {
     if is_null(value) {
         return Ok(());
@@ -161,7 +161,8 @@ fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), 
         Slot::Text(at) => *at(raw) = text(value).ok_or_else(|| wrong("string"))?,
         Slot::Set(_) | Slot::Urls(_) | Slot::Choice(..) | Slot::Choices(..) | Slot::Gates(_) => {
             let text = text(value).ok_or_else(|| wrong("string"))?;
-            // An empty string keeps the default, and etcd ignores a bad `v2-deprecation`.
+            // As in etcd, an empty string keeps the default, and a bad `v2-deprecation` is no
+            // error. Only one value of `v2-deprecation` has an effect, so ignore all others.
             if text.is_empty() || (flag.name == "v2-deprecation" && text != DROP_V2_KEYS) {
                 return Ok(());
             }
@@ -182,6 +183,7 @@ fn is_null(value: &Yaml<'_>) -> bool {
     matches!(value, Yaml::Value(Scalar::Null))
 }
 
+/// Reads a boolean. Like etcd, it also accepts the YAML 1.1 spellings, such as `yes` and `off`.
 fn boolean(value: &Yaml<'_>) -> Option<bool> {
     match value {
         Yaml::Value(Scalar::Boolean(value)) => Some(*value),
@@ -194,6 +196,7 @@ fn boolean(value: &Yaml<'_>) -> Option<bool> {
     }
 }
 
+/// Reads a string. Like etcd, it also accepts a number or a boolean.
 fn text(value: &Yaml<'_>) -> Option<String> {
     match value {
         Yaml::Value(Scalar::Boolean(value)) => Some(value.to_string()),

@@ -30,21 +30,21 @@ pub(super) struct Flag {
 /// What the server does with the value of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Handling {
-    /// The value goes into this field of [`Config`](super::Config). A test changes every such flag
-    /// and compares the field.
+    /// The value goes into the named field of [`Config`](super::Config). A test checks that
+    /// changing the flag changes that field.
     Fills(&'static str),
     /// The parser deals with the flag itself. Either it carries out the flag, or the flag has only
     /// one valid value.
     Parser,
-    /// The server ignores the value, for this reason. etcd would also ignore it here, so there is
-    /// no warning.
+    /// The server ignores the value, and the string says why. etcd ignores it too, so there is no
+    /// warning.
     UnusedInEtcd(&'static str),
-    /// The server does not need the value, for this reason. etcd would use it, so a value other
+    /// The server ignores the value, and the string says why. etcd would use it, so a value other
     /// than the default gets a warning.
     NoEffect(&'static str),
 }
 
-/// The type of a flag's value, and its place in [`Raw`].
+/// The type of a flag's value, with an accessor for the field of [`Raw`] that stores it.
 #[derive(Clone, Copy)]
 pub(super) enum Slot {
     /// Any string.
@@ -53,8 +53,8 @@ pub(super) enum Slot {
     Bool(fn(&mut Raw) -> &mut bool),
     /// An unsigned number of 64 bits.
     Uint(fn(&mut Raw) -> &mut u64),
-    /// An unsigned number of 32 bits. Its error messages are longer than those of the other
-    /// numbers.
+    /// An unsigned number of 32 bits. Unlike the other numbers, it reports errors with Go's full
+    /// `strconv` message.
     Uint32(fn(&mut Raw) -> &mut u32),
     /// A signed number of 64 bits.
     Int(fn(&mut Raw) -> &mut i64),
@@ -68,7 +68,7 @@ pub(super) enum Slot {
     Set(fn(&mut Raw) -> &mut BTreeSet<String>),
     /// One of these strings.
     Choice(fn(&mut Raw) -> &mut String, &'static [&'static str]),
-    /// Some of these strings. A second value is added to the first one.
+    /// Any subset of the listed strings. Repeating the flag adds to the earlier values.
     Choices(fn(&mut Raw) -> &mut Vec<String>, &'static [&'static str]),
     /// The feature gates.
     Gates(fn(&mut Raw) -> &mut FeatureGates),
@@ -77,6 +77,7 @@ pub(super) enum Slot {
 }
 
 impl Slot {
+    /// Tells whether the flag can be given without a value.
     pub(super) fn is_boolean(self) -> bool {
         matches!(self, Slot::Bool(_) | Slot::Forgotten)
     }
@@ -127,7 +128,7 @@ impl Slot {
         Ok(())
     }
 
-    /// Prints the stored value.
+    /// Formats the flag's current value in `raw`.
     pub(crate) fn print(self, raw: &Raw) -> String {
         let raw = &mut raw.clone();
         let join = |texts: &BTreeSet<String>| Vec::from_iter(texts.iter().cloned()).join(",");
@@ -152,7 +153,7 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
-/// Warns about values that change nothing.
+/// Warns about ignored flags that are set to a non-default value, and about negative numbers.
 pub(super) fn warn_of_no_effect(raw: &Raw, log: &mut Vec<LogLine>) {
     let defaults = Raw::default();
     for flag in FLAGS {

@@ -53,8 +53,8 @@ pub(super) fn cut<'a>(args: &'a [String], flags: &mut impl Flags) -> Result<&'a 
             (None, _) => {
                 return Err(Stop::Rejected(format!("flag provided but not defined: -{name}")));
             }
-            // NB: A boolean never uses the next argument. In `--auto-tls false`, "false" is an
-            // argument of its own.
+            // NB: A boolean flag never consumes the next argument. In `--auto-tls false`, "false"
+            // is a positional argument.
             (Some(true), None) => flags
                 .set(name, "true")
                 .map_err(|why| Stop::Rejected(format!("invalid boolean flag {name}: {why}")))?,
@@ -126,13 +126,13 @@ pub(crate) fn parse_uint(text: &str) -> Result<u64, NotANumber> {
     for c in digits.chars().filter(|c| *c != '_') {
         let digit = c.to_digit(radix).ok_or(NotANumber::Syntax)?;
         any = true;
-        // NB: Go reports a number that is too large before it looks at the remaining characters.
+        // NB: Like Go, report an overflow at once, even if a later character is invalid.
         value = value
             .checked_mul(u64::from(radix))
             .and_then(|value| value.checked_add(u64::from(digit)))
             .ok_or(NotANumber::Range)?;
     }
-    // An underscore must stand between two digits. A prefix counts as a digit here.
+    // An underscore is only valid between two digits, or after a base prefix such as `0x`.
     let prefixed = digits.len() < text.len();
     let stray =
         (digits.starts_with('_') && !prefixed) || digits.ends_with('_') || digits.contains("__");
@@ -190,7 +190,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Nanoseconds, String> {
         let end = after.find(|c: char| c == '.' || c.is_ascii_digit()).unwrap_or(after.len());
         let (name, after) = after.split_at(end);
         if name.is_empty() {
-            // NB: If the number is too large and its unit is missing, Go reports the number.
+            // NB: Like Go, report an overflow in preference to the missing unit.
             return match whole.parse::<u64>() {
                 Err(_) if !whole.is_empty() => Err(invalid()),
                 _ => Err(format!("time: missing unit in duration {}", quote_ascii(text))),
@@ -216,8 +216,9 @@ fn split_digits(text: &str) -> (&str, &str) {
     text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()))
 }
 
-/// Converts the digits after a decimal point to nanoseconds, rounded down. An hour has less than
-/// 10¹³ nanoseconds, so eighteen digits are enough.
+/// Converts the fraction `0.<digits>` of a unit to nanoseconds, rounded down. `unit` is the unit's
+/// length in nanoseconds. Eighteen digits are enough, because the largest unit (an hour) has less
+/// than 10¹³ nanoseconds.
 fn part_of(digits: &str, unit: u64) -> u128 {
     let (mut value, mut scale) = (0_u128, 1_u128);
     for digit in digits.bytes().take(18) {

@@ -9,11 +9,11 @@ use super::raw::Raw;
 /// What has become of an old setting.
 #[derive(Clone, Copy)]
 enum Fate {
-    /// It has the same name without `experimental-`.
+    /// The setting has only lost its prefix `experimental-`.
     Stable,
-    /// It has this name.
+    /// The setting was renamed to the given flag.
     Renamed(&'static str),
-    /// It is this feature gate.
+    /// The setting was replaced by the given feature gate.
     Gate(&'static str),
     /// The setting turns on a part of the v2 API.
     V2,
@@ -99,7 +99,7 @@ pub(super) fn set(raw: &mut Raw, name: &str, value: &str) -> Result<(), String> 
     Ok(())
 }
 
-/// Returns a setting that turns on a part of the v2 API.
+/// Returns the name of a setting in `raw` that enables a part of the v2 API, if there is one.
 pub(super) fn v2_setting(raw: &Raw) -> Option<&'static str> {
     raw.given.iter().copied().find(|name| matches!(find(name), Some((_, V2))))
 }

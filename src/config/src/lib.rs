@@ -71,8 +71,8 @@ pub use settings::{
 pub use url::{Url, texts};
 use validate::ValidationError;
 
-/// The name under which the health service knows this program. etcd does not know it, so clients
-/// can tell the two apart.
+/// A service name that Mainstay's gRPC health service recognises and etcd's does not. Clients query
+/// it to tell the two servers apart.
 pub const PROGRAM: &str = "mainstay";
 
 /// The version of etcd that this server replaces.
@@ -83,7 +83,7 @@ pub const ETCD_VERSION: &str = "3.7.1";
 pub struct Parsed {
     /// The configuration.
     pub config: Config,
-    /// The lines to print as soon as there is a log. Lines below the configured level are already
+    /// The lines to print once logging is set up. Lines below the configured level are already
     /// removed.
     pub log: Vec<LogLine>,
 }
@@ -103,7 +103,8 @@ pub struct Exit {
     pub log_format: LogFormat,
     /// Whether the log goes to standard output instead of standard error.
     pub log_to_stdout: bool,
-    /// Whether the program must print its version. Only the program knows its commit.
+    /// Whether the caller must print the version. This crate cannot, because only the binary knows
+    /// its Git commit.
     pub version: bool,
 }
 
@@ -152,9 +153,9 @@ pub fn parse_for(
         let error = ValidationError::Verify(format!("{} is not a valid flag", quote(word)));
         return Err(reject(args, log, &early, error));
     }
-    // Reject v2 settings only on the command line, so check before reading the other sources. etcd
-    // 3.7 ignores them in the environment and the configuration file. There, they only prevent an
-    // import from etcd 3.5.
+    // v2 settings are an error only on the command line, so check before reading the other sources.
+    // In the environment and the configuration file, etcd 3.7 ignores them. We accept them there
+    // too, unless the member imports an etcd 3.5 directory.
     if let Some(name) = legacy::v2_setting(&raw) {
         let text = format!("Mainstay has no v2 API. Remove --{name} if no client needs it");
         return Err(reject(args, log, &early, text.into()));
@@ -222,7 +223,7 @@ fn running(args: &[String]) -> LogLine {
     LogLine::new(LogLevel::Info, "Running: ", vec![("args", without_secrets(args).into())])
 }
 
-/// Removes the lines below the configured level.
+/// Removes the lines below `level`, except those marked `early`, which are always printed.
 fn shown(log: Vec<LogLine>, level: LogLevel) -> Vec<LogLine> {
     log.into_iter().filter(|line| line.early || line.level >= level).collect()
 }

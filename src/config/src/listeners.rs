@@ -58,7 +58,7 @@ fn cipher_suite(name: &str) -> Result<String, ValidationError> {
     Ok(full)
 }
 
-/// Makes the TLS settings for clients and for peers, and checks them against the listeners.
+/// Builds the TLS settings as `[client, peer]`, and checks them against the listeners.
 pub(super) fn check(
     raw: &Raw,
     log: &mut Vec<LogLine>,
@@ -102,6 +102,7 @@ pub(super) fn check(
     Ok([client, peer])
 }
 
+/// Checks that each TLS peer URL has a certificate. Warns about TLS settings that are ignored.
 fn check_peer_listeners(
     raw: &Raw,
     tls: &TlsSettings,
@@ -136,6 +137,8 @@ fn check_peer_listeners(
     Ok(())
 }
 
+/// Checks that each TLS client or metrics URL has a certificate, and that the gRPC and HTTP
+/// listeners share no address. Warns about TLS settings that are ignored.
 fn check_client_listeners(
     raw: &Raw,
     tls: &TlsSettings,
@@ -185,8 +188,8 @@ fn check_client_listeners(
     Ok(())
 }
 
-/// Checks the files and the lists of accepted names for a listener with TLS. The last two arguments
-/// are the files for outgoing connections.
+/// Checks that certificates and keys are given in pairs, and that allowed CNs and allowed host
+/// names are not both set. `dial_cert` and `dial_key` are the files for outgoing connections.
 fn check_tls_files(
     tls: &TlsSettings,
     dial_cert: &str,

@@ -1,7 +1,7 @@
 //! Log lines as values, and the settings of the log.
 //!
-//! The configuration finds things to log before there is a log. It returns them as [`LogLine`]s,
-//! and the server binary, which owns the clock and the outputs, prints them later.
+//! The configuration is parsed before logging is set up. So the parser returns its messages as
+//! [`LogLine`]s, and the server binary, which owns the clock and the outputs, prints them later.
 
 use std::io::{self, Write};
 use std::panic::Location;
@@ -29,7 +29,7 @@ pub enum LogLevel {
 }
 
 impl LogLevel {
-    /// Returns the name of the level as it stands in a line.
+    /// Returns the name of the level as it appears in a log line.
     pub const fn as_str(self) -> &'static str {
         match self {
             LogLevel::Debug => "debug",
@@ -85,7 +85,7 @@ pub enum LogOutput {
 /// When a log file is rotated, and which old files stay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogRotation {
-    /// The highest size of a file in bytes.
+    /// The size in bytes at which the file is rotated.
     pub bytes_max: u64,
     /// The number of old files that stay. `None` keeps all.
     pub files_max: Option<usize>,
@@ -131,7 +131,7 @@ pub struct LogLine {
 }
 
 impl LogLine {
-    /// Makes a line that the configured level can hide.
+    /// Creates a line that is subject to the `--log-level` filter.
     #[track_caller]
     pub fn new(level: LogLevel, message: &str, fields: Vec<(&'static str, Value)>) -> LogLine {
         let caller = caller(Location::caller().file(), Location::caller().line());
@@ -197,6 +197,7 @@ pub fn spaced(fields: &Value) -> String {
     String::from_utf8(text).expect("JSON is text")
 }
 
+/// A JSON formatter that puts a space after each comma and colon.
 struct Spaced;
 
 impl serde_json::ser::Formatter for Spaced {
@@ -213,8 +214,8 @@ impl serde_json::ser::Formatter for Spaced {
     }
 }
 
-/// Formats a place in the source like etcd: folder, file and line. At the top of a crate, the
-/// crate's name is the folder.
+/// Formats a source location like etcd, as `folder/file:line`. For a file directly in `src/`, it
+/// shows the crate's folder instead.
 pub fn caller(file: &str, line: u32) -> String {
     let mut names = file.rsplit('/').filter(|name| *name != "src");
     let (file, folder) = (names.next().unwrap_or_default(), names.next().unwrap_or_default());

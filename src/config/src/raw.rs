@@ -12,11 +12,11 @@ const SECOND: Nanoseconds = 1_000_000_000;
 /// A millisecond in nanoseconds.
 const MILLISECOND: Nanoseconds = 1_000_000;
 
-/// The value of a flag that takes URLs. One special word (`*` or the empty string) is accepted,
-/// too.
+/// The value of a flag that takes URLs. Each such flag also accepts one special word that is not a
+/// URL: `*` for `--cors`, and the empty string for the others.
 ///
-/// As in etcd, the special word or a URL that the flag already has is added to the value. Every
-/// other string replaces the value. Therefore, `--listen-client-urls=` keeps the default.
+/// As in etcd, setting the flag to its special word, or to a URL that it already has, keeps the
+/// current URLs. Any other string replaces them. So `--listen-client-urls=` keeps the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct UniqueUrls {
     /// The sorted URLs without the special word.
@@ -35,7 +35,8 @@ impl UniqueUrls {
         this
     }
 
-    /// Parses a list that is separated by commas.
+    /// Replaces the URLs with the comma-separated list in `text`. As in etcd, the current URLs stay
+    /// if `text` is one of them, or is the flag's special word (`*` or the empty string).
     pub(crate) fn set(&mut self, text: &str) -> Result<(), String> {
         if self.texts.contains(text) {
             return Ok(());

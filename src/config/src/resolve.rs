@@ -130,9 +130,9 @@ fn bcrypt_cost(raw: &Raw, log: &mut Vec<LogLine>) -> u32 {
     BCRYPT_COST_DEFAULT
 }
 
-/// Returns the address from which connections to other members start. With the feature gate
-/// `SetMemberLocalAddr`, it is the first one that this member advertises and that other machines
-/// can reach. Other members may check that a certificate contains this address.
+/// Returns the source address for outgoing peer connections, if the feature gate
+/// `SetMemberLocalAddr` is on. It is the first advertised IP that is neither loopback nor
+/// unspecified. It matters because peers may check the source address against the certificate.
 fn peer_source_address(raw: &Raw, log: &mut Vec<LogLine>) -> Option<IpAddr> {
     if !raw.feature_gates.enabled(Feature::SetMemberLocalAddr) {
         return None;
@@ -174,7 +174,7 @@ fn discovery(raw: &Raw) -> Option<Discovery> {
     })
 }
 
-/// Fills in all fields of the configuration.
+/// Builds the `Config` from validated flags, and replaces zeros and empty values with defaults.
 fn assemble(
     raw: &Raw,
     logging: Logging,

@@ -6,8 +6,8 @@
 /// A setting is secret if its name contains one of these words.
 const SECRET: [&str; 4] = ["pass", "secret", "token", "discovery-user"];
 
-/// Settings that contain a word from `SECRET` but are safe to show. `--auth-token` names the kind
-/// of the tokens and the files with their keys.
+/// Settings that contain a word from `SECRET` but are safe to show. For example, `--auth-token`
+/// only holds the token type and its options, such as the paths of key files.
 const OPEN: [&str; 3] = ["auth-token", "auth-token-ttl", "initial-cluster-token"];
 
 /// The string in the place of a secret.
@@ -20,12 +20,12 @@ fn is_secret(name: &str) -> bool {
     !OPEN.contains(&name) && SECRET.iter().any(|word| name.contains(word))
 }
 
-/// Returns the value of a flag or variable as the log may show it.
+/// Returns `value` for logging, or a placeholder if the flag or variable `name` is secret.
 pub(super) fn shown<'a>(name: &str, value: &'a str) -> &'a str {
     if !value.is_empty() && is_secret(name) { HIDDEN } else { value }
 }
 
-/// Returns a command line as the log and the pages may show it.
+/// Returns a command line with its secret values redacted, for the log and the HTTP pages.
 pub fn without_secrets(arguments: &[String]) -> Vec<String> {
     let mut hide_next = false;
     let show = |argument: &String| {

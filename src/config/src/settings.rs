@@ -21,7 +21,8 @@ use super::goflag::Nanoseconds;
 use super::logline::{LogFormat, LogLevel, LogOutput, LogRotation};
 use super::url::{self, Url};
 
-/// All settings of one server.
+/// All settings of one server. NB: Do not derive `PartialEq`. It would read every field, so the
+/// dead-code lint could no longer find settings that nothing uses.
 // NB: `PartialEq` must not be derived here. The compiler would count its comparison as a use of
 // every field.
 #[derive(Clone, Debug)]
@@ -63,14 +64,14 @@ pub struct Config {
     pub initial_cluster_follows: bool,
     /// Whether a member without a WAL creates a cluster or joins one.
     pub initial_cluster_state: ClusterState,
-    /// A string that goes into the ids of the first members and of the cluster.
+    /// A string that is hashed into the ids of the initial members and of the cluster.
     pub initial_cluster_token: String,
 
     /// The discovery service that finds the initial members. If it is set, `initial_cluster`
     /// contains only this member.
     pub discovery: Option<Discovery>,
-    /// The DNS domain whose SRV records list the first members, or an empty string. Then
-    /// `initial_cluster` is empty at first.
+    /// The DNS domain whose SRV records list the initial members, or an empty string. If it is set,
+    /// `initial_cluster` is empty until the lookup.
     pub discovery_srv: String,
     /// The suffix of the SRV service name.
     pub discovery_srv_name: String,
@@ -94,10 +95,9 @@ pub struct Config {
     pub election_timeout: Duration,
     /// The time limit for reads on connections between members.
     pub(crate) raft_read_timeout: Duration,
-    /// The time limit for writes on these connections.
+    /// The time limit for writes on connections between members.
     pub(crate) raft_write_timeout: Duration,
-    /// The address from which connections to other members start. `None` leaves the choice to the
-    /// kernel.
+    /// The source address of outgoing peer connections. `None` leaves the choice to the kernel.
     pub peer_source_address: Option<IpAddr>,
     /// Whether the wait for the first election is shortened.
     pub initial_election_tick_advance: bool,
@@ -132,7 +132,8 @@ pub struct Config {
     pub auto_repair: bool,
     /// Whether this member serves all requests while it is a learner.
     pub read_replica: bool,
-    /// Whether a member without data waits for a running cluster, whatever the other settings say.
+    /// Whether a member without data always waits to join a running cluster, and never bootstraps
+    /// one, regardless of the other settings.
     pub join: bool,
     /// Whether `--founder` names this member. It is then the only initial member.
     pub is_founder: bool,
@@ -143,7 +144,7 @@ pub struct Config {
     pub v2_setting: Option<String>,
     /// The URL of the archive from which a new member gets its data, or an empty string.
     pub from_archive: String,
-    /// The restore point in that archive, as the operator has written it.
+    /// The revision or time to restore from `from_archive`, not yet parsed. Empty means the latest.
     pub at: String,
     /// The longest time before an applied write reaches the store's file. `None` leaves the choice
     /// to the server.
@@ -171,7 +172,7 @@ pub struct Config {
     pub serving_threads: u32,
     /// Limits [`Config::supported_level`]. 0 means no limit.
     pub format_level_max: u32,
-    /// The memory budget in bytes, or `None` if it follows the cgroup or the machine.
+    /// The memory budget in bytes. `None` derives it from the cgroup's limit or the machine's RAM.
     pub memory_budget_bytes: Option<usize>,
     /// Whether the listening sockets set SO_REUSEPORT.
     pub socket_reuse_port: bool,
@@ -226,18 +227,19 @@ pub enum ClusterState {
     Existing,
 }
 
-/// How to reach the cluster that helps the members of a new cluster to find one another.
+/// How to reach the discovery service: an existing cluster through which the members of a new
+/// cluster find one another.
 #[derive(Clone, Debug)]
 pub struct Discovery {
     /// The token under which the new cluster's members register in the discovery service.
     pub token: String,
-    /// The endpoints of the cluster that is already running.
+    /// The endpoints of the discovery service.
     pub endpoints: Vec<String>,
     /// The time limit for one attempt to connect.
     pub dial_timeout: Duration,
     /// The time limit for one request. Zero means no limit.
     pub request_timeout: Duration,
-    /// The time without data after which the server gets a ping.
+    /// The idle time after which the discovery service is pinged.
     pub keepalive_time: Duration,
     /// The time limit for the response to that ping.
     pub keepalive_timeout: Duration,
@@ -257,7 +259,7 @@ pub struct Discovery {
     pub password: String,
 }
 
-/// The traces for a collector of OpenTelemetry.
+/// The settings for exporting traces to an OpenTelemetry collector.
 #[derive(Clone, Debug)]
 pub struct Tracing {
     /// The address of the collector, as `host:port`.
@@ -266,14 +268,14 @@ pub struct Tracing {
     pub service_name: String,
     /// The id of this member in the traces, or an empty string.
     pub instance_id: String,
-    /// The number of traced requests out of a million, if the client does not decide.
+    /// How many requests per million are traced, unless the client has made the sampling decision.
     pub sampled_per_million: u32,
 }
 
 /// The type of the authentication tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthToken {
-    /// Random letters, which every member learns from the log.
+    /// Random strings, which are replicated to all members through the Raft log.
     Simple,
     /// Signed tokens with these options.
     Jwt(Vec<(String, String)>),
@@ -284,11 +286,11 @@ pub enum AuthToken {
 /// What automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Everything, because it is off.
+    /// All history: automatic compaction is off.
     Off,
-    /// The history of this duration.
+    /// The revisions that are younger than the given duration.
     Periodic(Duration),
-    /// This number of revisions.
+    /// The given number of most recent revisions.
     Revision(i64),
 }
 
@@ -306,7 +308,8 @@ pub struct TlsSettings {
     pub trusted_ca_file: Option<PathBuf>,
     /// The file that lists the revoked certificates of the other side.
     pub crl_file: Option<PathBuf>,
-    /// Whether the other side must present a certificate. A trusted CA alone has the same effect.
+    /// Whether the other side must present a certificate. Setting `trusted_ca_file` also requires
+    /// one.
     pub client_cert_auth: bool,
     /// The common names that are accepted in a certificate of the other side. An empty list accepts
     /// all names.
@@ -319,7 +322,7 @@ pub struct TlsSettings {
     pub skip_client_san_verification: bool,
     /// Whether the server signs its own certificate if no files are given.
     pub auto_tls: bool,
-    /// The number of years for which such a certificate is valid.
+    /// The number of years for which a self-signed certificate is valid.
     pub self_signed_cert_validity_years: u64,
     /// The oldest accepted version of TLS. `None` leaves the choice to the TLS library.
     pub min_version: Option<TlsVersion>,
@@ -369,8 +372,7 @@ impl Config {
         u32::try_from(ticks).unwrap_or(u32::MAX)
     }
 
-    /// Returns the election timeout that the ticks add up to. It is a multiple of the heartbeat
-    /// interval.
+    /// Returns the election timeout, rounded down to a whole number of ticks (heartbeat intervals).
     pub fn effective_election_timeout(&self) -> Duration {
         self.heartbeat_interval.saturating_mul(self.election_ticks())
     }
@@ -397,7 +399,7 @@ impl Config {
 
     /// Tells whether a default advertised URL must be replaced with an address of this machine.
     ///
-    /// That is so if the listener is bound to all addresses. In that case, the caller finds the
+    /// That is the case if the matching listener is bound to `0.0.0.0`. The caller then finds the
     /// source address of the default route and passes it to [`Config::use_default_host`].
     pub fn needs_default_host(&self) -> bool {
         self.peer_needs_host() || self.client_needs_host()
@@ -413,8 +415,9 @@ impl Config {
             let scheme = self.initial_advertise_peer_urls[0].scheme();
             let address = address(&self.listen_peer_urls);
             self.initial_advertise_peer_urls = vec![Url::from_parts(scheme, &address)];
-            // NB: A member with the default name keeps the default cluster, which does not contain
-            // the new URL. etcd refuses to bootstrap such a member, and so do we.
+            // Update the initial cluster only if it was derived from the advertised URLs. NB: A
+            // member named `default` keeps the default cluster, which lacks the new URL. Its
+            // bootstrap then fails, as in etcd.
             if self.initial_cluster_follows {
                 let urls = self.initial_advertise_peer_urls.clone();
                 self.initial_cluster = vec![(self.name.clone(), urls)];

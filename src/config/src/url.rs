@@ -216,7 +216,7 @@ pub fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// The parts of a URL. No code has checked the scheme yet.
+/// The parts of a URL, before its scheme is validated.
 struct Parts {
     scheme: String,
     host: String,
@@ -254,8 +254,8 @@ impl Parts {
                 (host, path)
             }
             None if scheme.is_empty() || rest.starts_with('/') => ("", rest),
-            // For Go, `unix:run/x.sock` has neither a host nor a path. The name becomes the address
-            // here, so that it is not lost.
+            // Go parses `unix:run/x.sock` with neither a host nor a path. Treat `run/x.sock` as the
+            // host, so that the socket's name is not lost.
             None if scheme.starts_with("unix") => (rest, ""),
             None => ("", ""),
         };
@@ -279,7 +279,7 @@ impl Parts {
     }
 }
 
-/// Returns an address as it stands in a URL, where a percent sign must be escaped.
+/// Escapes the `%` before an IPv6 zone, so that the address can be part of a URL.
 fn escaped_zone(address: &str) -> String {
     address.replace('%', "%25")
 }
@@ -303,7 +303,7 @@ fn split_scheme(text: &str) -> Result<(String, &str), String> {
     Ok((String::new(), text))
 }
 
-/// Checks a host with an optional port, and returns both.
+/// Validates `host`, which may include a port, and returns it unchanged.
 fn check_host<'a>(scheme: &str, host: &'a str) -> Result<&'a str, String> {
     let check_port = |port: &str| match port.strip_prefix(':') {
         None if port.is_empty() => Ok(()),
@@ -379,8 +379,8 @@ fn escaped_path(path: &str) -> String {
     escaped
 }
 
-/// Decodes the escapes of a path. [`check_escapes`] has checked the path before. Bytes that are not
-/// UTF-8 are replaced, because the path of a flag is a string.
+/// Percent-decodes a path, which must have passed [`check_escapes`]. Invalid UTF-8 is replaced,
+/// because paths are stored as strings.
 fn unescaped(path: &str) -> String {
     let mut parts = path.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
@@ -403,7 +403,7 @@ fn check_escapes(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the escape at the position `at`. It has up to three characters.
+/// Returns the `%XX` escape at byte offset `at`, possibly incomplete, for an error message.
 fn escape_at(text: &str, at: usize) -> String {
     text[at..].chars().take(3).collect()
 }
@@ -426,7 +426,7 @@ pub(super) fn join_host_port(host: &str, port: &str) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Returns the address with its IP address in the standard notation.
+/// Normalises the IP in `host:port`, so that different spellings compare equal.
 fn normal_address(address: &str) -> String {
     let (host, port) = split_host_port(address).unwrap_or((address, ""));
     let Ok(ip) = host.trim_matches(['[', ']']).parse::<IpAddr>() else {

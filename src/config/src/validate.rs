@@ -20,7 +20,7 @@ const MEMORY_BUDGET_MIN: u64 = 32 << 20;
 pub(super) enum ValidationError {
     /// A warning `failed to verify flags`, then exit code 1.
     Verify(String),
-    /// The same, with a second warning `advertise client URLs are not set`.
+    /// Like `Verify`, with a second warning `advertise client URLs are not set`.
     NoAdvertisedClientUrls,
     /// An error `failed to start`, then exit code 1.
     Start(String),
@@ -60,6 +60,8 @@ pub(super) fn logging(raw: &Raw) -> Result<Logging, ValidationError> {
         let standard =
             |output: &&LogOutput| matches!(output, LogOutput::Stderr | LogOutput::Stdout);
         let files = outputs.len() - outputs.iter().filter(standard).count();
+        // Rotation needs exactly one file. This follows etcd, which reports a missing file only if
+        // there is a single output, and so accepts `stderr,stdout`.
         if files > 1 || (files == 0 && outputs.len() == 1) {
             let wants = "requires a single file path when --log-rotate-config-json is defined";
             return Err(format!("--log-outputs {wants}").into());
@@ -108,7 +110,7 @@ fn positive<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D:
     Ok(Some(number).filter(|number| *number > 0))
 }
 
-/// Warns about the settings for old log files that change nothing.
+/// Warns about the log rotation settings that the server ignores.
 pub(super) fn warn_of_rotation(raw: &Raw, log: &mut Vec<LogLine>) {
     let parsed = serde_json::from_str::<Rotation>(&raw.log_rotation_config_json);
     let Some(Rotation { localtime, compress, .. }) =
@@ -213,6 +215,7 @@ fn check_bound_hosts(urls: &[Url]) -> Result<(), String> {
     }
 }
 
+/// Rejects advertised TCP URLs with an empty host.
 fn check_advertised(raw: &Raw) -> Result<(), String> {
     let check = |flag: &str, urls: &[Url], form: &str| match urls
         .iter()
@@ -233,8 +236,8 @@ fn check_advertised(raw: &Raw) -> Result<(), String> {
     check("advertise-client-urls", &raw.advertise_client_urls.urls, form)
 }
 
-/// Tells whether `--initial-cluster` lists the first members. With discovery, its default does not
-/// count.
+/// Tells whether the initial members come from `--initial-cluster`. If discovery is configured, the
+/// flag counts only if it was set explicitly.
 pub(super) fn uses_initial_cluster(raw: &Raw) -> bool {
     let discovers = !raw.discovery_endpoints.is_empty()
         || !raw.discovery_srv.is_empty()
@@ -242,6 +245,7 @@ pub(super) fn uses_initial_cluster(raw: &Raw) -> bool {
     !raw.initial_cluster.is_empty() && (!discovers || raw.given.contains("initial-cluster"))
 }
 
+/// Checks that at most one bootstrap method is chosen, and that the discovery flags are complete.
 fn check_bootstrap_flags(raw: &Raw) -> Result<(), String> {
     let endpoints = !raw.discovery_endpoints.is_empty();
     let ways = [uses_initial_cluster(raw), !raw.discovery_srv.is_empty(), endpoints];
@@ -250,6 +254,7 @@ fn check_bootstrap_flags(raw: &Raw) -> Result<(), String> {
         let text = "multiple discovery or bootstrap flags are set.";
         return Err(format!("{text} Choose one of {choice}"));
     }
+    // The endpoints and the token must be set together, or not at all.
     if endpoints == raw.discovery_token.is_empty() {
         return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
     }
@@ -333,6 +338,7 @@ pub(super) fn auto_compaction(raw: &Raw) -> Result<AutoCompaction, ValidationErr
         raw.auto_compaction_retention.as_str()
     };
     let periodic = raw.auto_compaction_mode == "periodic";
+    // `amount` is in nanoseconds in periodic mode, and otherwise a number of revisions.
     let amount = match text.parse::<i64>() {
         Ok(hours) if hours >= 0 && periodic => hours.saturating_mul(3_600_000_000_000),
         Ok(revisions) if revisions >= 0 => revisions,
@@ -356,7 +362,7 @@ pub(super) fn auto_compaction(raw: &Raw) -> Result<AutoCompaction, ValidationErr
     })
 }
 
-/// Parses the type of the tokens and its options.
+/// Parses `--auth-token`, which has the form `type,key=value,…`.
 pub(super) fn auth_token(text: &str) -> Result<AuthToken, ValidationError> {
     let invalid = || ValidationError::Start("auth: invalid auth options".to_owned());
     let mut parts = text.split(',');

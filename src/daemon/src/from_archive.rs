@@ -14,8 +14,9 @@ use mainstay_runtime::Runtime;
 use mainstay_runtime::files::Files;
 use mainstay_store::datadir::{self, DataDirPaths};
 
-/// Restores from the archive, unless an earlier start has done that. Returns the name of the
-/// signal, if one has come meanwhile.
+/// Restores the data directory from `--from-archive`, unless an earlier start has done that.
+/// Returns `None` if the member should start. If `signal` completes during the restore, returns the
+/// signal's name, and the process should end.
 ///
 /// # Errors
 /// If the directory has another member, or the restore fails.
@@ -68,7 +69,8 @@ pub(crate) async fn prepare(
     restore.arg(format!("--format-level-max={}", config.format_level_max));
     restore.args((!at.is_empty()).then(|| format!("--at={at}")));
     if config.is_founder {
-        // This cluster replaces the archived one, so clients must drop their caches.
+        // This cluster replaces the archived one. Bump the revision and mark it compacted, so that
+        // old watches fail and clients rebuild their caches.
         restore.args(["--bump-revision=1000000000", "--mark-compacted"]);
     }
     let mut child = spawn(restore).map_err(|error| {
@@ -85,7 +87,8 @@ pub(crate) async fn prepare(
             (ended.await, Some(name))
         }
     };
-    // NB: The restore may have finished in spite of the signal.
+    // NB: Record a successful restore even if a signal arrived. Otherwise, the next start would
+    // reject the restored directory.
     if status.and_then(Result::ok).is_some_and(|status| status.success()) {
         let sync = |path| std::fs::File::open(path)?.sync_all();
         std::fs::write(&note, source)
@@ -98,7 +101,8 @@ pub(crate) async fn prepare(
     Ok(signal)
 }
 
-/// Starts a child. Linux sends it SIGTERM when this thread ends, also after SIGKILL.
+/// Spawns a child process. On Linux, the child gets SIGTERM when the calling thread ends, even if
+/// the server is killed with SIGKILL.
 fn spawn(mut command: Command) -> std::io::Result<Child> {
     #[cfg(target_os = "linux")]
     {
@@ -112,7 +116,7 @@ fn spawn(mut command: Command) -> std::io::Result<Child> {
                 // the exec.
                 libc::signal(libc::SIGTERM, libc::SIG_DFL);
                 libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM as libc::c_ulong);
-                // If the server died before the `prctl`, no signal will come.
+                // If the server died before the `prctl`, no signal will come, so exit now.
                 if parent_id() != server {
                     libc::_exit(1);
                 }

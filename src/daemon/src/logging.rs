@@ -117,7 +117,7 @@ impl Sink {
     }
 }
 
-/// Returns a line as the outputs write it.
+/// Renders a log line in `format`, with the current time and a trailing newline.
 fn line(line: &LogLine, format: LogFormat) -> Line {
     let mut text = line.render(format, &timestamp());
     // Truncate info lines to the terminal's width. They have many fields, and would bury warnings
@@ -150,7 +150,7 @@ fn writes_to(mut file: File) -> impl FnMut(&Line) -> io::Result<()> {
 /// The log of this process.
 static INSTALLED: OnceLock<Arc<Sink>> = OnceLock::new();
 
-/// The log while the process runs. Dropping it waits a short time for the last lines.
+/// A guard that flushes the log when it is dropped, with a short time limit.
 #[must_use]
 pub(crate) struct Installed(());
 
@@ -193,7 +193,7 @@ pub(crate) fn finish() {
     }
 }
 
-/// Returns the number of lines that an output did not take in time, or rejected.
+/// Returns the number of log lines that were dropped because a queue was full or a write failed.
 pub(crate) fn lost_lines() -> u64 {
     let sink = INSTALLED.get();
     sink.map_or(0, |sink| sink.outputs.iter().chain([&sink.stderr]).map(Output::lost).sum())
@@ -218,8 +218,8 @@ impl Lines {
         Self { sink, sampler: Sampler::default() }
     }
 
-    /// Tells whether the event of a statement is printed. Only Mainstay's own events are, not those
-    /// of libraries.
+    /// Tells whether a log statement is enabled. It must reach the configured level, and belong to
+    /// Mainstay rather than a library.
     fn prints(&self, meta: &Metadata<'_>) -> bool {
         level(*meta.level()) >= self.sink.level && meta.target().starts_with("mainstay")
     }

@@ -44,8 +44,8 @@ enum End {
     Restart,
 }
 
-/// Reads the command line and the environment. Other programs may have set variables that are not
-/// valid UTF-8, and the server ignores them.
+/// Reads the command line and the environment. Skips variables that are not valid UTF-8, unless
+/// they start with `ETCD_`.
 ///
 /// # Errors
 /// If an argument or a variable for the server is not valid UTF-8.
@@ -165,7 +165,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs `mainstay check-config`. It prints the warnings of a start, and the error if there is one.
+/// Runs `mainstay check-config`. Prints the configuration warnings and any error that a real start
+/// would report.
 fn check_config(config::Parsed { config, log }: config::Parsed) -> ExitCode {
     for line in log.iter().filter(|line| line.level >= LogLevel::Warn) {
         eprintln!("{}", line.render(LogFormat::Console, &logging::timestamp()));
@@ -207,6 +208,8 @@ fn gateway(args: &[String]) -> ExitCode {
     }
 }
 
+/// Starts the member, and runs it until it stops or a signal arrives. Returns how the process
+/// should end.
 async fn run(runtime: Runtime, config: config::Config) -> End {
     let signal = match stop_signal() {
         Ok(signal) => signal,
@@ -280,8 +283,8 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
     }
 }
 
-/// Ends the process with a signal, as its parent expects. The first process of a container ignores
-/// the signal, so the process exits with 0 there.
+/// Re-raises the signal `name` with its default action, so that the parent sees what ended the
+/// process. The kernel ignores that for PID 1, as in a container, so PID 1 exits with 0 instead.
 fn die_of(name: &str) -> ExitCode {
     if std::process::id() == 1 {
         return ExitCode::SUCCESS;

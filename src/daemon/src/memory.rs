@@ -88,7 +88,7 @@ unsafe impl GlobalAlloc for Allocator {
 /// it.
 const PURGE_DELAY: mi_option_t = 15;
 
-/// The value of the option if nobody has set it.
+/// mimalloc's default for `purge_delay`. Any other value means that the operator has set it.
 const DEFAULT_DELAY: c_long = 1000;
 
 /// A purge delay of one hour. It never expires, because each purge by the worker restarts it. With
@@ -99,13 +99,14 @@ const NEVER: c_long = 3_600_000;
 /// only to fault it in again.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The pause between purges is one millisecond per this many bytes of usable memory, up to
-/// `PAUSE_MAX`. Under large writes, `PAUSE_MAX` leaves about 60 MB of free memory in the allocator,
-/// which a small container cannot spare.
+/// Scales the pause between purges: one millisecond per this many bytes of usable memory, up to
+/// `PAUSE_MAX`. A small container must purge more often. Under large writes, the full pause leaves
+/// about 60 MB of freed memory in the allocator.
 const BYTES_PER_MILLISECOND: usize = 2 << 20;
 
-/// Turns off mimalloc's automatic purging, unless the operator has set `MIMALLOC_PURGE_DELAY`. Call
-/// this before there are other threads, and [`give_back`] if it returns `true`.
+/// Turns off mimalloc's automatic purging, unless the operator has set `MIMALLOC_PURGE_DELAY`.
+/// Returns `true` if it did, and the caller must then call [`give_back`]. Call this before any
+/// other thread starts.
 pub(crate) fn leave_to_worker() -> bool {
     // SAFETY: There is no other thread, and the functions only read and write the number of an
     // option.

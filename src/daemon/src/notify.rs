@@ -51,7 +51,7 @@ fn send(name: &[u8], state: &str) -> io::Result<()> {
         }
     };
     let socket = UnixDatagram::unbound()?;
-    // If the queue of the manager is full, the server must not wait.
+    // Fail instead of blocking if the service manager's queue is full.
     socket.set_nonblocking(true)?;
     socket.send_to_addr(state.as_bytes(), &address).map(drop)
 }

@@ -29,7 +29,8 @@ pub(crate) fn mark_crashes(paths: &DataDirPaths) {
     }
 }
 
-/// Sets the mark, and lets the signal end the process.
+/// The signal handler. Sets the crash byte in the member's repair file, and re-raises the signal to
+/// end the process.
 extern "C" fn on_crash(signal: c_int) {
     // SAFETY: The path is a C string that lives for ever, and these calls are async-signal-safe. If
     // the file does not exist, the write fails without an effect.
@@ -42,8 +43,8 @@ extern "C" fn on_crash(signal: c_int) {
     }
 }
 
-/// Replaces this process with a new start of the program, under the same process id. So a repair
-/// needs no supervisor, and does not wait for the back-off of one. It returns only after an error.
+/// Re-executes this program with the same arguments and process id. So a repair does not depend on
+/// a supervisor or its restart backoff. Returns only if the `exec` fails.
 pub(crate) fn start_again() -> io::Error {
     // Set close-on-exec on LMDB's data file, which LMDB does not do. An inherited descriptor would
     // keep the file's disk space in use after its deletion.

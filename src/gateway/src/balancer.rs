@@ -15,10 +15,11 @@ use super::announce;
 /// The time limit for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause after a failed `accept`. Usually, there are no free descriptors then.
+/// The pause after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// If some members have a weight, those with weight 0 together get one in this many connections.
+/// If some members have a positive SRV weight, those with weight 0 together get one in this many
+/// connections.
 const UNWEIGHTED_SHARE: u64 = 100;
 
 /// A member of the cluster.
@@ -47,7 +48,9 @@ impl Balancer {
         Self { remotes, round_robin: 0 }
     }
 
-    /// Returns the index of the member for the next connection, or `None` if no member works.
+    /// Returns the index of the member for the next connection, or `None` if none is reachable.
+    /// Only reachable members with the best (lowest) SRV priority are considered. Those with a
+    /// weight are drawn at random in proportion to it, and those without are chosen round-robin.
     fn pick(&mut self, random: impl Fn() -> u64) -> Option<usize> {
         let working = || (0..self.remotes.len()).filter(|i| self.remotes[*i].works);
         let best = working().map(|i| self.remotes[i].service.priority).min()?;
@@ -134,7 +137,7 @@ async fn connect(runtime: &Runtime, address: &Address) -> Result<Box<dyn Stream>
 
 /// Periodically probes the deactivated members, and reactivates those that accept a connection.
 async fn retry(runtime: Runtime, balancer: Arc<Mutex<Balancer>>, delay: Duration) {
-    // etcd takes zero as five minutes.
+    // As in etcd, a delay of zero means five minutes.
     let delay = if delay.is_zero() { Duration::from_secs(300) } else { delay };
     loop {
         runtime.sleep(delay).await;

@@ -51,8 +51,8 @@ pub fn definition() -> Command {
         .subcommand(start)
 }
 
-/// Runs a command line that begins with `gateway`. Returns the exit code, unless the TCP gateway
-/// runs until the process ends. `ready` is called when the gateway accepts connections.
+/// Runs a command line that begins with `gateway`. Returns an exit code after printing help or an
+/// error. Otherwise, calls `ready` once the TCP gateway is listening, and never returns.
 pub fn run(runtime: Runtime, args: Vec<OsString>, ready: fn()) -> BoxFuture<'static, u8> {
     Box::pin(async move { serve(&runtime, &args, ready).await })
 }
@@ -132,7 +132,8 @@ async fn remotes(runtime: &Runtime, matches: &clap::ArgMatches) -> Result<Vec<Re
     endpoints.map(remote).collect()
 }
 
-/// Checks that a member from DNS has a certificate of the domain.
+/// Verifies a member that was discovered in DNS, by connecting to it with `tls`. Its certificate
+/// must be valid for the discovery domain. A member without TLS always fails.
 async fn proven(
     runtime: &Runtime,
     tls: &Arc<ClientTls>,
@@ -146,7 +147,7 @@ async fn proven(
     let options = ChannelOptions {
         tls: Some(tls.clone()),
         on_change: Some(Arc::new(move |change: &Change| {
-            // Only the first change counts. Nobody waits for the others.
+            // Only the outcome of the first attempt is read, so later sends may fail.
             let _ = tell.send(change.clone());
         })),
         ..ChannelOptions::new(Address::tcp(server.host.clone(), server.port))

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use super::{Object, items, string};
 
-/// The items of a list are matched by the first of these fields that tells them apart, or else by
-/// their position.
+/// The fields that can identify a list item across two versions of an object. The first field whose
+/// values are unique in both lists is used. If there is none, items are matched by position.
 const ITEM_NAMES: [&str; 4] = ["name", "type", "uid", "key"];
 
 /// One field that was added, changed or removed.
@@ -19,17 +19,18 @@ pub struct FieldChange {
     pub values: [Option<Value>; 2],
 }
 
-/// A step of a path.
+/// One component of a path within an object: a field, or a list item by its name or position.
 #[derive(Clone)]
 enum Step<'a> {
     Field(&'a str),
     Item(String),
 }
 
+/// A list of differences. Each has a path and its `[old, new]` values, where `None` means absent.
 type Found<'a> = Vec<(Vec<Step<'a>>, [Option<&'a Value>; 2])>;
 
-/// Returns the changes between two versions, without Kubernetes' own records of them
-/// (`managedFields` and `generation`).
+/// Returns the fields that differ between `old` and `new`, except for Kubernetes' bookkeeping in
+/// `managedFields` and `generation`. The values of a Secret are redacted unless `shows_secrets`.
 pub fn field_changes(old: &Object, new: &Object, shows_secrets: bool) -> Vec<FieldChange> {
     let describe = |(path, values): (Vec<Step<'_>>, [Option<&Value>; 2])| {
         let show = |value: &Value| {
@@ -49,7 +50,7 @@ pub fn field_changes(old: &Object, new: &Object, shows_secrets: bool) -> Vec<Fie
     differences(old, new).into_iter().map(describe).collect()
 }
 
-/// Returns the names of the fields in a path, up to its first list.
+/// Returns the leading field names of `path`, stopping at the first list item.
 fn names<'a>(path: &[Step<'a>]) -> Vec<&'a str> {
     path.iter()
         .map_while(|step| if let Step::Field(name) = step { Some(*name) } else { None })
@@ -62,7 +63,8 @@ fn differences<'a>(old: &'a Object, new: &'a Object) -> Found<'a> {
     found
 }
 
-/// Recursively compares the old and the new value at `path`, and adds the differences to `found`.
+/// Recursively compares `sides`, the `[old, new]` values at `path`, and adds the differences to
+/// `found`. `None` means that the value is absent in that version.
 fn compare<'a>(path: &mut Vec<Step<'a>>, sides: [Option<&'a Value>; 2], found: &mut Found<'a>) {
     if sides[0] == sides[1]
         || matches!(
@@ -73,7 +75,8 @@ fn compare<'a>(path: &mut Vec<Step<'a>>, sides: [Option<&'a Value>; 2], found: &
         return;
     }
     let mut parts = Vec::new();
-    // A map that appears or disappears is shown field by field, unless it is an item of a list.
+    // Report an added or removed list item as a whole. Any other map that appears or disappears is
+    // reported field by field.
     let is_whole = sides.contains(&None) && matches!(path.last(), Some(Step::Item(_)));
     let present = || sides.into_iter().flatten();
     if !is_whole && present().all(Value::is_object) {
@@ -86,6 +89,8 @@ fn compare<'a>(path: &mut Vec<Step<'a>>, sides: [Option<&'a Value>; 2], found: &
     } else if !is_whole
         && present().all(|it| it.as_array().is_some_and(|items| items.iter().all(Value::is_object)))
     {
+        // Pair up the old and new list items: by an identifying field if there is one, or else by
+        // position.
         let lists = sides.map(|side| side.map_or(&[][..], items));
         let tells_apart = |field: &&str| {
             lists.iter().all(|list| {
@@ -119,15 +124,15 @@ fn compare<'a>(path: &mut Vec<Step<'a>>, sides: [Option<&'a Value>; 2], found: &
     }
 }
 
-/// What an object records about a write.
+/// Who made a change and when, according to the object's `managedFields`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Author {
     /// The field managers, such as `kubectl-edit`. They name programs, and not users.
     pub managers: Vec<String>,
     /// The time by the API server's clock, in whole seconds.
     pub time: Option<String>,
-    /// Whether a field has changed that none of the managers owns. After several writes, that hints
-    /// at a further author.
+    /// Whether some changed field is owned by none of `managers`. If the change spans several
+    /// writes, this suggests that an author is missing from the list.
     pub is_partial: bool,
 }
 
@@ -159,9 +164,9 @@ pub fn author(old: Option<&Object>, new: &Object) -> Author {
     let written: Vec<_> =
         changed.into_iter().filter(|(_, [_, new])| new.is_some()).map(|(path, _)| path).collect();
     if chosen.is_empty() {
-        // Timestamps have whole seconds, so a second write within one second may leave the entry
-        // unchanged. Fall back to the manager that owns all written fields, if there is exactly
-        // one.
+        // No `managedFields` entry has changed. That can happen for two writes in the same second,
+        // because the timestamps have whole seconds. Fall back to the manager that owns all written
+        // fields, if there is exactly one.
         chosen.extend(entries.iter().filter(|it| {
             !written.is_empty() && written.iter().all(|path| owns(&it["fieldsV1"], path))
         }));

@@ -3,7 +3,8 @@
 /// The prefix of all keys, unless the API server has another `--etcd-prefix`.
 pub const DEFAULT_ROOT: &str = "/registry/";
 
-/// The resources whose key prefix differs from their name, for historical reasons.
+/// The resources that are stored under another name for historical reasons, as
+/// `(key prefix, resource name)`.
 pub(super) const RENAMED: [(&str, &str); 5] = [
     ("services/specs/", "services"),
     ("services/endpoints/", "endpoints"),
@@ -15,7 +16,7 @@ pub(super) const RENAMED: [(&str, &str); 5] = [
 /// The parts of a key.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ObjectKey<'a> {
-    /// The prefix of all keys of the cluster, with its last slash.
+    /// The API server's `--etcd-prefix` with a trailing slash, such as `/registry/`.
     pub root: &'a str,
     /// The name that kubectl knows, such as `pods` or `things.example.com`.
     pub resource: String,
@@ -34,7 +35,7 @@ pub fn root_of(key: &[u8]) -> Option<&str> {
 }
 
 impl<'a> ObjectKey<'a> {
-    /// Splits a key. Returns `None` if it has another shape.
+    /// Parses `ROOT[GROUP/]RESOURCE/[NAMESPACE/]NAME`. Returns `None` for any other key.
     pub fn parse(key: &'a [u8]) -> Option<Self> {
         let root = root_of(key)?;
         let rest = std::str::from_utf8(&key[root.len()..]).ok()?;
@@ -42,7 +43,7 @@ impl<'a> ObjectKey<'a> {
             .iter()
             .find_map(|(old, new)| Some(((*new).to_owned(), rest.strip_prefix(old)?)));
         let (resource, rest) = renamed.or_else(|| match rest.split_once('/')? {
-            // The name of a group has a dot, and that of a resource has none.
+            // A first component with a dot is an API group, because resource names have no dots.
             (group, rest) if group.contains('.') => {
                 rest.split_once('/').map(|(resource, rest)| (format!("{resource}.{group}"), rest))
             }

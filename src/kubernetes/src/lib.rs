@@ -31,7 +31,7 @@ pub use self::yaml::yaml;
 
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 const PROTOBUF: &[u8] = b"k8s\0";
-/// The tag with which CBOR describes itself (RFC 8949, section 3.4.6).
+/// The "self-described CBOR" tag, which starts each CBOR value (RFC 8949, section 3.4.6).
 const CBOR: &[u8] = b"\xd9\xd9\xf7";
 
 /// The content of a value.
@@ -56,7 +56,7 @@ pub struct Object {
     pub tree: Value,
 }
 
-/// Decodes a value. It accepts any bytes.
+/// Decodes a stored value. It never fails: bytes that cannot be decoded give `Damaged` or `Other`.
 pub fn decode(value: &[u8]) -> Content {
     if let Some(rest) = value.strip_prefix(ENCRYPTED) {
         // The prefix continues with `PROVIDER:VERSION:KEY:`.
@@ -141,15 +141,15 @@ impl Content {
         if let Self::Object(object) = self { Some(object) } else { None }
     }
 
-    /// Tells whether the deletion of the object has begun. That is unknown for an encrypted one, so
-    /// the result is `false`.
+    /// Tells whether the object has a `deletionTimestamp`, which means that its deletion has begun.
+    /// Returns `false` for an encrypted object, because the field cannot be read.
     pub fn is_terminating(&self) -> bool {
         self.object().is_some_and(|it| it.metadata()["deletionTimestamp"].is_string())
     }
 
     /// Returns the kind and the name with its namespace, such as `("Pod", "shop/db-0")`. If the
-    /// value does not tell them, the result has the resource and the name from the key. For a value
-    /// of another application, it is `None`.
+    /// value is unreadable or has no name, the resource and the name come from `key`. Returns
+    /// `None` if the value does not belong to Kubernetes.
     pub fn title(&self, key: &[u8]) -> Option<(String, String)> {
         let qualified = |namespace: &str, name: &str| {
             if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
@@ -177,7 +177,8 @@ impl Object {
         &self.tree["metadata"]
     }
 
-    /// Returns the UID. It is empty unless an API server has stored the object.
+    /// Returns `metadata.uid`, or "" if there is none. Every object that an API server has stored
+    /// has a UID.
     pub fn uid(&self) -> &str {
         string(&self.metadata()["uid"])
     }
@@ -192,7 +193,8 @@ impl Object {
             && !matches!(path, ["metadata", field, ..] if *field != "annotations")
     }
 
-    /// Returns the tree, in which the values of a Secret are replaced by their sizes.
+    /// Returns a copy of the object that is safe to show: a Secret's values are replaced by their
+    /// sizes.
     pub fn redacted(&self) -> Value {
         self.redacted_at(&mut Vec::new(), &self.tree)
     }

@@ -20,13 +20,13 @@ use chrono::{DateTime, SecondsFormat};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use serde_json::{Map, Value};
 
-/// Messages are nested at most this deep. Real objects need about a dozen levels.
+/// The recursion limit for nested messages. Real objects need about a dozen levels.
 const DEPTH_MAX: usize = 64;
 
 /// The fallback schema for a kind that the table lacks. All kinds have their metadata in field 1.
 const UNKNOWN_KIND: &str = "unknown.Kind 1:metadata:meta/v1.ObjectMeta";
 
-/// The names and the types of the fields of each message.
+/// The schema from `fields.txt`: maps a message name and a field number to `(field name, type)`.
 static MESSAGES: LazyLock<BTreeMap<&str, BTreeMap<u32, (&str, &str)>>> = LazyLock::new(|| {
     let field = |text: &'static str| {
         let (number, rest) = text.split_once(':')?;
@@ -44,10 +44,11 @@ enum Wire<'a> {
     Bytes(&'a [u8]),
 }
 
-/// The fields of one message, in their order.
+/// The fields of one protobuf message, as `(field number, value)` in wire order.
 struct Fields<'a>(Vec<(u32, Wire<'a>)>);
 
 impl<'a> Fields<'a> {
+    /// Splits an encoded message into its fields, without a schema.
     fn read(mut bytes: &'a [u8]) -> Result<Self, String> {
         let mut fields = Vec::new();
         while !bytes.is_empty() {
@@ -90,7 +91,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Decodes the envelope `runtime.Unknown` and the object in it.
+/// Decodes a `runtime.Unknown`, the envelope in which Kubernetes wraps each protobuf object. Its
+/// field 1 has the API version and the kind, and field 2 has the object.
 pub(super) fn decode(envelope: &[u8]) -> Result<Value, String> {
     let envelope = Fields::read(envelope)?;
     let type_meta = Fields::read(envelope.bytes(1))?;
@@ -109,7 +111,8 @@ pub(super) fn decode(envelope: &[u8]) -> Result<Value, String> {
     Ok(tree.into())
 }
 
-/// Adds the fields of a message to a tree.
+/// Decodes `bytes` as the message type `name`, and adds its fields to `tree`. `depth` is the
+/// current nesting level.
 fn message(
     name: &str,
     bytes: &[u8],
@@ -131,6 +134,8 @@ fn message(
             }
             continue;
         };
+        // A type's prefix marks a list (`[]`), a map (`{}`), or a field that is shown even if it is
+        // zero (`!`). A leading dot stands for this message's package.
         let kind = marked.trim_start_matches(['[', ']', '{', '}', '!']);
         let kind = if kind.starts_with('.') { &format!("{package}{kind}") } else { kind };
         match wire {
@@ -201,7 +206,8 @@ fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, String> {
     })
 }
 
-/// Guesses the type of a field that the table lacks.
+/// Converts a field that is missing from the schema by guessing its type: a number, text, a nested
+/// message, or else bytes in base64.
 fn unknown(wire: Wire<'_>, depth: usize) -> Value {
     let bytes = match wire {
         Wire::Number(number) => return number.cast_signed().into(),

@@ -5,10 +5,11 @@ use serde_json::Value;
 use super::key::{DEFAULT_ROOT, RENAMED};
 use super::{items, string};
 
-/// The folder of the CustomResourceDefinitions, below the root.
+/// The key prefix of the CustomResourceDefinitions, relative to `/registry/`.
 pub const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 
-/// The built-in resources, as `[GROUP/]PLURAL[,SHORT_NAME]`. Few of their keys have a group.
+/// The built-in namespaced resources, as `[GROUP/]PLURAL[,SHORT_NAME]`. The group is given only if
+/// it is part of the stored key. `CLUSTER_WIDE` has the same format.
 const NAMESPACED: &str = "configmaps,cm controllerrevisions cronjobs,cj csistoragecapacities \
     daemonsets,ds deployments,deploy endpoints,ep endpointslices events,ev \
     horizontalpodautoscalers,hpa ingresses,ing jobs leases limitranges,limits \
@@ -35,6 +36,7 @@ impl Resource {
     /// Finds a built-in resource by a name in lower case, such as `deploy` or `deployment.apps`.
     pub fn built_in(name: &str) -> Option<Self> {
         let (name, group) = name.split_once('.').unwrap_or((name, ""));
+        // A group with a domain outside `k8s.io` belongs to a custom resource.
         if group.contains('.') && !group.ends_with(".k8s.io") {
             return None;
         }
@@ -53,7 +55,8 @@ impl Resource {
         Some(Self { folder: folder.trim_end_matches('/').to_owned(), is_namespaced })
     }
 
-    /// Returns the resource of a CustomResourceDefinition's `spec`, if it has this name.
+    /// Returns the resource that a CustomResourceDefinition's `spec` defines, if `name` is its
+    /// plural, singular, kind or short name. `name` may end in `.GROUP`.
     pub fn custom(name: &str, spec: &Value) -> Option<Self> {
         let (names, group) = (&spec["names"], string(&spec["group"]));
         let name = name.strip_suffix(&format!(".{group}")).unwrap_or(name);
@@ -65,7 +68,8 @@ impl Resource {
         })
     }
 
-    /// Returns the key of an object. Like kubectl, it ignores the namespace of a cluster-wide one.
+    /// Returns the key of the object `name`. Like kubectl, it ignores `namespace` for a
+    /// cluster-wide resource.
     pub fn key(&self, namespace: &str, name: &str) -> String {
         match self.is_namespaced {
             true => format!("{DEFAULT_ROOT}{}/{namespace}/{name}", self.folder),

@@ -4,8 +4,8 @@ use mainstay_metrics::stats::units::printable;
 use saphyr::{Scalar, Yaml, YamlEmitter};
 use serde_json::Value;
 
-/// Returns one document without its leading `---`. It has no control characters other than line
-/// breaks.
+/// Renders `tree` as one YAML document, without the leading `---`. The result is safe for a
+/// terminal: it has no control characters other than line breaks.
 pub fn yaml(tree: &Value) -> String {
     let mut text = String::new();
     YamlEmitter::new(&mut text).dump(&node(tree)).expect("a string accepts any text");

@@ -26,7 +26,7 @@ impl Streams {
     }
 }
 
-/// The names of the codes in metrics, in the order of their numbers.
+/// The label values of the gRPC status codes, indexed by code.
 pub const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -87,7 +87,8 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Makes the metrics for these methods. If `timed` is set, they include the duration of calls.
+    /// Creates metrics for `methods`, each given as service name, method name and streaming type.
+    /// If `timed` is set, the duration of calls is measured too.
     pub fn new(methods: &[(&'static str, &'static str, Streams)], timed: bool) -> Self {
         let mut methods: Vec<Method> = methods
             .iter()
@@ -117,7 +118,7 @@ impl Calls {
         &self.methods
     }
 
-    /// Finds a method by its path.
+    /// Returns the index in `methods()` of the method with the path `/service/name`.
     pub fn find(&self, path: &str) -> Option<usize> {
         self.methods.binary_search_by(|method| method.path.as_str().cmp(path)).ok()
     }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A set of metrics of one type, keyed by their labels. Each is created on first use.
 ///
-/// NB: Every use takes a lock, so a frequent caller should keep the metric. The labels must come
-/// from a limited set, because a metric is never deleted.
+/// NB: Every lookup takes a lock, so hot paths should cache the returned metric. The labels must
+/// come from a bounded set, because a metric is never deleted.
 #[derive(Debug)]
 pub struct Family<K, M>(Mutex<BTreeMap<K, Arc<M>>>);
 

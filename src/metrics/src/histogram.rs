@@ -83,7 +83,7 @@ pub struct HistogramSnapshot {
     pub below: Vec<(f64, u64)>,
     /// The number of all values.
     pub count: u64,
-    /// Their sum.
+    /// The sum of all values.
     pub sum: f64,
 }
 
@@ -138,8 +138,9 @@ pub fn seconds(d: Duration) -> f64 {
     in_units(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX), NANOS_A_SECOND)
 }
 
-/// Divides by a power of ten. The result is the float that is closest to the exact quotient.
-/// `Duration::as_secs_f64` adds two rounded parts, so 1.6384 s would become 1.6383999999999999.
+/// Divides `value` by `unit`, a power of ten. It goes through a decimal string to get the float
+/// closest to the exact quotient. `Duration::as_secs_f64` would turn 1.6384 s into
+/// 1.6383999999999999.
 fn in_units(value: u64, unit: u64) -> f64 {
     let digits = usize::try_from(unit.ilog10()).expect("a few digits");
     let text = format!("{}.{:0digits$}", value / unit, value % unit);

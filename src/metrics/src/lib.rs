@@ -155,13 +155,13 @@ pub struct WatchResponses {
 /// The work of the scrubber, which checks the store and the WAL for damage in the background.
 #[derive(Debug, Default)]
 pub struct Scrubs {
-    /// The bytes of the store that the current scrub has not compared yet.
+    /// The bytes of the store that the current scrub has not checked yet.
     pub remaining_bytes: Gauge,
     /// The Unix time at which the last complete scrub ended, or 0.
     pub completed: Gauge,
-    /// How often it has found the store damaged.
+    /// How often a scrub has found the store damaged.
     pub store_findings: Counter,
-    /// How often it has found a segment of the WAL damaged.
+    /// How often a scrub has found a segment of the WAL damaged.
     pub wal_findings: Counter,
 }
 
@@ -191,17 +191,18 @@ pub struct Metrics {
     pub log_bytes: Counter,
     /// Commits of the store to its file.
     pub store_commit: Histogram,
-    /// The waits of the WAL for its disk.
+    /// How long the WAL blocks on disk I/O. It reveals a hung disk.
     pub log_waits: Waits,
-    /// The waits of the store for its disk.
+    /// How long the store blocks on disk I/O. It reveals a hung disk.
     pub store_waits: Waits,
     /// The end of the last complete backup in seconds since the Unix epoch, or 0 if there was none.
     pub last_backup: Gauge,
-    /// The number of leaders that the member had seen before the [recent](stats::ELECTIONS_WINDOW)
+    /// The number of leaders that this member had seen when the [window](stats::ELECTIONS_WINDOW)
+    /// of recent elections began. It is subtracted from the current count to get the recent leader
     /// changes.
     pub old_leaders: Gauge,
-    /// The beginning and the end of each certificate's validity in seconds since the Unix epoch, by
-    /// the flag that names its file. Both are 0 while the file is not usable.
+    /// Each certificate's validity as `[not_before, not_after]`, in seconds since the Unix epoch.
+    /// The key is the flag that names the file. Both are 0 while the file is not usable.
     pub certificates: Family<&'static str, [Gauge; 2]>,
     /// Defragmentations of the store.
     pub defragmentation: Histogram,
@@ -209,13 +210,13 @@ pub struct Metrics {
     pub defragmentations: Gauge,
     /// The work of the scrubber.
     pub scrubs: Scrubs,
-    /// Backups for clients, and snapshots for members.
+    /// The duration of sending a backup to a client, or a snapshot to a peer.
     pub backup: Histogram,
     /// Physical compactions.
     pub compactions: Compactions,
     /// Requests of clients, by kind.
     pub requests: Requests,
-    /// Reads of ranges, successful and failed.
+    /// The duration of range reads, as `[successful, failed]`.
     pub range: [Histogram; 2],
     /// Applied commands, by kind.
     pub applied: Requests,
@@ -223,9 +224,9 @@ pub struct Metrics {
     pub promotions: Counter,
     /// Promotions that this member has rejected as the leader, by reason.
     pub promotions_rejected: Family<String, Counter>,
-    /// Hashes of the keys at a revision.
+    /// The duration of hashing the keys at a revision (HashKV).
     pub hash: Histogram,
-    /// Hashes of the whole store.
+    /// The duration of hashing the whole store (Hash).
     pub whole_hash: Histogram,
     /// 1 while a snapshot from the leader replaces the state of this member.
     pub snapshot_install: Gauge,
@@ -241,11 +242,11 @@ pub struct Metrics {
     pub reads_failed: Counter,
     /// Requests for a read index that got no response in time.
     pub reads_late: Counter,
-    /// Read ranges.
+    /// The number of range reads.
     pub ranges: Counter,
     /// Applied puts.
     pub puts: Counter,
-    /// The size of their keys and values in bytes.
+    /// The total size of the keys and values of applied puts.
     pub put_bytes: Counter,
     /// Applied deletes of ranges.
     pub deletes: Counter,
@@ -259,7 +260,7 @@ pub struct Metrics {
     pub streams_failed: Family<&'static str, Counter>,
     /// Granted leases.
     pub leases_granted: Counter,
-    /// Their TTLs in seconds.
+    /// The TTLs of granted leases, in seconds.
     pub lease_ttl: Histogram,
     /// Ended leases, for any reason.
     pub leases_revoked: Counter,
@@ -275,7 +276,7 @@ pub struct Metrics {
     pub alarms: Family<(NodeId, i32), Gauge>,
     /// The responses of `/metrics`.
     pub pages: Arc<Pages>,
-    /// Snapshots that ended before this member knew their sender.
+    /// Incoming snapshots that failed before their sender was identified.
     pub snapshots_of_nobody: Counter,
     peers: Family<NodeId, PeerMetrics>,
 }
@@ -346,8 +347,8 @@ impl Metrics {
         }
     }
 
-    /// Returns the metrics about another member. This takes a lock, so the caller should keep the
-    /// result.
+    /// Returns the metrics of the peer `id`, and creates them on first use. This takes a lock, so
+    /// the caller should cache the result.
     pub fn peer(&self, id: NodeId) -> Arc<PeerMetrics> {
         self.peers.of(id)
     }

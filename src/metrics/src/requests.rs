@@ -49,12 +49,13 @@ impl Requests {
         Self { kinds: std::array::from_fn(|_| [histogram(), histogram()]) }
     }
 
-    /// Adds a request. A kind without a name in etcd counts as `Unknown`.
+    /// Records a request's duration, and whether it succeeded (`ok`). A `kind` that is not in
+    /// `KINDS` counts as `Unknown`.
     pub fn observe(&self, kind: &str, ok: bool, took: Duration) {
         self.observe_each(kind, ok, took, 1);
     }
 
-    /// Adds `n` equal requests.
+    /// Like `observe`, for `n` requests that each took `took`.
     pub fn observe_each(&self, kind: &str, ok: bool, took: Duration, n: u64) {
         let at = KINDS.iter().position(|known| *known == kind).unwrap_or(KINDS.len() - 1);
         self.kinds[at][usize::from(!ok)].observe_each(took, n);

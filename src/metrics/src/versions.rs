@@ -1,4 +1,4 @@
-//! Counts the requests of clients by the version of the API that their header names.
+//! Counts client requests by the API version in their header.
 //!
 //! A client can write anything into the header. So only the first few versions get counters of
 //! their own, and all others are counted together. Finding a counter needs no lock, because there
@@ -23,7 +23,7 @@ const OTHERS: &str = "other";
 #[derive(Debug)]
 struct Version {
     text: Box<str>,
-    /// Unary calls and streams.
+    /// The request counts, as `[unary, streaming]`.
     requests: [Counter; 2],
 }
 
@@ -35,8 +35,8 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// Adds a request. `version` is the header of the request, if it has one. A header that is not
-    /// text is not counted, because such a request is rejected.
+    /// Counts a request. `version` is its API version header, if it has one. A request whose header
+    /// is not UTF-8 is not counted, because it is rejected.
     pub fn count(&self, streams: Streams, version: Option<&[u8]>) {
         let Ok(version) = version.map_or(Ok(UNKNOWN), std::str::from_utf8) else { return };
         let slot = usize::from(streams != Streams::Unary);

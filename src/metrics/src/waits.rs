@@ -1,5 +1,5 @@
-//! How long a thread waits for its disk. A histogram only learns of a write at its end, so it
-//! cannot show a disk that hangs.
+//! Tracks how long a thread waits for its disk. A histogram records a write only when it completes,
+//! so it cannot show a hung disk.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,7 +20,7 @@ impl Waits {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs work that waits for the disk.
+    /// Runs `work`, which blocks on disk I/O, and records how long it takes.
     pub fn during<T>(&self, clock: impl Fn() -> Duration, work: impl FnOnce() -> T) -> T {
         let began = clock();
         self.lock().began = Some(began);

@@ -20,7 +20,7 @@ const CONNECTION_BYTES: usize = 36 << 10;
 const REQUEST_BYTES: usize = 7 << 10;
 /// The memory of a header in addition to its name and value.
 const HEADER_BYTES: usize = 128;
-/// The number of accounts that a connection remembers.
+/// The maximum number of budget accounts that a connection caches, one for each pool and token.
 const ACCOUNTS_MAX: usize = 8;
 
 /// The sender of a request. Every request has an `Arc` of it as an extension. If the client has a
@@ -35,7 +35,7 @@ pub struct ConnectionInfo {
     pub secure: bool,
     /// The verified certificate of the client, if it has one.
     pub identity: Option<PeerIdentity>,
-    /// Starts futures that end with the connection. Only HTTP/2 has it.
+    /// Spawns futures that are dropped when the connection ends. `None` for HTTP/1.
     pub starter: Option<Starter>,
     /// Limits the pipelined requests within the streams of the connection.
     pub pipeline: Pipeline,
@@ -53,7 +53,7 @@ pub fn origin(extensions: &Extensions) -> Origin {
     connection.map_or(Origin::Internal, |it| Origin::Client(identity, it.connection))
 }
 
-/// The memory of one connection. The default has no limit.
+/// Charges a connection and its requests to the memory budget. The default has no limit.
 #[derive(Default)]
 pub struct ConnectionMemory {
     budget: Option<Budget>,
@@ -100,8 +100,8 @@ impl ConnectionMemory {
         }
     }
 
-    /// Returns the claim of the connection itself. After an upgrade, the handler must close the
-    /// connection when it is shed.
+    /// Returns the memory claim of the connection itself. After a WebSocket upgrade, the handler
+    /// must close the connection if the budget sheds this claim.
     pub fn claim(&self) -> &Claim {
         &self.claim
     }
@@ -111,8 +111,9 @@ impl ConnectionMemory {
         self.find(pool, None, || Some(self.identity.clone()))
     }
 
-    /// Like [`ConnectionMemory::account`], for the user of a token. `user` is only called for a new
-    /// token. It returns `None` if the token is not valid.
+    /// Like [`ConnectionMemory::account`], but returns the account of the user who owns `token`.
+    /// `user` looks up that user's name, and is only called if the token is not cached. For an
+    /// invalid token, `user` returns `None`, and so does this function.
     pub fn account_of(
         &self,
         pool: Pool,
@@ -145,14 +146,15 @@ impl ConnectionMemory {
         Some(account)
     }
 
-    /// Opens a claim for data that the client does not read. The account of its last request pays.
+    /// Opens a claim for buffered responses that the client has not read. The account of the
+    /// connection's last request pays. Before any request, returns the connection's own claim.
     pub(crate) fn backlog(&self) -> Claim {
         let last = lock(&self.accounts).last.clone();
         last.map_or_else(|| self.claim.clone(), |account| account.claim())
     }
 
-    /// Opens the claim of a request. The first known client to send a request also takes over the
-    /// connection's own claim.
+    /// Opens the memory claim of a request on `account`, sized by its path and headers. The first
+    /// known client to send a request also starts to pay for the connection's own buffers.
     pub(crate) fn admit(
         &self,
         head: &Parts,

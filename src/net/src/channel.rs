@@ -52,7 +52,7 @@ use super::tls::{self, ClientTls};
 /// The size limit for the body of a fetched HTTP page.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// A server that does not respond to a ping within this time is silent.
+/// A server that does not respond to a ping within this time is reported by `Channel::silent`.
 const PONG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A ping timeout so long that it disables hyper's own check. [`Watched`] enforces the real
@@ -70,12 +70,13 @@ pub struct ChannelOptions {
     pub http2: Http2,
     /// The time limit for connecting. It includes TLS and the first settings of HTTP/2.
     pub connect_timeout: Duration,
-    /// The pause after the first failure. Each further failure doubles it.
+    /// The delay before reconnecting after the first failed attempt. Each further failure doubles
+    /// it.
     pub backoff_min: Duration,
-    /// The longest pause.
+    /// The maximum delay between attempts to connect.
     pub backoff_max: Duration,
-    /// A function that is called for each change. It must not block, because it runs in a task that
-    /// serves requests.
+    /// Called whenever the channel connects, fails to connect, or loses its connection. The
+    /// callback must not block, because it runs in a task that serves requests.
     pub on_change: Option<OnChange>,
 }
 
@@ -94,7 +95,8 @@ impl ChannelOptions {
         }
     }
 
-    /// Lets the server send this many bytes on a stream before the caller has read them.
+    /// Sets the HTTP/2 stream window: the server may send `bytes` on a stream before the caller has
+    /// read them.
     ///
     /// TCP adapts its own window to the bandwidth-delay product, so a large window here only takes
     /// a limit away. It costs memory while the caller reads more slowly than the link delivers. The
@@ -109,7 +111,7 @@ impl ChannelOptions {
     }
 }
 
-/// A function that is called for each change of a channel.
+/// A callback that runs when a channel connects, fails to connect, or loses its connection.
 pub(crate) type OnChange = Arc<dyn Fn(&Change) + Send + Sync>;
 
 /// A change of a channel's state.
@@ -239,8 +241,8 @@ impl Channel {
         }
     }
 
-    /// Returns how many bytes callers have read from the bodies of responses. It also grows within
-    /// a long message.
+    /// Returns how many bytes callers have read from response bodies. The count grows with each
+    /// frame, so it shows progress even in the middle of a long message.
     pub fn body_bytes(&self) -> u64 {
         self.shared.body_bytes.load(Ordering::Relaxed)
     }
@@ -248,7 +250,7 @@ impl Channel {
     /// Starts to connect, unless there is a connection or the backoff time has not passed. Does not
     /// wait.
     pub fn connect(&self) {
-        // Only callers with a request need the error.
+        // Ignore the result, because there is no request to send or to fail.
         let _ = self.shared.clone().sender_or_wait();
     }
 }
@@ -278,7 +280,7 @@ impl Connector {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns how long the server may still send nothing before it counts as silent.
+    /// Returns the time left until the server counts as unresponsive, unless it sends something.
     fn silent_in(&self) -> Duration {
         let heard = Instant(Duration::from_millis(self.heard.load(Ordering::Relaxed)));
         let limit = self.options.http2.keepalive_interval.saturating_add(PONG_TIMEOUT);
@@ -313,6 +315,7 @@ impl Connector {
         }
     }
 
+    /// Returns the open connection. If there is none, waits for at most one attempt to connect.
     async fn sender(self: &Arc<Self>) -> Result<http2::SendRequest<Body>, Status> {
         match self.clone().sender_or_wait()? {
             Found::Sender(sender) => return Ok(sender),
@@ -421,9 +424,9 @@ impl Connector {
             biased;
             Ok(()) = greeted => {}
             end = &mut ended => {
-                // With TLS 1.3, a server sees the certificate only after the handshake. It may
-                // close the connection without an alert, for example because of the name in the
-                // certificate.
+                // With TLS 1.3, the server checks our certificate only after our side of the
+                // handshake is done. If it rejects the certificate, it may just close the
+                // connection without an alert. So suggest that cause in the error.
                 let shown = self.options.tls.as_ref().is_some_and(|tls| tls.presents_certificate());
                 let hint = match end {
                     End::Closed if shown => ", perhaps because it rejects the certificate of this \
@@ -492,10 +495,12 @@ impl Connector {
         builder
     }
 
+    /// Handles a lost connection: allows an immediate reconnect, and calls `on_change`.
     fn lost(&self, reason: String) {
         {
             let mut state = self.lock();
-            // If a request noticed the loss first, a new attempt may have started already.
+            // Reset the state only if it still holds the closed connection. A request may have
+            // noticed the loss first, and started to reconnect.
             if matches!(&*state, State::Ready { sender } if sender.is_closed()) {
                 let retry_at = self.runtime.now();
                 *state = State::Idle { retry_at, failures: 0, reason: reason.as_str().into() };
@@ -546,7 +551,7 @@ impl Service<Request<Body>> for Channel {
 }
 
 /// The body of a response. An error while it is read becomes a [`Status`] with the code
-/// `Unavailable`.
+/// `Unavailable`. The second field is the counter behind `Channel::body_bytes`.
 pub struct ResponseBody(Incoming, Arc<AtomicU64>);
 
 impl http_body::Body for ResponseBody {
@@ -643,8 +648,9 @@ fn explain(error: &dyn std::error::Error) -> String {
 struct TurnTasks<S> {
     tasks: Arc<Tasks>,
     cork: Arc<Cork<S>>,
+    /// Whether hyper has already spawned its first task, which drives the socket.
     begun: Arc<AtomicBool>,
-    /// Whether hyper has spawned a task for a request since the last turn.
+    /// Whether hyper has spawned a task for a request since the socket's task was last polled.
     has_new_request: Arc<AtomicBool>,
 }
 

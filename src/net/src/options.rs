@@ -15,7 +15,8 @@ use super::tls::ServerTls;
 /// The settings of a listener.
 #[derive(Clone)]
 pub struct Options {
-    /// The kind of client that connects here. It determines the messages in the log.
+    /// The kind of client that connects here. It determines the memory pool, the window sizes and
+    /// the log messages.
     pub endpoint: Endpoint,
     /// Whether the port uses TLS.
     pub security: Security,
@@ -29,7 +30,8 @@ pub struct Options {
     pub connections: Arc<Connections>,
     /// The budget that connections and requests are charged to.
     pub budget: Option<Budget>,
-    /// Chooses the account for each request. Without it, the endpoint determines the pool.
+    /// Chooses the budget account that pays for each request. If `None`, the connection's account
+    /// in the endpoint's default pool pays.
     pub payers: Option<Payers>,
     /// The time limit for a TLS handshake.
     pub handshake_timeout: Duration,
@@ -70,7 +72,7 @@ pub type Payers =
 pub struct Connections {
     pub(super) free: Arc<Semaphore>,
     pub(super) max: usize,
-    /// The number of connections so far.
+    /// The number of connections ever opened, from which their ids are assigned.
     count: AtomicU64,
 }
 
@@ -106,12 +108,12 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
-    /// Returns the pool for new connections.
+    /// Returns the memory pool that pays for a connection until its client is identified.
     pub(super) fn connection_pool(self) -> Pool {
         if self == Self::Peer { Pool::Peers } else { Pool::Unauthenticated }
     }
 
-    /// Returns the pool for the usual requests.
+    /// Returns the memory pool that pays for requests by default.
     pub(super) fn pool(self) -> Pool {
         match self {
             Self::Client => Pool::Clients,
@@ -160,11 +162,12 @@ pub enum Protocols {
 /// is read, but no more data can arrive.
 pub(super) const WINDOW_MIN: u32 = 65_535;
 
-/// The window of a stream for Raft's messages, snapshots and responses. With less, they would be
-/// slow between distant machines.
+/// The stream window for receiving Raft messages, snapshots and responses. A smaller window would
+/// limit their throughput between distant machines.
 const STREAM_WINDOW: u32 = 1 << 20;
 
-/// The window of a stream for the requests of clients. Anybody can fill it, so it is smaller.
+/// The initial stream window for client requests. It is smaller than `STREAM_WINDOW`, because even
+/// an unauthenticated client can make the server buffer this much.
 const REQUEST_WINDOW: u32 = 256 << 10;
 
 /// The connection window, as a multiple of the stream window. As in grpc-go, only the stream window

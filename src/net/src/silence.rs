@@ -13,14 +13,14 @@ use bytes::{Buf, BytesMut};
 use mainstay_runtime::{BoxFuture, Instant, Runtime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A timer that fires more than this late means that the process was suspended. It then sent no
-/// ping, so the server's silence is not a timeout.
+/// If the timer fires more than this late, we assume that this process was suspended. It could not
+/// send pings meanwhile, so the server's silence does not count as a timeout.
 const LATE: Duration = Duration::from_secs(1);
 
 /// The most bytes that one call of `read_ahead` reads.
 const AHEAD_MAX: usize = 64 << 10;
 
-/// A socket whose reads and writes fail after a time without incoming bytes.
+/// A socket whose reads and writes time out once nothing has arrived for `limit`.
 pub(crate) struct Watched<S> {
     socket: S,
     runtime: Runtime,
@@ -65,7 +65,7 @@ impl<S: AsyncRead + Unpin> Watched<S> {
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> bool {
         let mut bytes = vec![0; AHEAD_MAX];
         let mut into = ReadBuf::new(&mut bytes);
-        // An error leaves the buffer empty.
+        // Ignore the result: an error leaves the buffer empty, and so counts as silence.
         let _ = Pin::new(&mut self.socket).poll_read(cx, &mut into);
         self.ahead.extend_from_slice(into.filled());
         cx.waker().wake_by_ref();

@@ -21,10 +21,9 @@ pub struct Config {
     /// node comes back.
     pub pre_vote: bool,
     /// Whether the first election timeout after a start is shortened (etcd's
-    /// `--initial-election-tick-advance`). The only voter of a cluster then campaigns at its first
-    /// tick, and other nodes campaign after two ticks at the earliest. Without `pre_vote`, nodes
-    /// with peers wait for the full timeout, because an early campaign would unseat a leader that
-    /// they have not heard yet.
+    /// `--initial-election-tick-advance`). A sole voter then campaigns at its first tick. Other
+    /// nodes campaign after two ticks at the earliest, but only with `pre_vote`. Without it, an
+    /// early campaign would unseat a leader that they have not heard from yet.
     pub initial_election_tick_advance: bool,
     /// The most bytes in one append. A single larger entry is still sent.
     pub append_bytes_max: u64,
@@ -86,9 +85,9 @@ pub struct Restored {
     pub entries: Vec<Entry>,
     /// The last index that the machine has durably applied. Later entries are applied again.
     pub applied: Index,
-    /// A random number. NB: It must differ at each start of the node, because the ids of forwarded
-    /// reads begin with it. Otherwise, a late response to a request from before the restart could
-    /// match a new request.
+    /// The seed for the node's random numbers. NB: It must differ at each start, because the ids of
+    /// forwarded reads are derived from it. Otherwise, a late response to a request from before the
+    /// restart could match a new request.
     pub seed: u64,
 }
 

@@ -36,7 +36,7 @@ impl Entry {
 /// The content of an entry. The core only interprets membership changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// No content. A new leader appends such an entry first, because it commits the remaining
+    /// A no-op. A new leader appends one first, because committing it also commits the remaining
     /// entries of older terms.
     Empty,
     /// A command for the state machine. The core does not interpret it.

@@ -21,7 +21,7 @@ pub enum Input {
     Propose(Proposal),
     /// A client of this node wants to read everything that is committed at this moment.
     ReadIndex(ReadId),
-    /// Everything up to this ticket is durable.
+    /// The writes of the `Ready` with this ticket, and all earlier writes, are durable.
     Persisted(Ticket),
     /// The machine has applied all entries up to this index. For every configuration entry among
     /// them, the driver must have stepped [`Input::ConfApplied`] before.
@@ -56,17 +56,19 @@ pub enum Input {
     },
     /// The snapshot from `Ready::install` is durable, and the machine now uses it.
     SnapshotInstalled(SnapshotMeta),
-    /// The machine now uses the state of another member at this position, and the log stays as it
-    /// is. The node has delivered the entry at this position, and the machine has not applied it.
+    /// The driver has replaced the machine's state with this snapshot, but has kept the log. The
+    /// snapshot must end between the last applied entry and the last one delivered in
+    /// `Ready::committed`.
     StateReplaced(SnapshotMeta),
     /// The node may drop the log up to and including this index from memory. It keeps entries that
     /// are not applied. Peers that still need dropped entries get a snapshot.
     Trim(Index),
-    /// The driver keeps the entries from this index onwards on disk. Peers that need nothing older
-    /// get them instead of a snapshot.
+    /// The driver keeps the entries from this index onwards on disk, so a lagging peer can get them
+    /// instead of a snapshot. `None` means that it keeps none for peers.
     Retained(Option<Index>),
-    /// The driver has done a read from `Ready::log_reads`. If there are fewer than two entries, the
-    /// peer gets a snapshot.
+    /// The result of a read from `Ready::log_reads`. The first entry only supplies the term of
+    /// `prev`. So with fewer than two entries there is nothing to send, and the peer gets a
+    /// snapshot.
     LogRead(LogRead, Vec<Entry>),
 }
 

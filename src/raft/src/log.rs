@@ -26,8 +26,11 @@ pub(crate) struct Log {
     /// only differences are meaningful.
     offsets: VecDeque<u64>,
     bytes: u64,
+    /// The last index that was passed to the driver for writing.
     handed: Index,
+    /// A truncation that the driver still has to apply to the log on disk.
     truncate_from: Option<Index>,
+    /// The indexes of the configuration entries, in ascending order.
     conf: VecDeque<Index>,
 }
 
@@ -96,9 +99,9 @@ impl Log {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// Returns the last position whose index and term are both at most those of `position`. A log
-    /// that ends with `position` can agree with this log up to there. The result is never before
-    /// the base.
+    /// Returns the last position at which this log could match another log that contains
+    /// `position`. That is the last entry whose index and term are both at most those of
+    /// `position`, or the base if there is none.
     pub(crate) fn last_agreeable(&self, position: LogPosition) -> LogPosition {
         let upto = position.index.min(self.last().index);
         let considered = self.slot(upto).map_or(0, |slot| slot + 1);
@@ -207,8 +210,8 @@ impl Log {
         self.conf.get(at).copied()
     }
 
-    /// Returns the second-to-last configuration entry. This entry is committed: a leader appends a
-    /// change only after it has applied the previous one, so the last change in the log proves it.
+    /// Returns the index of the second-to-last configuration entry. That entry is known to be
+    /// committed, because a leader appends a change only after it has applied the previous one.
     pub(crate) fn last_conf_but_one(&self) -> Option<Index> {
         self.conf.iter().rev().nth(1).copied()
     }

@@ -81,7 +81,7 @@ pub enum Message {
         /// The commit index, but at most the index up to which the receiver is known to match the
         /// leader's log.
         commit: Index,
-        /// The latest read round that the leader has begun.
+        /// The number of the leader's latest ReadIndex round. The response echoes it.
         round: u64,
     },
     /// The response to [`Message::Heartbeat`].
@@ -96,8 +96,8 @@ pub enum Message {
         meta: SnapshotMeta,
     },
     /// Proposals that a follower forwards to the leader. The leader appends them only in the term
-    /// of the envelope. So when the follower applies an entry of a later term, a proposal that it
-    /// has not applied is lost for certain.
+    /// of the envelope. So once the follower applies an entry of a later term, it knows that any of
+    /// them still unapplied are lost.
     Propose {
         /// The proposals, in order.
         proposals: Vec<Proposal>,

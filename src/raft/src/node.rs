@@ -113,7 +113,9 @@ impl Node {
         let mut rng = Random::new(seed);
         let reads = Reads::new(rng.next_u64());
         let log = Log::new(base, entries);
-        // NB: The commit index on disk may be too low. See the invariants.
+        // NB: The commit index on disk may be too low. Raise it to the second-to-last configuration
+        // change, which must be committed, so that this node cannot campaign in an outdated
+        // configuration. See the invariants of `Node`.
         let proven = log.last_conf_but_one().unwrap_or_default();
         let commit = hard_state.commit.max(applied).max(proven);
         let vote = (hard_state.term, hard_state.vote);
@@ -184,8 +186,8 @@ impl Node {
         }
     }
 
-    /// Takes the work for the driver. Call this until it returns `None`, because committed entries
-    /// come in pages.
+    /// Takes the work for the driver. Call this until it returns `None`, because each `Ready`
+    /// contains only a limited batch of committed entries.
     pub fn take_ready(&mut self) -> Option<Ready> {
         self.batch_reads();
         self.flush_appends();
@@ -243,9 +245,9 @@ impl Node {
         self.out.committed = page;
     }
 
-    /// Returns the last index that may be applied. A quorum has a committed entry, so nobody has to
-    /// wait for this node's disk. Only a change of the configuration waits, because a restart takes
-    /// the configuration from the log.
+    /// Returns the last index that may be applied. That is normally the commit index, even if this
+    /// node's own disk lags. But a configuration change must first be durable here, because a
+    /// restart takes the configuration from the log.
     fn appliable(&self) -> Index {
         let change = self.log.first_conf_after(self.durable());
         self.commit.min(change.and_then(Index::prev).unwrap_or(self.commit))
@@ -330,7 +332,7 @@ impl Node {
         }
     }
 
-    /// Sends a message that does not depend on unwritten data.
+    /// Queues a message that may be sent at once, without waiting for the disk.
     fn say(&mut self, to: NodeId, message: Message) {
         let (from, term) = (self.config.id, self.term);
         self.out.messages_now.push(Envelope { from, to, term, message });

@@ -17,7 +17,7 @@ use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::input::Ticket;
 
-/// The state of the disk, as far as it was reported.
+/// Tracks the durable index and vote, and the writes that are still in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Persist {
     pending: VecDeque<Pending>,
@@ -27,11 +27,15 @@ pub(crate) struct Persist {
     stalled_ticks: u32,
 }
 
+/// The writes of one `Ready` that do not count as durable yet.
 #[derive(Clone, Copy, Debug)]
 struct Pending {
     ticket: Ticket,
+    /// The last index that these writes make durable. A later truncation lowers it.
     upto: Index,
     vote: (Term, Option<NodeId>),
+    /// Whether the driver has reported these writes. They count once all earlier ones are reported
+    /// too.
     done: bool,
 }
 
@@ -64,7 +68,8 @@ impl Persist {
         ticket
     }
 
-    /// Handles a report from the disk. Tells whether anything became durable.
+    /// Marks the writes of `ticket` as complete. Returns `false` if that has no effect yet, because
+    /// earlier writes are pending, or if the ticket is unknown.
     pub(crate) fn on_persisted(&mut self, ticket: Ticket) -> bool {
         let Some(found) = self.pending.iter_mut().find(|pending| pending.ticket == ticket) else {
             return false;

@@ -63,8 +63,7 @@ pub(crate) struct Progress {
     /// Whether a probe has already carried the entries from `next` on. Further probes are then
     /// empty.
     probed: bool,
-    /// Entries for this peer that the driver has read back, because the log in memory begins after
-    /// them.
+    /// Entries that this peer needs but that were trimmed from memory, read back from disk.
     pub(crate) backlog: Option<Log>,
     /// Whether the driver is reading the next backlog.
     pub(crate) reading: bool,
@@ -72,8 +71,8 @@ pub(crate) struct Progress {
     pub(crate) active: bool,
     /// The latest read round that the peer has acknowledged.
     pub(crate) round: u64,
-    /// The highest commit index that an append has told the peer. It is at most the end of that
-    /// append.
+    /// The highest commit index that the peer can have learned from an append. An append only
+    /// commits up to its own last entry.
     pub(crate) commit_sent: Index,
     /// Whether the last periodic heartbeat still awaits its response.
     pub(crate) asked: bool,
@@ -155,8 +154,8 @@ impl Progress {
         }
     }
 
-    /// Handles a response that says the peer has everything up to `matched`. `base` is the base of
-    /// the leader's log. Tells whether the response has new information.
+    /// Handles the peer's acknowledgement of the entries up to `matched`. `base` is the index just
+    /// before the leader's in-memory log. Returns whether the match index has advanced.
     pub(crate) fn on_accept(&mut self, matched: Index, base: Index) -> bool {
         let news = matched > self.matched;
         self.matched = self.matched.max(matched);
@@ -166,8 +165,8 @@ impl Progress {
         }
         match self.state {
             PeerState::Probe { .. } => self.become_replicate(),
-            // A late response does not end this state, unless it shows that the peer needs no
-            // snapshot.
+            // A delayed acknowledgement ends the `Snapshot` state only if the peer can now catch up
+            // from the in-memory log.
             PeerState::Snapshot if self.matched >= base => self.become_replicate(),
             PeerState::Replicate | PeerState::Snapshot => {
                 self.next = self.next.max(self.matched.next());
@@ -176,8 +175,9 @@ impl Progress {
         news
     }
 
-    /// Handles a response that says the append after `prev` did not fit. `hint` is the last index
-    /// at which the logs may agree. Tells whether the response has new information.
+    /// Handles the peer's rejection of the append that followed index `prev`. `hint` is the last
+    /// index at which the logs may agree. Returns `false` if the rejection is stale and was
+    /// ignored.
     pub(crate) fn on_reject(&mut self, prev: Index, hint: Index) -> bool {
         match self.state {
             // Ignore a stale rejection: the peer has acknowledged `prev` since.
@@ -217,8 +217,8 @@ impl Progress {
         self.state = PeerState::Snapshot;
     }
 
-    /// Ends the wait for a snapshot. The peer has the snapshot up to `at`, or the transfer has
-    /// failed.
+    /// Returns to probing after a snapshot transfer. If `ok`, the peer has received the snapshot,
+    /// so probing resumes after its last index `at`.
     pub(crate) fn on_snapshot_sent(&mut self, ok: bool, at: Index) {
         if self.state != PeerState::Snapshot {
             return;
@@ -275,8 +275,8 @@ impl Progress {
 struct Window {
     sent: VecDeque<(Index, u64)>,
     bytes: u64,
-    /// How many appends may be in flight at the same time. The number grows with each response
-    /// after the last *Probe*.
+    /// How many appends may be in flight. As in TCP's slow start, it begins at 1 after each probe,
+    /// and grows with each acknowledgement.
     earned: usize,
 }
 

@@ -8,7 +8,8 @@ use super::membership::ConfState;
 /// With up to this many voters, `agreed` sorts on the stack and does not allocate.
 const SMALL: usize = 9;
 
-/// Returns the greatest number that a quorum has reached. `of` returns the number of each voter.
+/// Returns the highest value, such as a match index, that a majority of the voters has reached.
+/// `of` returns a voter's value.
 ///
 /// The result is 0 for a configuration without voters.
 pub(crate) fn agreed(conf: &ConfState, of: impl Fn(NodeId) -> u64) -> u64 {
@@ -49,8 +50,8 @@ pub enum Tally {
     Pending,
 }
 
-/// Counts a vote. `of` returns the vote of each voter, or `None` if it has not voted yet. Other
-/// votes do not count.
+/// Counts the votes of the voters in `conf`. `of` returns a voter's vote, or `None` if it has not
+/// voted yet.
 ///
 /// In a configuration without voters, nobody can win.
 pub fn tally(conf: &ConfState, of: impl Fn(NodeId) -> Option<bool>) -> Tally {

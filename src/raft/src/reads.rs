@@ -33,6 +33,7 @@ pub(crate) enum Asker {
     },
 }
 
+/// The reads that share one round of heartbeats. `index` is the commit index when the round began.
 #[derive(Clone, Debug)]
 struct Round {
     number: u64,
@@ -40,6 +41,7 @@ struct Round {
     askers: Vec<Asker>,
 }
 
+/// The reads that share one ReadIndex request from this follower to the leader.
 #[derive(Clone, Debug)]
 struct Forward {
     reads: Vec<ReadId>,
@@ -60,7 +62,8 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    /// Creates an empty state. `first_forward` must be random.
+    /// Creates an empty state. `first_forward` is the id of the first ReadIndex request. It must be
+    /// random, so that ids do not repeat after a restart.
     pub(crate) fn new(first_forward: u64) -> Self {
         Self {
             waiting: Vec::new(),
@@ -82,7 +85,8 @@ impl Reads {
         self.waiting.push(asker);
     }
 
-    /// Leader: begins a round for all waiting reads. Returns `None` if there are none.
+    /// Leader: begins a round of heartbeats for all waiting reads, with `commit` as their read
+    /// index. Returns the round's number, or `None` if no read waits.
     pub(crate) fn begin_round(&mut self, commit: Index) -> Option<u64> {
         if self.waiting.is_empty() {
             return None;
@@ -93,7 +97,8 @@ impl Reads {
         Some(self.round)
     }
 
-    /// Leader: takes the reads of all rounds that a quorum has confirmed.
+    /// Leader: takes the reads of the confirmed rounds up to number `upto`, each with its read
+    /// index.
     pub(crate) fn confirmed(&mut self, upto: u64) -> Vec<(Index, Asker)> {
         let mut responses = Vec::new();
         while self.rounds.front().is_some_and(|round| round.number <= upto) {

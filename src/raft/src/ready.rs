@@ -16,24 +16,23 @@ pub struct Ready {
     /// Messages that do not depend on unwritten data. They include a leader's appends, so the
     /// leader's disk and the disks of its peers work at the same time.
     pub messages_now: Vec<Envelope>,
-    /// The term, vote and commit index to write. The parts of one hand-over may be written in any
-    /// order.
+    /// The term, vote and commit index to write. They may be written before or after `entries`.
     pub hard_state: Option<HardState>,
     /// The index at which the log must be truncated before `entries` are appended.
     pub truncate_from: Option<Index>,
     /// The entries to append. They follow the previously handed over entries without a gap.
     pub entries: Vec<Entry>,
-    /// Identifies this hand-over. Write hand-overs in the order of their tickets, and step
-    /// [`Input::Persisted`] when this one *and all earlier ones* are durable. A ticket without
-    /// entries or hard state only waits for the earlier ones.
+    /// Identifies the writes of this `Ready`, called a hand-over. Write hand-overs in the order of
+    /// their tickets, and step [`Input::Persisted`] when this one *and all earlier ones* are
+    /// durable. A ticket without entries or hard state only waits for the earlier ones.
     ///
     /// [`Input::Persisted`]: super::Input::Persisted
     pub ticket: Option<Ticket>,
     /// Messages that depend on these writes, such as votes and acknowledgements. Send them only
     /// when the ticket is durable, so that a crash before then loses them too.
     pub messages_after_persist: Vec<Envelope>,
-    /// The received snapshot to install (see `node/snapshot.rs`). Install it after all earlier
-    /// hand-overs and before all later ones.
+    /// The received snapshot to install (see `node/snapshot.rs`). Install it after all earlier log
+    /// writes and before all later ones.
     pub install: Option<SnapshotMeta>,
     /// Entries to apply. They are on a quorum, but perhaps not durable on this node yet. The
     /// machine must not store an entry before [`Node::persisted`](super::Node::persisted) has
@@ -154,8 +153,8 @@ pub struct LogRead {
     pub to: NodeId,
     /// The leader's term.
     pub term: Term,
-    /// The first entry to read. The peer has it, and the leader needs its term. The driver chooses
-    /// how many follow.
+    /// The first entry to read. It is not sent: the leader only needs its term for the append's
+    /// `prev`. The driver chooses how many further entries to read.
     pub from: Index,
 }
 

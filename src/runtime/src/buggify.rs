@@ -30,7 +30,7 @@ macro_rules! buggify {
     ($site:literal) => {
         cfg!(debug_assertions) && $crate::buggify::decide($site)
     };
-    // Returns one value normally and another one on the unusual path.
+    // Evaluates to `$rare` if the simulator picks the unusual path, and to `$else` otherwise.
     ($site:literal, $rare:expr, $else:expr) => {
         if $crate::buggify!($site) { $rare } else { $else }
     };
@@ -42,7 +42,8 @@ pub fn install(decider: Decider) {
     let _ = DECIDER.set(decider);
 }
 
-/// Asks the decider. Returns false if there is none.
+/// Asks the simulator whether to take the unusual path at `site`. Always false outside a
+/// simulation.
 pub fn decide(site: &'static str) -> bool {
     DECIDER.get().is_some_and(|decider| decider(site))
 }

@@ -59,7 +59,7 @@ fn text(name: &Name) -> String {
     text
 }
 
-/// Makes an error with Go's message for a name that does not exist.
+/// Converts the error of a lookup of `what`. A name that does not exist gets Go's message.
 fn failed(what: &str, error: &NetError) -> io::Error {
     if error.is_no_records_found() {
         let text = format!("lookup {what}: no such host");

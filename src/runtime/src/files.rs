@@ -71,8 +71,8 @@ impl Disk for Files {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         match std::fs::File::open(dir)?.sync_all() {
-            // Some file systems cannot sync directories (EINVAL). The directory above the data can
-            // be on one of them, such as the read-only root of a small Linux distribution.
+            // Ignore EINVAL, which means that the file system cannot sync directories. The data
+            // directory's parent may be on such a file system, for example a read-only root.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         }
@@ -83,8 +83,8 @@ impl Disk for Files {
     }
 
     fn file_id(&self, path: &Path) -> io::Result<FileId> {
-        // NB: Use `statx` to ask only for the inode number. After a query of the timestamps, Linux
-        // 6.13 and later update the inode at the next write.
+        // NB: Use `statx` to ask only for the inode number. A plain `stat` also reads the
+        // timestamps. Since Linux 6.13, that costs the next write an extra inode update.
         #[cfg(target_os = "linux")]
         {
             use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
@@ -190,6 +190,7 @@ impl DiskFile for Direct {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         use rustix::fs::{OFlags, fcntl_setfl};
         const ALIGN: usize = 4096;
+        // Read the whole blocks around the requested range, into an aligned part of `memory`.
         let skipped = usize::try_from(offset % ALIGN as u64).expect("less than a block");
         let len = (skipped + buf.len()).next_multiple_of(ALIGN);
         let mut memory = vec![0; len + ALIGN];

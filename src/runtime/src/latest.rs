@@ -50,7 +50,7 @@ impl<T> Deref for Ref<'_, T> {
     }
 }
 
-/// Makes both sides. The first value counts as seen.
+/// Creates a channel. The initial `value` does not count as a change for `Receiver::changed`.
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
     let shared = Arc::new(Versioned {
         value: RwLock::new(value),
@@ -111,7 +111,7 @@ impl<T> Clone for Receiver<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Returns a reference to the value. An unseen change still counts as unseen.
+    /// Returns a reference to the value, without marking it as seen.
     pub fn borrow(&self) -> Ref<'_, T> {
         self.shared.read_value()
     }

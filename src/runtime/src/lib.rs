@@ -70,7 +70,7 @@ pub use limits::address_bytes_max;
 pub use log_limit::LogLimit;
 pub use memory::Memory;
 
-/// Lookups of host names. The default implementations know no names, so a simulation needs no DNS.
+/// DNS lookups. The default methods fail for every host name, so a simulation needs no DNS.
 pub trait Resolver: Send + Sync {
     /// Returns the addresses of a host. The default implementation only accepts literal addresses.
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
@@ -176,13 +176,13 @@ pub trait System: Resolver + 'static {
         Box::pin(yield_now())
     }
 
-    /// Returns the runtime for connections between members. Its [`Executor::Serve`] is the thread
-    /// of [`Executor::Engine`]. So clients cannot delay a heartbeat, and a message needs no
-    /// hand-off between threads.
+    /// Returns the runtime for connections between members. Its [`Executor::Serve`] tasks run on
+    /// the driver's thread ([`Executor::Engine`]). So clients cannot delay a heartbeat, and a
+    /// message needs no hand-off between threads.
     fn for_peers(&self) -> Runtime;
 
-    /// Returns a runtime for each thread that serves clients. The [`Executor::Serve`] of each one
-    /// is that thread. The first one is the thread of the runtime with which the process started.
+    /// Returns one runtime for each thread that serves clients. Each runtime runs its
+    /// [`Executor::Serve`] tasks on its own thread. The first runtime belongs to the main thread.
     fn for_clients(&self) -> Vec<Runtime>;
 
     /// Returns how long the thread of [`Executor::Serve`] has worked since its start. A simulation
@@ -238,7 +238,8 @@ pub trait System: Resolver + 'static {
         Memory { machine: 8 << 30, limit: None }
     }
 
-    /// Returns the bytes of this process that the kernel cannot reclaim, if they are known.
+    /// Returns the resident memory of this process that is not backed by files, so that the kernel
+    /// cannot simply drop it. `None` if it is unknown.
     fn anonymous_bytes(&self) -> Option<usize> {
         None
     }
@@ -248,13 +249,13 @@ pub trait System: Resolver + 'static {
         None
     }
 
-    /// Returns how this process was started and its threads, or `None` in a simulation.
+    /// Returns the command line and the threads of this process, or `None` in a simulation.
     fn program(&self) -> Option<Program> {
         None
     }
 
-    /// Marks a moment between two effects. It does nothing in production. A simulation can stop the
-    /// member here.
+    /// Marks a point between two side effects at which a simulation may crash the member. It does
+    /// nothing in production.
     fn crash_point(&self, name: &'static str);
 }
 
@@ -388,14 +389,14 @@ impl Worker {
         (self.queue)(Box::new(job));
     }
 
-    /// Runs a job and waits for its result. Returns `None` if the worker ends before.
+    /// Runs a job and waits for its result. Returns `None` if the worker stops without running it.
     pub async fn ask<O: Send + 'static>(
         &self,
         job: impl FnOnce() -> O + Send + 'static,
     ) -> Option<O> {
         let (done, result) = oneshot::channel();
         self.run(move || {
-            // An error means that the caller has given up.
+            // Ignore the error: it means that the caller no longer waits for the result.
             let _ = done.send(job());
         });
         result.await.ok()
@@ -469,8 +470,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     /// socket.
     fn peer_addr(&self) -> String;
 
-    /// Moves the stream to the thread of the calling task. Without this, another thread would wake
-    /// the task for each event of the socket. Nobody may have read or written before.
+    /// Registers the socket with the calling thread's event loop. Otherwise, each socket event
+    /// would need a wakeup from the accepting thread. Call it before any read or write.
     ///
     /// # Errors
     /// If the kernel rejects it. Then the connection is lost.
@@ -508,7 +509,8 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens a file. The name of a new file is durable only after [`Disk::sync_dir`].
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>>;
 
-    /// Opens a file for reads that bypass the page cache. Where that is impossible, they use it.
+    /// Opens a file for reads that bypass the page cache. Falls back to cached reads if direct I/O
+    /// is not supported.
     fn open_uncached(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.open(path, OpenMode::Read)
     }
@@ -538,8 +540,8 @@ pub trait Disk: Send + Sync + 'static {
     /// returns `true`, and the next use of the path reports the error.
     fn exists(&self, path: &Path) -> bool;
 
-    /// Returns the identity of the file that a path names now. The default only tells existing
-    /// files from missing ones.
+    /// Returns the device and inode of the file that is now at `path`. The default implementation
+    /// returns the same id for all existing files.
     fn file_id(&self, path: &Path) -> io::Result<FileId> {
         if self.exists(path) { Ok(FileId::default()) } else { Err(io::ErrorKind::NotFound.into()) }
     }
@@ -605,7 +607,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Makes a lock from the value that holds it.
+    /// Wraps `held`, a value such as an open file that releases the lock when it is dropped.
     pub fn new(held: impl Any + Send + Sync) -> Self {
         Self { _held: Box::new(held) }
     }
@@ -624,7 +626,8 @@ pub struct FileId {
 }
 
 impl FileId {
-    /// Like [`FileId::check`], for an open file whose inode number may have changed.
+    /// Like [`FileId::check`], but also passes if `path` matches the current id of `file`. Some
+    /// FUSE file systems change a file's inode number when it is renamed.
     pub fn check_open(self, disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> io::Result<()> {
         self.check(disk, path).or_else(|error| file.id().map_err(|_| error)?.check(disk, path))
     }

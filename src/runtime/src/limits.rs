@@ -9,17 +9,16 @@ use std::io;
 use mainstay_types::SERVING_THREADS_MAX;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// A serving thread keeps four descriptors for its event queue. It opens a fifth one to read a
-/// certificate.
+/// The file descriptors per serving thread: four for its event loop, and one to read a certificate.
 const THREAD_DESCRIPTORS: usize = 5;
 
 /// The address space per CPU. Each CPU adds up to two threads, and libc reserves 66 MiB for each.
 const CPU_ADDRESS_BYTES: usize = 132 << 20;
 
-/// By default, the threads use at most `1 / PARTS` of each limit.
+/// By default, threads may take at most `1 / PARTS` of the limits on open files and address space.
 const PARTS: usize = 8;
 
-/// The limits of a process. `usize::MAX` means that there is none.
+/// The process's limits on open files and address space. `usize::MAX` means unlimited.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     descriptors: usize,
@@ -31,12 +30,12 @@ impl Limits {
     /// then.
     pub(super) fn raised() -> Self {
         let maximum = getrlimit(Resource::Nofile).maximum;
-        // After an error, the old limit applies.
+        // Best effort: if this fails, the old limit stays, and is read back below.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         Self { descriptors: current(Resource::Nofile), address_bytes: address_bytes_max() }
     }
 
-    /// Returns how many of the available CPUs the process can afford.
+    /// Caps the `available` CPUs, so that their threads fit within these limits.
     pub(super) fn cpus(self, available: usize) -> usize {
         let by_descriptors = self.descriptors / PARTS / THREAD_DESCRIPTORS;
         let by_addresses = self.address_bytes / PARTS / CPU_ADDRESS_BYTES;
@@ -70,7 +69,7 @@ fn current(resource: Resource) -> usize {
     getrlimit(resource).current.and_then(|most| most.try_into().ok()).unwrap_or(usize::MAX)
 }
 
-/// Explains why the kernel may have rejected a thread.
+/// Builds the error for a failed thread spawn, with advice on the limits that may have caused it.
 pub(super) fn no_thread(name: &str, error: &io::Error) -> io::Error {
     io::Error::other(format!(
         "the kernel cannot create the thread {name:?}: {error}; lower the server's \

@@ -22,7 +22,8 @@ use super::{Instant, Runtime};
 /// The maximum number of lines per interval, for all problems together.
 const LINES_MAX: usize = 20;
 
-/// Decides which lines are written. See the module docs. Clones share the limit.
+/// Rate-limits log lines to one per problem and interval, with a cap for all problems together.
+/// Clones share the limit.
 #[derive(Clone)]
 pub struct LogLimit {
     /// Returns the monotonic time and the wall time.
@@ -35,7 +36,7 @@ pub struct LogLimit {
 struct Recent {
     /// The problems that still exist and were logged during the last two intervals.
     problems: BTreeMap<String, Problem>,
-    /// The number of lines that were left out since the last line.
+    /// The number of lines that were suppressed since the last line was written.
     left_out: u64,
 }
 
@@ -82,7 +83,7 @@ impl LogLimit {
         write(&timestamp(since), (left_out > 0).then_some(left_out));
     }
 
-    /// Notes that all problems have ended. If one comes back, it gets a line at once.
+    /// Forgets all problems, so that the next report of each one is logged at once.
     pub fn clear(&self) {
         *self.recent.lock().unwrap_or_else(PoisonError::into_inner) = Recent::default();
     }

@@ -17,7 +17,8 @@ use super::Instant;
 /// An answer is kept for this many times as long as its lookup took.
 const KEEP_FACTOR: u32 = 6;
 
-/// No answer is kept longer, because answers decide which peers may connect.
+/// The longest time that an answer is cached. It is short because DNS answers decide which peers
+/// may connect.
 const KEEP_MAX: Duration = Duration::from_secs(60);
 
 /// The running lookups of one kind, and their recent answers. Failures are not kept.
@@ -37,7 +38,9 @@ impl<T> Default for Lookups<T> {
 }
 
 impl<T: Clone> Lookups<T> {
-    /// Adds a caller. Returns whether it has to start a lookup that ends with [`Lookups::finish`].
+    /// Arranges for `reply` to get the answer for `name`, from the cache or from a running lookup.
+    /// Returns `true` if there is neither. The caller must then run the lookup, and pass its result
+    /// to [`Lookups::finish`].
     pub(super) fn join(&mut self, name: &str, reply: Reply<T>, now: Instant) -> bool {
         self.0.retain(|_, it| !matches!(it, Lookup::Answered { until, .. } if *until <= now));
         match self.0.get_mut(name) {
@@ -54,7 +57,7 @@ impl<T: Clone> Lookups<T> {
         false
     }
 
-    /// Passes the result of a lookup to its callers.
+    /// Sends the result of a lookup to everyone who waits for it, and caches a successful answer.
     pub(super) fn finish(&mut self, name: String, result: io::Result<Vec<T>>, now: Instant) {
         let Some(Lookup::Running { since, callers }) = self.0.remove(&name) else {
             unreachable!("the lookup of {name} has ended, and it did not begin");

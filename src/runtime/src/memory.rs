@@ -22,7 +22,7 @@ impl Memory {
         Self::of_process(Path::new("/proc/self"))
     }
 
-    /// Asks the kernel about the process with this directory in `/proc`.
+    /// Reads the machine's memory and the cgroup limit of a process. `dir` is its `/proc/PID`.
     #[must_use]
     pub fn of_process(dir: &Path) -> Self {
         let groups = dir.join("cgroup");
@@ -31,12 +31,13 @@ impl Memory {
         })
     }
 
-    /// Returns the limit, or else the machine's memory.
+    /// Returns the cgroup limit, or the machine's memory if there is no limit.
     #[must_use]
     pub fn usable(self) -> usize {
         self.limit.unwrap_or(self.machine)
     }
 
+    /// Reads the sizes from `/proc` and the cgroup files. `file` returns the contents of a path.
     fn read(file: &dyn Fn(&Path) -> Option<String>) -> Self {
         let text = |path: &str| file(Path::new(path)).unwrap_or_default();
         let total = |line: &str| {

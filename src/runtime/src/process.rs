@@ -26,7 +26,7 @@ pub(super) fn read(lost_lines: u64) -> Option<Process> {
         resident_bytes: stat.resident_pages * page,
         virtual_bytes: stat.virtual_bytes,
         virtual_bytes_max: limit(&limits, "Max address space")?,
-        // This includes the descriptor that reads the directory, so subtract one.
+        // Subtract one for the descriptor that `read_dir` itself has open.
         descriptors: u64::try_from(fs::read_dir("/proc/self/fd").ok()?.count())
             .ok()?
             .saturating_sub(1),
@@ -79,7 +79,7 @@ fn stat(text: &str) -> Option<Stat> {
     })
 }
 
-/// Returns a soft limit.
+/// Parses the soft limit `name` from the text of `/proc/self/limits`.
 fn limit(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     match line.split_whitespace().next()? {
@@ -88,8 +88,8 @@ fn limit(text: &str, name: &str) -> Option<u64> {
     }
 }
 
-/// Returns the numbers of bytes that were received and sent over IP. Each pair of lines in the
-/// table has names and numbers.
+/// Parses the bytes received and sent over IP from `/proc/self/net/netstat`. There, a line of
+/// counter names is followed by a line of their values.
 fn octets(text: &str) -> Option<(u64, u64)> {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (names, numbers) = (lines.next()?, lines.next()?);
@@ -104,11 +104,10 @@ fn octets(text: &str) -> Option<(u64, u64)> {
 #[cfg(target_os = "linux")]
 const CAP_IPC_LOCK: u32 = 14;
 
-/// Asks the kernel not to use huge pages for this process. The kernel has to clear a page before
-/// its first use. For a huge page, this took 6 ms on a virtual machine, and everybody waits for the
-/// thread that needs the memory.
+/// Disables transparent huge pages for this process. The kernel zeroes a page on first use. For a
+/// huge page, that took 6 ms on a virtual machine, and stalled all requests on the faulting thread.
 pub(super) fn avoid_huge_pages() {
-    // An error means that the kernel does not know huge pages.
+    // Ignore the error: it means that the kernel does not support this setting.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }

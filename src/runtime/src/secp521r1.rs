@@ -26,19 +26,21 @@ use sha2::{Digest, Sha256, Sha384, Sha512};
 /// The only scheme of TLS 1.3 for this curve.
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
-/// Adds the curve to a provider that uses ring.
+/// Adds support for ECDSA on P-521 to a ring-based crypto provider.
 pub fn added_to(provider: CryptoProvider) -> CryptoProvider {
     let signature_verification_algorithms = *ALGORITHMS;
     CryptoProvider { signature_verification_algorithms, key_provider: &Keys, ..provider }
 }
 
-/// The algorithms of ring and of this module. The lists exist as long as the process.
+/// The signature algorithms of ring, plus P-521. The lists are leaked, because rustls needs
+/// `'static` slices.
 static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     let ring = rustls::crypto::ring::default_provider().signature_verification_algorithms;
     let mut mapping = ring.mapping.to_vec();
     for (scheme, algorithms) in &mut mapping {
-        // In TLS 1.2, the hash does not depend on the curve, so a peer may use a shorter hash with
-        // its key. In TLS 1.3, it does, and rustls only uses the first algorithm.
+        // In TLS 1.2, these schemes fix only the hash, so a peer may use them with a P-521 key.
+        // Append P-521 to their algorithms. TLS 1.3 also fixes the curve, and is unaffected because
+        // rustls then tries only the first algorithm.
         let own = match *scheme {
             SignatureScheme::ECDSA_NISTP256_SHA256 => &OWN[..1],
             SignatureScheme::ECDSA_NISTP384_SHA384 => &OWN[1..2],
@@ -55,7 +57,7 @@ static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
 static OWN: [&dyn SignatureVerificationAlgorithm; 3] =
     [&Verification::Sha256, &Verification::Sha384, &Verification::Sha512];
 
-/// Verifies signatures that use one of the hashes.
+/// Verifies P-521 signatures. The variant selects the hash function.
 #[derive(Debug)]
 enum Verification {
     Sha256,
@@ -93,7 +95,7 @@ impl SignatureVerificationAlgorithm for Verification {
     }
 }
 
-/// Reads private keys. It first tries the kinds that ring knows, and then those of this module.
+/// Loads private keys. Tries the key types that ring supports, and then P-521.
 #[derive(Debug)]
 struct Keys;
 

@@ -8,7 +8,8 @@ use std::sync::OnceLock;
 
 static COUNTER: OnceLock<fn(usize)> = OnceLock::new();
 
-/// Counts units of work. A unit is a small step, such as an allocation or the lookup of a key.
+/// Reports CPU work to the simulator, which turns it into simulated time. A unit is a small step,
+/// such as an allocation or a key lookup. Does nothing in release builds.
 #[inline]
 pub fn count(units: usize) {
     if cfg!(debug_assertions)

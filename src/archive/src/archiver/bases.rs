@@ -1,4 +1,4 @@
-//! Makes bases, and notices if the archive loses objects.
+//! Makes bases (full backups), and notices if the archive loses objects.
 //!
 //! A backup goes to a temporary file first. So a slow bucket does not keep the member's snapshot
 //! open, and the archiver checks the whole backup before it stores any of it.
@@ -18,7 +18,7 @@ use crate::format::{self, BASES, Base, WAIVERS, encode_object};
 use crate::verify::accounts_hash;
 use crate::{Archive, Defect, Error, Spool, offload};
 
-/// The size of a part before compression.
+/// A backup is uploaded in parts of this size, measured before compression.
 const PART_BYTES: usize = 8 << 20;
 
 /// How often the archiver checks whether a base is due, and whether the newest one exists.
@@ -30,14 +30,15 @@ const LIST_INTERVAL: Duration = Duration::from_secs(300);
 /// The minimum time between two bases that are triggered by changes of users or roles.
 const AUTH_PAUSE: Duration = Duration::from_secs(60);
 
-/// The maximum length of `Base::earlier`.
+/// The maximum length of `Base::earlier`, the list of older bases that each base records.
 const EARLIER_MAX: usize = 64;
 
 /// The longest wait for the next byte of a backup.
 const STALL_LIMIT: Duration = Duration::from_secs(120);
 
 impl WriterEpoch<'_> {
-    /// Makes bases whenever they are needed, once this epoch has stored its first segment.
+    /// Makes a base (a full backup) whenever one is needed. It starts once this writer has stored
+    /// its first segment, because each base must refer to a stored segment.
     pub(super) async fn keep_bases(&self) -> Result<Infallible, End> {
         let (runtime, mut pause) = (&self.archiver.runtime, RETRY_PAUSE);
         let mut users_at = runtime.now();
@@ -85,7 +86,8 @@ impl WriterEpoch<'_> {
             }
         }
         let (until, name) = (runtime.now() + LIST_INTERVAL, newest.name());
-        // A listing starts after the given name, so shorten the name to include the newest base.
+        // `list` returns only names greater than its argument. Drop the last character of the
+        // newest base's name, so that the listing includes that base.
         let from_newest = async || archive.list(BASES, &name[..name.len() - 1]).await;
         let bases = from_newest().await?;
         while runtime.now() < until {
@@ -131,8 +133,8 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Lists the archive and records any losses. Returns the newest base, if the latest state can
-    /// be restored from it.
+    /// Lists the archive, records any lost history, and updates the metrics. Returns the newest
+    /// base, or `None` if the latest state cannot be restored from it and a new one is needed.
     async fn survey(&self, archive: &Archive) -> Result<Option<Base>, Error> {
         let mut end = self.collected().head.position.clone();
         end.upkeep = Some(self.collected().upkeep.clone());
@@ -146,6 +148,7 @@ impl WriterEpoch<'_> {
             error!(loss = text, "history is lost; see `archive status`");
             collected.upkeep.note_loss(label, text);
         }
+        // A base is usable only if it is later in the history than every recorded loss.
         let is_sound = |base: &Base| {
             found.has_latest && !has_other_users && base.label() >= collected.upkeep.loss_label()
         };
@@ -156,7 +159,7 @@ impl WriterEpoch<'_> {
 
     /// Tells whether the cluster's users and roles have diverged from those of the base `newest`. A
     /// restored cluster can have different users under the same auth version, so this compares
-    /// their hash too. The check is skipped once this epoch has accepted a base.
+    /// their hash too. Returns `false` without checking if this writer already has a usable base.
     async fn has_other_users(&self, newest: Option<&Base>) -> Result<bool, Error> {
         let is_unchecked = self.collected().base.is_none();
         let Some(base) = newest.filter(|base| is_unchecked && !base.accounts.is_empty()) else {
@@ -190,7 +193,8 @@ impl WriterEpoch<'_> {
         reasons.into_iter().find_map(|(is_due, reason)| is_due.then_some(reason))
     }
 
-    /// Makes a base, and records the outcome for readers.
+    /// Makes a base. A failure is recorded in the next segment, so that `archive status` can show
+    /// it.
     async fn try_base(&self, reason: &str) -> Result<(), End> {
         info!(reason, "making a base");
         let made = self.make_base().await;
@@ -208,7 +212,8 @@ impl WriterEpoch<'_> {
         let (users_ms, auth_version) =
             (archiver.wall_ms(), cluster::auth_version(&archiver.client).await?);
         let accounts = accounts_hash(&archiver.client).await;
-        // This linearizable read makes the member apply all archived revisions before the backup.
+        // `probe` is a linearizable read. It makes the member apply all archived revisions before
+        // it takes the backup.
         archiver.probe(self.identity, head.position.revision).await?;
         let (file, time_ms) = self.download().await?;
         let checked = file.clone();
@@ -245,9 +250,9 @@ impl WriterEpoch<'_> {
             base.parts.push(hash);
             base.part_bytes.push(part.len() as u64);
         }
-        // Publish the base only once the log has reached its revision and stored all known losses.
-        // Then checking the log's history also covers every base, and a new base cannot hide a
-        // loss.
+        // Wait until the stored log has reached the base's revision, so that checking the log's
+        // history also covers the base. Also wait until the log records all known losses, so that
+        // the new base cannot hide one.
         let is_logged = || {
             let collected = self.collected();
             let end = &collected.head.position;
@@ -284,8 +289,8 @@ impl WriterEpoch<'_> {
         Ok(())
     }
 
-    /// Streams a backup from the cluster into a temporary file. Also returns when its first bytes
-    /// arrived.
+    /// Streams a backup from the cluster into a temporary file. Returns the file, and the wall time
+    /// in milliseconds at which the first bytes arrived.
     async fn download(&self) -> Result<(Spool, u64), Error> {
         let Archiver { client, scratch, base_worker, .. } = self.archiver;
         let stalled = |_| Error::Cluster("the backup has stalled".into());

@@ -12,8 +12,8 @@ use super::{Archiver, RETRY_PAUSE, WriterEpoch};
 use crate::format::{Base, Checkpoint, WAIVERS};
 use crate::{Error, Verified, cluster};
 
-/// The time between two HashKV checkpoints while the cluster changes. A starting archiver has to
-/// fetch all events since the last checkpoint again.
+/// The time between two checkpoints (recorded HashKV results) while the cluster changes. It limits
+/// the work of a starting archiver, which fetches all events since the last checkpoint.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// HashKV reads the whole store. To limit the load, each call is followed by a pause of this many
@@ -63,7 +63,8 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Polls the cluster's auth version, and advances `users_ms` while it matches the newest base.
+    /// Polls the cluster's auth version to detect changes of users and roles. While the version
+    /// equals the newest base's, `users_ms` records the time of the last poll.
     pub(super) async fn note_users(&self) -> Infallible {
         let Archiver { runtime, client, .. } = self.archiver;
         loop {
@@ -93,8 +94,8 @@ impl WriterEpoch<'_> {
         let Archiver { runtime, options, bucket, has_old_losses, .. } = self.archiver;
         let (mut next, mut waivers) = (runtime.now(), Vec::new());
         let mut list = async || {
-            // While a loss is unacknowledged, list again as soon as the waivers change, so that the
-            // metrics reflect an acknowledgement quickly.
+            // An operator acknowledges a loss by writing a waiver. So while there is a loss, list
+            // again as soon as the waivers change, to update the metrics quickly.
             let is_open = has_old_losses.load(Ordering::Relaxed);
             if runtime.now() < next
                 && !(is_open && bucket.list(WAIVERS, "").await.map_err(Error::Bucket)? != waivers)
@@ -158,11 +159,12 @@ impl WriterEpoch<'_> {
         let result = archive.verify(Some(client), scratch, verify_worker).await;
         let mut losses = archive.losses(self.collected().head.position.sequence);
         if let Err(Error::Mismatch(text)) = &result {
+            // Place the loss just after the newest base, so that a new base is needed.
             let (sequence, time_ms) = archive.bases.last().map(Base::label).unwrap_or_default();
             losses.push(((sequence, time_ms + 1), text.clone()));
         }
-        // Record only the losses that affect the newest base. Older ones are left to `keep_bases`,
-        // which takes waivers into account.
+        // Record only the losses that affect the newest base. Older ones may have been acknowledged
+        // already, so leave them to `keep_bases`, which checks that.
         let mut collected = self.collected();
         let newest = collected.base.as_ref().map(Base::label);
         losses.retain(|(label, _)| Some(*label) > newest);

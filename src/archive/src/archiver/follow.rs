@@ -47,21 +47,22 @@ pub(super) struct Probe {
 
 /// The writer's in-memory state: what it has read from the cluster and not stored yet.
 ///
-/// Invariant: `revisions` are consecutive and end with `revision`. The first of `probes` has a
-/// later revision.
+/// Invariants: `revisions` are consecutive and end with `revision`. The first of `probes` has a
+/// revision greater than `revision`.
 #[derive(Default)]
 pub(super) struct Collected {
     /// The end of the stored log.
     pub head: Head,
-    /// Whether this epoch has stored at least one segment.
+    /// Whether this archiver has stored a segment since it became the writer.
     pub has_written: bool,
-    /// Whether this epoch has listed the archive, so that `base` and `has_losses` are valid.
+    /// Whether this writer has listed the archive. Until then, `base` and `has_losses` are not
+    /// valid.
     pub is_surveyed: bool,
-    /// The newest base, if it is usable and no gap follows it.
+    /// The newest base, if the latest state can be restored from it.
     pub base: Option<Base>,
     /// Whether the archive has a loss that nobody has acknowledged.
     pub has_losses: bool,
-    /// Whether the watch exists.
+    /// Whether the cluster has confirmed the creation of the watch.
     pub has_watch: bool,
     /// Whether the watch has replayed the archived events since the checkpoint, and they matched.
     has_repeated: bool,
@@ -70,9 +71,11 @@ pub(super) struct Collected {
     /// Whether the first round of lease TTL requests has ended. The first segment waits for it, or
     /// it could lack leases that were granted while no archiver was running.
     pub has_asked_leases: bool,
-    /// Whether the epoch is ending, so that only the buffered revisions remain to be stored.
+    /// Whether the writer is shutting down, so that only the buffered revisions remain to be
+    /// stored.
     pub is_closed: bool,
-    /// The buffered revisions, each with the log's digest up to and including it.
+    /// The buffered revisions. Each is paired with the digest (running hash) of all events up to
+    /// and including that revision.
     pub revisions: VecDeque<(Revision, Bytes)>,
     /// The encoded size of `revisions`.
     pub bytes: usize,
@@ -82,6 +85,7 @@ pub(super) struct Collected {
     /// reproduce, or `None` if the log has no usable one.
     pub checkpoint: Option<Checkpoint>,
     pub upkeep: Upkeep,
+    /// When the cluster was last seen to have the users and roles of the newest base.
     pub users_ms: u64,
     /// Every revision that the cluster acknowledged before this time has been collected.
     pub complete_ms: u64,
@@ -90,6 +94,7 @@ pub(super) struct Collected {
     pub leases: Vec<LeaseNote>,
     /// The lease ids seen in events since `ask_for_ttls` last drained this set.
     pub named_leases: BTreeSet<i64>,
+    /// The polls of the cluster's revision that the watch has not caught up with yet.
     probes: VecDeque<Probe>,
 }
 
@@ -133,8 +138,9 @@ impl Collected {
         }
     }
 
-    /// Checks the watch's replay of already archived events, which has reached `revision`. At the
-    /// end of the log, its digest must equal the log's. Before that, this does nothing.
+    /// Compares the events that the watch has replayed with the archived ones. The replay has
+    /// reached `revision`, and `digest` is its running hash. Does nothing until the replay reaches
+    /// the end of the log.
     fn verify(&mut self, (revision, digest): &(i64, Bytes)) -> Result<(), Error> {
         if *revision == self.revision {
             if *digest != self.digest {
@@ -195,6 +201,7 @@ impl WriterEpoch<'_> {
     /// checkpoint, so it first replays archived revisions for comparison.
     pub(super) async fn read_events(&self) -> Result<Infallible, End> {
         let Archiver { client, runtime, .. } = self.archiver;
+        // The replay's progress: its last revision, and the running hash of the events up to it.
         let mut repeated = {
             let Collected { checkpoint, revision, digest, .. } = &*self.collected();
             checkpoint
@@ -242,8 +249,8 @@ impl WriterEpoch<'_> {
     }
 
     /// Processes the events of one watch response, which has only whole revisions. New revisions
-    /// are buffered, and already archived ones extend the digest in `repeated`. Returns `false` if
-    /// the revisions are not consecutive.
+    /// are buffered. Already archived ones only advance `repeated`, the last replayed revision and
+    /// its running hash. Returns `false` if the revisions are not consecutive.
     fn take(&self, events: &[Event], repeated: &mut (i64, Bytes)) -> Result<bool, Error> {
         let number = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let (now_ms, mut collected) = (self.archiver.wall_ms(), self.collected());
@@ -282,7 +289,7 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Keeps the compact revision and the index of the Raft log current.
+    /// Polls the cluster's compact revision and Raft index, which the next segment records.
     pub(super) async fn note_progress(&self) -> Infallible {
         loop {
             let known = self.collected().compacted;

@@ -17,16 +17,18 @@ use crate::format::LeaseNote;
 /// that have ended.
 const LIST_INTERVAL: Duration = Duration::from_secs(8);
 
-/// The pause between two rounds of requests, and the maximum number of requests in a round. They
-/// limit the load on the cluster.
-const ROUND: (Duration, usize) = (Duration::from_millis(50), 100);
+/// The pause between two batches of TTL requests. It limits the load on the cluster.
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
+
+/// The maximum number of TTL requests in a batch.
+const BATCH_MAX: usize = 100;
 
 /// The minimum time before the TTL of an already archived lease is fetched again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Leases {
-    /// The leases that are in the log, with their TTLs.
+    /// The TTL of each lease that has been recorded for the archive, by lease id.
     noted: BTreeMap<i64, i64>,
     /// The leases in `noted` that have appeared in events again. Their TTLs are rechecked, because
     /// an id can be granted anew with another TTL.
@@ -53,7 +55,7 @@ impl WriterEpoch<'_> {
             if let Err(error) = done {
                 self.archiver.failed("ask for leases", &error).await;
             }
-            runtime.sleep(ROUND.0).await;
+            runtime.sleep(BATCH_PAUSE).await;
         }
     }
 
@@ -88,7 +90,7 @@ impl WriterEpoch<'_> {
             leases.wanted.extend(std::mem::take(&mut leases.used));
             leases.recheck_at = runtime.now() + RECHECK_INTERVAL;
         }
-        let rest = leases.wanted.len().saturating_sub(ROUND.1);
+        let rest = leases.wanted.len().saturating_sub(BATCH_MAX);
         let ask = |id: &i64| {
             client.lease_time_to_live(
                 LeaseTimeToLiveRequest { id: *id, keys: false },

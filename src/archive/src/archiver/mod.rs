@@ -54,20 +54,21 @@ const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// The settings of an archiver.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// The time between two segments while the cluster changes.
+    /// The time between two segments of the log, as long as there are changes to store.
     pub interval: Duration,
-    /// The longest time between two bases.
+    /// The longest time between two bases (full backups).
     pub base_interval: Duration,
     /// A new base is made once the events since the last base exceed both this size and the size of
     /// that base.
     pub base_bytes: u64,
-    /// Whether the archiver makes a base at its start in any case.
+    /// Whether to make a base at startup, even if none is needed.
     pub new_base: bool,
-    /// How long each restore point stays restorable. With `None`, the archiver deletes nothing.
+    /// The retention period: how long each point in time stays restorable. With `None`, the
+    /// archiver deletes nothing.
     pub keep: Option<Duration>,
     /// The time between two verifications.
     pub verify_interval: Duration,
-    /// Whether the archiver may begin a new archive.
+    /// Whether the archiver may create the archive if the bucket has none.
     pub may_init: bool,
 }
 
@@ -89,7 +90,8 @@ pub struct Metrics {
     pub is_base_overdue: Gauge,
     /// The time of the last successful verification, in seconds since the Unix epoch.
     pub verified: Gauge,
-    /// The writer's [`Problem::code`](crate::Problem::code), apart from its lag.
+    /// The archive's health as a [`Problem::code`](crate::Problem::code): 0 is healthy, 1 a
+    /// warning, 2 an error. It ignores how far the archive lags behind the cluster.
     pub status: Gauge,
     /// The bytes that this archiver has stored.
     pub stored_bytes: Counter,
@@ -129,7 +131,7 @@ struct WriterEpoch<'a> {
     collected: Mutex<Collected>,
 }
 
-/// Why an epoch has ended.
+/// Why an archiver's epoch (its uninterrupted period as the writer) has ended.
 enum End {
     /// The cluster's history cannot be proven to continue the log. The string says why.
     Gap(String),
@@ -196,6 +198,7 @@ impl Archiver {
                 () = &mut stop => return Ok(()),
                 begun = self.begin_epoch(is_deposed, gap.as_ref()) => begun,
             };
+            // `reached` is the number of the log's last segment, or `None` if no epoch began.
             let (end, reached) = match begun {
                 Ok((epoch, proof)) => (
                     epoch.run(proof, stop.as_mut()).await,
@@ -204,7 +207,7 @@ impl Archiver {
                 Err(error) => (End::Failed(error), None),
             };
             self.metrics.is_writer.set(0);
-            // A deposed archiver stays on standby until it has managed to begin an epoch.
+            // After losing to another writer, keep standing by until `begin_epoch` succeeds.
             is_deposed = matches!(end, End::Deposed) || (is_deposed && reached.is_none());
             match end {
                 End::Stopped => return Ok(()),
@@ -227,8 +230,8 @@ impl Archiver {
     /// Prepares to become the writer: finds the end of the log, and chooses how to prove that the
     /// cluster continues it. If `is_deposed`, it first waits for the current writer to go silent.
     ///
-    /// `gap` is the number of a segment after which an earlier epoch could not continue, and the
-    /// reason. It only applies if the log still ends there.
+    /// `gap` is set if an earlier attempt could not continue the log. It holds the number of the
+    /// last segment at that time, and the reason. It is ignored if the log has grown since.
     async fn begin_epoch(
         &self,
         is_deposed: bool,
@@ -279,7 +282,7 @@ impl Archiver {
         Ok((WriterEpoch { archiver: self, identity, collected }, proof))
     }
 
-    /// Begins the archive if there is none, and returns it.
+    /// Creates the archive if the bucket has none, and returns it.
     ///
     /// # Errors
     /// If the bucket or the cluster fails. [`Error::Rejected`] if another attempt would not help.
@@ -318,7 +321,8 @@ impl Archiver {
         };
         let create = || self.bucket.create(IDENTITY, Header::encoded(identity, self.keys.ids()));
         let is_due = seen.is_none() || archive.lacks_header();
-        // Create the header twice: the second attempt must find the name taken.
+        // Test conditional writes by creating the header twice. The second attempt must find the
+        // name taken.
         if is_due
             && create().await.map_err(Error::Bucket)?
             && create().await.map_err(Error::Bucket)?
@@ -338,8 +342,9 @@ impl Archiver {
         Archive::open(self.bucket.clone(), self.keys.clone()).await
     }
 
-    /// Records a loss if the log does not end with a usable segment, or ends before one that this
-    /// archiver has seen.
+    /// Records a loss in `head` if the archive was replaced, its last segment is unusable, or
+    /// segments that this archiver has seen have disappeared. In the last case, it also advances
+    /// `head` to the last position seen.
     fn note_lost_end(&self, identity: Identity, head: &mut Head) {
         let last = head.position.sequence;
         let text = match self.seen().clone() {
@@ -377,8 +382,9 @@ impl Archiver {
         }
     }
 
-    /// Follows the log until the current writer seems dead: it has stored nothing for three
-    /// intervals although the cluster is ahead, or for three idle intervals in any case.
+    /// Follows the log until the current writer seems dead. That is the case after three segment
+    /// intervals without a new segment while the cluster has new revisions. If the cluster is idle,
+    /// it takes at least three times `IDLE_INTERVAL`.
     async fn stand_by(&self) -> Result<(), Error> {
         let archive = self.open().await?;
         let (mut position, interval) = (archive.head().await?.position, self.options.interval);
@@ -429,7 +435,7 @@ impl Archiver {
         is_stored
     }
 
-    /// Reports a failure, and pauses.
+    /// Counts and logs a failure of `work`, and then sleeps before the caller retries.
     async fn failed(&self, work: &str, error: &Error) {
         self.metrics.failures.inc();
         let error = error.to_string();
@@ -514,7 +520,7 @@ impl WriterEpoch<'_> {
         End::Stopped
     }
 
-    /// NB: Never hold this lock across an await.
+    /// Locks the writer's in-memory state. NB: Never hold this lock across an await.
     fn collected(&self) -> MutexGuard<'_, Collected> {
         self.collected.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -23,7 +23,7 @@ const OVERTAKEN: &str = "the cluster has compacted the archive's last revision";
 
 const COMPACTED: &str = "a compaction has interrupted the comparison of hashes";
 
-/// What an epoch compares the cluster's hash with.
+/// How a new writer obtains the archive's hash, to compare it with the cluster's HashKV.
 pub(super) enum Proof {
     /// A HashKV result that is stored in the log.
     Checkpoint(Checkpoint),
@@ -33,6 +33,7 @@ pub(super) enum Proof {
     Gap(String),
 }
 
+/// Fails permanently if the cluster's HashKV result `found` differs from the archive's `hash`.
 fn compare(found: &Checkpoint, hash: u32) -> Result<(), Error> {
     if hash != found.hash {
         let revision = found.revision;
@@ -101,6 +102,7 @@ impl WriterEpoch<'_> {
                 (Checkpoint { digest: expected.digest, ..found }, expected.hash)
             }
             Proof::Rebuild(archive) => self.rebuild(&archive, &end).await?,
+            // After a gap there is nothing to compare with, so adopt the cluster's hash.
             Proof::Gap(_) => {
                 let found = self.hash_of(end.revision).await?;
                 (Checkpoint { digest: end.digest, ..found }, found.hash)
@@ -115,6 +117,8 @@ impl WriterEpoch<'_> {
         std::future::pending().await
     }
 
+    /// Asks the cluster for the HashKV of `revision`. Fails with a retryable error if it is
+    /// compacted.
     async fn hash_of(&self, revision: i64) -> Result<Checkpoint, End> {
         let found = cluster::checkpoint(&self.archiver.client, revision).await?;
         found.ok_or_else(|| interrupted(COMPACTED))

@@ -99,7 +99,8 @@ impl WriterEpoch<'_> {
 }
 
 impl Collected {
-    /// Tells whether to write a segment now. `waited` is the time since the last one.
+    /// Tells whether to write a segment now. `waited` is the time since the last segment, and
+    /// `interval` is the configured time between segments.
     fn is_due(&self, waited: Duration, interval: Duration) -> bool {
         let stored = &self.head.position;
         let has_news = !self.revisions.is_empty()
@@ -108,8 +109,9 @@ impl Collected {
             || self.users_ms.abs_diff(stored.users_ms) > millis(6 * IDLE_INTERVAL)
             || self.checkpoint != stored.checkpoint
             || Some(&self.upkeep) != stored.upkeep.as_ref();
-        // Write an empty heartbeat segment only if a probe has advanced `complete_ms`. So an
-        // archiver that cannot reach the cluster goes silent, and a standby takes over.
+        // Write an empty heartbeat segment only if `complete_ms` has advanced, which requires a
+        // response from the cluster. So an archiver that is cut off from the cluster goes silent,
+        // and a standby takes over.
         let is_idle = waited >= IDLE_INTERVAL && self.complete_ms != stored.complete_ms;
         let is_urgent = !self.has_written || self.is_closed || self.bytes >= SEGMENT_BYTES;
         let is_ready = self.is_verified() && (self.has_asked_leases || self.is_closed);

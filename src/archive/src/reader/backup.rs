@@ -20,12 +20,13 @@ use crate::{Error, Spool};
 /// The TTL in seconds of a lease that had ended before the archiver could ask for it.
 const UNKNOWN_TTL: i64 = 60;
 
-/// The facts about a written backup.
+/// The result of writing a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct Written {
-    /// Its SHA-256.
+    /// The SHA-256 at the end of the backup.
     pub hash: [u8; 32],
-    /// The number of leases with keys whose TTL the archive does not know. They get a TTL of 60 s.
+    /// The number of leases that have keys but no archived TTL. They are restored with a TTL of 60
+    /// s.
     pub guessed_ttls: usize,
 }
 
@@ -33,7 +34,7 @@ type Rows = BTreeMap<Bytes, Bytes>;
 
 /// The input of both passes over a backup. The first measures the layout, and the second writes.
 struct Content {
-    /// The compact revision if it is later than that of the base, or else 0.
+    /// The revision at which to compact the backup, or 0 if the base is already compacted that far.
     compacted: Revision,
     /// The rows that survive the compaction: the newest one of each key that exists at `compacted`.
     kept: BTreeMap<Vec<u8>, RowKey>,

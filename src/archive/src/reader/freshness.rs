@@ -12,8 +12,8 @@ use crate::{Error, millis};
 /// A running archiver writes a segment within this time plus its configured interval.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(12);
 
-/// Without a response from the cluster, an archive counts as current up to this age. An idle
-/// archiver writes every 10 s.
+/// If the cluster is unreachable, an archive counts as current until its end is this old (plus the
+/// segment interval). Even an idle archiver writes every 10 s.
 const CURRENT_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Why an archive may lack the latest changes of a cluster.
@@ -31,8 +31,9 @@ pub enum Staleness {
 }
 
 impl Archive {
-    /// Waits briefly for the revision in `cluster` to reach the archive. Returns `None` if it does.
-    /// The caller must read `end_revision` from the archive before it queries the cluster.
+    /// Waits briefly for the archive to reach the revision in the response header `cluster`.
+    /// Returns `None` if it does, and otherwise why the archive is stale. `end_revision` is the
+    /// archive's last revision, which the caller must read before it queries the cluster.
     ///
     /// # Errors
     /// If the bucket fails.
@@ -53,14 +54,13 @@ impl Archive {
         Ok((!has_arrived).then_some(Staleness::Behind(revision)))
     }
 
-    /// Tells whether an archive that ends at this time counts as current, if the cluster cannot be
-    /// asked.
+    /// Tells whether an archive that ends at `end_ms` counts as current at `now`. This is the
+    /// fallback for when the cluster is unreachable.
     pub fn is_recent(&self, end_ms: u64, now: Duration) -> bool {
         millis(now).abs_diff(end_ms) <= millis(CURRENT_AGE_MAX + self.interval())
     }
 
-    /// Waits a little for a restore point that is still on its way into the archive. Returns
-    /// whether it has arrived.
+    /// Waits briefly for the archiver to store `point`. Returns whether the log has reached it.
     ///
     /// # Errors
     /// If the bucket fails.

@@ -28,7 +28,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// Describes an event or a row.
+    /// Creates a change from the `kv` of a watch event or a stored MVCC row.
     pub fn new(revision: i64, kv: &KeyValue, seen_ms: Option<u64>) -> Self {
         Self {
             key: kv.key.to_vec(),
@@ -43,9 +43,10 @@ impl Change {
 }
 
 impl Archive {
-    /// Calls `each` with the changes of the wanted keys in their order, from the last base before
-    /// `from`, or else from the oldest base. After a gap or an unusable object, it continues with
-    /// the next base. Returns a message for each part of the history that it has skipped.
+    /// Calls `each` for every change of a key that `is_wanted` accepts, in revision order. It
+    /// starts at the last base before `from`, or else at the oldest base. After a gap or an
+    /// unusable object, it continues with the next base. Returns a message for each skipped part of
+    /// the history.
     ///
     /// # Errors
     /// If the bucket or a temporary file fails.
@@ -68,8 +69,8 @@ impl Archive {
             ));
         }
         for base in &self.bases[first..] {
-            // `broken_at` is the first segment that has not been read. A base before it adds
-            // nothing.
+            // The segments before `broken_at` have been read already, so skip the bases that were
+            // made among them.
             if base.after.sequence < broken_at {
                 continue;
             }

@@ -25,16 +25,16 @@ pub struct Inventory {
     pub base_bytes: u64,
     /// The number of segments.
     pub segments: usize,
-    /// Their stored size.
+    /// The stored size of all segments.
     pub segment_bytes: u64,
     /// The end of the log.
     pub(crate) end: Position,
-    /// When the bucket has stored the last segment, by its own clock.
+    /// The bucket's own timestamp of the last segment.
     pub(crate) stored_ms: Option<u64>,
     /// The newest usable base.
     pub(crate) newest: Option<Base>,
-    /// The losses that no waiver covers. The key is the lowest `Label` that a base must have to be
-    /// unaffected by them.
+    /// The losses that have neither expired nor been acknowledged, by their position in the
+    /// history. Bases at or after that position are unaffected.
     pub(crate) losses: BTreeMap<Label, Vec<LostHistory>>,
     /// The names of the missing or damaged objects in `losses`.
     pub(crate) lost: Vec<Names>,
@@ -43,7 +43,8 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Returns the last entry of `losses`, with its messages joined into one.
+    /// Returns the position of the latest losses in the history, and their messages joined into
+    /// one.
     pub(crate) fn last_loss(&self) -> Option<(Label, String)> {
         let (label, losses) = self.losses.last_key_value()?;
         Some((*label, Vec::from_iter(losses.iter().map(ToString::to_string)).join("; ")))
@@ -124,8 +125,8 @@ impl Archive {
     ) -> Result<Inventory, Error> {
         (self.progress)("listing the objects");
         let mut inventory = Inventory { end: end.clone(), ..Inventory::default() };
-        // Skip the part of the log before both the last expiry and the oldest base. Its segments
-        // are deleted or no longer needed.
+        // Do not list expired segments, which are deleted or no longer needed. Start at the last
+        // expiry or at the oldest base, whichever is earlier.
         let waivers = self.list(WAIVERS, "").await?;
         let expired = waivers.iter().rev().find_map(|it| label_of(&it.name)).unwrap_or_default();
         let oldest = self.bases.first().map_or(0, |base| base.after.sequence).min(expired.0);
@@ -139,7 +140,8 @@ impl Archive {
         let foreign = sizes.keys().filter(|name| label_of(name).is_none());
         inventory.strays.extend(foreign.map(|name| stray(name)));
         inventory.base_bytes = sizes.values().sum();
-        // The last segment of the latest window. Only a base beyond it opens a new window.
+        // The last segment of the latest window (restorable period). Only a base after that segment
+        // opens a new window.
         let mut covered = None;
         for base in self.bases.iter().filter(|base| sizes.contains_key(&base.name())) {
             if !self.has_parts(base, &sizes, verify).await? {
@@ -206,8 +208,9 @@ impl Archive {
         Ok(sequences)
     }
 
-    /// Reads the waivers. Returns the point in the history before which objects need not exist, and
-    /// the losses that were acknowledged since the last expiry.
+    /// Reads the waivers, which record that objects may be missing. Returns the position in the
+    /// history before which objects need not exist, and the acknowledgements since the last expiry.
+    /// Each acknowledgement has its own position, and the names of the lost objects.
     async fn waivers(
         &self,
         inventory: &mut Inventory,
@@ -240,6 +243,7 @@ impl Archive {
         first: u64,
     ) -> Result<(), Error> {
         let (start, acknowledged) = self.waivers(inventory).await?;
+        // A loss is open if no acknowledgement lists its objects.
         let is_open =
             |names: &Names| !acknowledged.iter().flat_map(|it| &it.1).any(|it| it.contains(names));
         let Inventory { end, losses, lost, strays, .. } = inventory;
@@ -331,8 +335,9 @@ impl Archive {
         Ok(end)
     }
 
-    /// Like `read_to_end`, but relies on the listing. It starts before the first missing or
-    /// unusable segment and jumps back over the gaps, reading only one segment per gap.
+    /// Like `read_to_end`, but uses the `listed` segment numbers instead of reading every segment.
+    /// It searches backwards from the first missing or unusable segment. Each segment records where
+    /// the last gap before it is, so one read per gap is enough.
     async fn search_end(
         &self,
         base: &Base,

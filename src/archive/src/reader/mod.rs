@@ -41,7 +41,7 @@ const NOT_ENCRYPTED: &str = "the archive is not encrypted, but a key was given. 
                              encrypted, somebody has replaced it. Otherwise, read it without the \
                              key; an encrypted archive needs a new URL";
 
-/// An archive, with the bases that it had when it was opened.
+/// A reader of an archive. Its list of bases (full backups) is read once, when it is opened.
 pub struct Archive {
     pub(crate) bucket: Arc<dyn Bucket>,
     pub(crate) keys: Keys,
@@ -49,7 +49,7 @@ pub struct Archive {
     pub(crate) identity: Option<Identity>,
     /// The readable bases, oldest first.
     pub(crate) bases: Vec<Base>,
-    /// The problems of all objects that this reader has found unusable, by their names.
+    /// The objects that this reader has found unusable, by name.
     unusable: Mutex<BTreeMap<String, Defect>>,
     pub(crate) progress: Box<dyn Fn(&str) + Send + Sync>,
 }
@@ -93,8 +93,8 @@ impl Archive {
                 found.extend(this.tolerate(read)?.map(|(base, _)| (name, base)));
             }
         }
-        // The header is not authenticated. So check our keys against its key ids only if they have
-        // not already authenticated a base.
+        // Detect wrong keys from the key ids in the header. The header could be forged, so skip
+        // this check if our keys have already authenticated a base.
         let ids = this.keys.ids();
         if found.is_empty() || ids.is_empty() {
             let first_keys = header.as_ref().map(|header| &header.keys[..]);
@@ -185,8 +185,8 @@ impl Archive {
             .collect()
     }
 
-    /// Returns a message for each unusable object found so far in the history up to segment `last`.
-    /// Each comes with the lowest `Label` that a base must have to be unaffected.
+    /// Returns the unusable objects found so far, up to segment `last`. Each item is the loss's
+    /// position in the history (bases from there on are unaffected), and a message.
     pub(crate) fn losses(&self, last: u64) -> Vec<(format::Label, String)> {
         let loss = |(name, problem): (&String, &Defect)| {
             let label = format::label_after(name).filter(|label| label.0 <= last)?;
@@ -199,7 +199,8 @@ impl Archive {
         self.unusable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes an unusable object, and returns `None` for it. All other errors stay errors.
+    /// If `read` failed because of an unusable object, records that object and returns `Ok(None)`.
+    /// Other errors are passed on.
     fn tolerate<T>(&self, read: Result<T, Error>) -> Result<Option<T>, Error> {
         match read {
             Err(Error::Object { name, problem }) => {

@@ -32,7 +32,8 @@ pub enum RestorePoint {
 }
 
 impl RestorePoint {
-    /// Tells whether a revision that was seen at this time is part of the restore point.
+    /// Tells whether a restore to this point includes `revision`. `seen_ms` is when the archiver
+    /// first saw that revision.
     pub(super) fn includes(self, revision: i64, seen_ms: u64) -> bool {
         match self {
             Self::Latest => true,
@@ -58,12 +59,12 @@ pub struct State {
     pub revision: i64,
     /// A time at which the cluster had this state, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The time of the base, and so of the users and roles.
+    /// When the base (the full backup) was made. The restored users and roles date from then.
     pub base_ms: u64,
     pub(super) base: Image,
     /// The version of the base's users and roles.
     pub(crate) auth_version: u64,
-    /// The newest hash of the cluster that this state can be compared with.
+    /// The newest archived HashKV result that can be recomputed from this state, to verify it.
     checkpoint: Option<Checkpoint>,
     /// The compact revision of the base.
     base_compacted: i64,
@@ -108,9 +109,9 @@ impl Archive {
         Ok(state)
     }
 
-    /// Returns the bases that are not later than `point`, and the numbers of the segments whose
-    /// timestamps can be compared with it. For a time, those are the segments of its clock span.
-    /// Otherwise, they are all segments.
+    /// Returns the bases that are not later than `point`, and a range of segment numbers. If
+    /// `point` is a time, the range is the stretch of the log around it without clock jumps, where
+    /// timestamps are comparable. Otherwise, the range covers all segments.
     pub(super) fn bases_before(
         &self,
         end: &Position,
@@ -175,8 +176,8 @@ impl Archive {
         mut state: State,
     ) -> Result<State, Error> {
         let mut segments = self.segments(base, last);
-        // `state` has every revision from before this time. It starts at 0 if the base is from an
-        // earlier clock span, whose times are not comparable.
+        // `state` has every revision that was acknowledged before `complete_ms`. Start at 0 if the
+        // base is from before `span`, because the clock may have jumped since.
         let mut complete_ms =
             if base.after.sequence < span.start { 0 } else { base.after.complete_ms };
         // `state` is also complete up to the time of the backup, even if the log ends earlier.
@@ -186,6 +187,7 @@ impl Archive {
             RestorePoint::Revision(wanted) => revision == wanted,
             RestorePoint::Time(wanted) => complete_ms >= wanted,
         };
+        // Why the replay cannot continue. It is reported only if `point` has not been reached.
         let mut obstacle = None;
         while obstacle.is_none() && !has_passed(state.revision, complete_ms) {
             match segments.next().await {
@@ -195,8 +197,9 @@ impl Archive {
                 }
                 Some(Ok(segment)) => {
                     if segment.end.span_start() == segment.end.sequence {
-                        // A new clock span begins. Zero the earlier timestamps, so that everything
-                        // applied so far counts as older, even if the previous clock was ahead.
+                        // The clock may have jumped before this segment. Zero the earlier
+                        // timestamps, so that everything applied so far counts as older, even if
+                        // the previous clock was ahead.
                         (state.time_ms, least_ms) = (0, 0);
                         state.leases.iter_mut().for_each(|note| note.seen_ms = 0);
                     }
@@ -234,9 +237,10 @@ impl Archive {
 }
 
 impl State {
-    /// Adds the revisions of a segment up to `point`. Returns the time until which the resulting
-    /// state is known to have been current. If the segment goes beyond `point`, it also returns the
-    /// error to report in case that time falls short of the requested one.
+    /// Applies the revisions of `segment` up to `point`. Returns the last time at which the cluster
+    /// is known to have had the resulting state. The second value is `Some` if the segment goes
+    /// beyond `point`. The caller reports that error only if the returned time is too far before
+    /// the requested time.
     fn add(
         &mut self,
         mut segment: Segment,
@@ -295,7 +299,8 @@ impl State {
         self.checkpoint.iter().try_for_each(|it| self.compare(it, "that the cluster has reported"))
     }
 
-    /// Compares the keys with a hash. `source` describes it in the error.
+    /// Fails if this state's HashKV differs from `expected`. `source` says where `expected` came
+    /// from, for the error message.
     pub(crate) fn compare(&self, expected: &Checkpoint, source: &str) -> Result<(), Error> {
         let Checkpoint { revision, compacted, hash, .. } = *expected;
         if self.hash(revision, compacted)? != Some(hash) {
@@ -371,7 +376,7 @@ impl State {
         Ok(())
     }
 
-    /// Returns the wanted keys in their order.
+    /// Returns the key-value pairs whose keys `is_wanted` accepts, sorted by key.
     ///
     /// # Errors
     /// If a temporary file fails.

@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use mainstay_cli::utl;
 use mainstay_runtime::tokio::{Settings, Tokio};
 
-/// A restore allocates several times for each row. This allocator saves a fifth of its CPU time.
+/// Uses mimalloc, because a restore allocates several times for each row. That saves a fifth of a
+/// restore's CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,5 +1,5 @@
-//! The common parts of commands that read an archive: restore points, temporary files, progress,
-//! and errors that suggest a remedy.
+//! Helpers for the commands that read an archive: parsing restore points, creating temporary files,
+//! reporting progress, and adding advice to errors.
 
 use std::io::IsTerminal;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,7 +23,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 pub(super) const RESTORE_POINT_HELP: &str =
     "a revision, a time such as 2026-01-31T03:00:00Z, or '10m ago'";
 
-/// Reads a restore point. A time needs its zone, because a guess could restore the wrong hour.
+/// Parses a restore point: a revision, an RFC 3339 time, or an age such as `10m ago`, which counts
+/// back from `now`. A time must include its zone, because a guess could restore the wrong hour.
 pub(super) fn parse_restore_point(text: &str, now: Duration) -> Outcome<RestorePoint> {
     let time =
         || chrono::DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis().try_into().ok();
@@ -40,8 +41,8 @@ pub(super) fn parse_restore_point(text: &str, now: Duration) -> Outcome<RestoreP
     })
 }
 
-/// Reads the restore point of a flag, if it is given. An empty value is an error, because it
-/// usually comes from an unset variable.
+/// Parses the value of `flag` as a restore point. Returns `None` if the flag is absent. An empty
+/// value is an error, because it usually comes from an unset shell variable.
 pub(super) fn restore_point_of(
     shell: &Shell,
     matches: &clap::ArgMatches,
@@ -91,7 +92,7 @@ pub(super) async fn examine(
     lag_max: Duration,
 ) -> Outcome<Report> {
     let archive = open(shell, url, std::io::stderr().is_terminal()).await?;
-    // The report can take a while. It covers the archive as it was when the examination began.
+    // Building the report can take a while, so judge the archive's lag by the time at the start.
     let mut report =
         archive.report(depth, shell.runtime.wall(), lag_max, &scratch()).await.map_err(failed)?;
     if let Some(client) = living_cluster(shell).await? {
@@ -100,7 +101,8 @@ pub(super) async fn examine(
     Ok(report)
 }
 
-/// Returns a client if a member responds within the dial timeout, even if only to deny access.
+/// Returns a client for the cluster, or `None` if no member responds within the dial timeout. A
+/// member that denies access counts as responding.
 pub(super) async fn living_cluster(shell: &Shell) -> Outcome<Option<Client>> {
     let client = shell.client()?;
     let status = client.status(Default::default(), Some(shell.globals.dial_timeout)).await;
@@ -128,15 +130,15 @@ pub(super) async fn open(shell: &Shell, url: &str, shows_progress: bool) -> Outc
     }))
 }
 
-/// Returns a header with the cluster's id and current revision. The user must be allowed to read
-/// `key`.
+/// Fetches a response header, to learn the cluster's id and current revision. It does so with a
+/// count-only read of `key`, so the user must be allowed to read that key.
 pub(super) async fn present(shell: &Shell, client: &Client, key: Bytes) -> Outcome<ResponseHeader> {
     let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
     Ok(client.range(request, shell.limit()).await?.header.unwrap_or_default())
 }
 
-/// Fetches a restore point. If that fails, the error names the unusable objects and the restore
-/// points that are left.
+/// Fetches the archived state at `point`. If that fails, the error names the archive's unusable
+/// objects, and the restore points that are still available.
 pub(super) async fn state(shell: &Shell, archive: &Archive, point: RestorePoint) -> Outcome<State> {
     archive.wait_for(&shell.runtime, point).await.map_err(failed)?;
     explain(archive, point, archive.state(point, &scratch()).await).await

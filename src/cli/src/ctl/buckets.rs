@@ -24,8 +24,8 @@ use super::failure::{Failure, Outcome, failed};
 /// a large object could never be transferred over a slow link.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
 
-/// The progress of an upload cannot be observed, so its timeout is extended by the time that it
-/// would take at this rate.
+/// The slowest upload rate that is tolerated. An upload's progress cannot be observed, so its
+/// timeout is `STALL_LIMIT` plus the time that it would take at this rate.
 const UPLOAD_BYTES_PER_SECOND: u64 = 50_000;
 
 /// Opens the bucket or directory at `url`. With `creates`, a missing local directory is created,
@@ -91,6 +91,7 @@ fn below(
     Ok(PrefixStore::new(Box::new(store?), Path::parse(prefix)?))
 }
 
+/// Implements the archive's `Bucket` trait on the `object_store` crate, and adds timeouts.
 struct Store {
     objects: PrefixStore<Box<dyn ObjectStore>>,
     runtime: Runtime,

@@ -28,7 +28,8 @@ pub(crate) fn root() -> Command {
 pub(crate) const OPTIONS_HINT: &str = "Use \"mainstayctl options\" for a list of global \
     command-line options (applies to all commands).";
 
-/// Reads a command line.
+/// Parses a command line. `Err(Stop)` means that no command should run: it holds a help text or an
+/// error message, and the exit code.
 pub(crate) fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
     let mut root = root();
     let ordered = command_first(&root, args);
@@ -48,8 +49,8 @@ pub(crate) fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
             if !parent.has_subcommands() {
                 return Ok(matches);
             }
-            // A group without a command or with an unknown one prints its help text. This is not an
-            // error.
+            // If a command group such as `member` has a missing or unknown subcommand, print the
+            // group's help and exit with code 0.
             match below.subcommand() {
                 Some((child, _)) if parent.find_subcommand(child).is_some() => Ok(matches),
                 unknown => {
@@ -63,12 +64,13 @@ pub(crate) fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
     }
 }
 
-/// Makes a command.
+/// Defines a command whose help text ends with `OPTIONS_HINT`.
 pub(crate) fn command(name: &'static str, about: &'static str) -> Command {
     Command::new(name).about(about).after_help(OPTIONS_HINT)
 }
 
-/// Makes a command that only has subcommands.
+/// Defines a command that only groups subcommands, such as `member`. clap accepts unknown
+/// subcommands here, so that `parse` can handle them.
 pub(crate) fn group(name: &'static str, about: &'static str) -> Command {
     command(name, about).allow_external_subcommands(true)
 }

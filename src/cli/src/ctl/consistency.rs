@@ -16,7 +16,7 @@ use mainstay_types::NodeId;
 
 use super::probe::{Probe, Prober, Silence};
 
-/// The time that a member gets for its hash, unless the limit for other requests is longer.
+/// The minimum timeout for HashKV. A longer `--command-timeout` takes precedence.
 const HASH_LIMIT: Duration = Duration::from_secs(120);
 
 /// The result of a comparison.
@@ -24,17 +24,18 @@ const HASH_LIMIT: Duration = Duration::from_secs(120);
 pub(super) struct Comparison {
     /// The verdict about the voters that took part.
     pub verdict: Verdict,
-    /// Why the other voters did not take part.
+    /// One sentence for each voter that could not be compared, with the reason.
     pub left_out: Vec<String>,
 }
 
 struct Voter {
     id: NodeId,
     name: String,
+    /// A client for the voter, or why it is left out of the comparison.
     client: Result<Client, String>,
 }
 
-/// What a voter has at a revision.
+/// A voter's HashKV result.
 #[derive(Clone, Copy, PartialEq)]
 struct Hash {
     revision: i64,
@@ -42,7 +43,7 @@ struct Hash {
     hash: u32,
 }
 
-/// Compares the voters of a probe. `limit` applies to each read.
+/// Checks whether the voters in `probe` have the same keys. `limit` is the timeout of each read.
 pub(super) fn compare(
     prober: &Prober<'_>,
     probe: &Probe,
@@ -68,7 +69,8 @@ pub(super) fn compare(
     }
 }
 
-/// Returns the result for a comparison that could not be made.
+/// Returns the result for a comparison that could not be made. The verdict is `Equal` only because
+/// no difference was seen, and `left_out` carries the `reason`.
 fn undone(reason: &str) -> Comparison {
     Comparison { verdict: Verdict::Equal, left_out: vec![reason.to_owned()] }
 }
@@ -117,7 +119,7 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
     undone("Compactions got in the way of each attempt.")
 }
 
-/// Returns the revision of a consistent read.
+/// Returns the voter's current revision, from a linearizable read.
 async fn revision(voter: &Voter, limit: Duration) -> Result<i64, String> {
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
     let response = voter.client.as_ref()?.range(request, Some(limit)).await;
@@ -131,7 +133,9 @@ enum NoHash {
     Failed(String),
 }
 
-/// Returns the hash at the revision `asked`, or `None` if the voter lacks the revision `newest`.
+/// Fetches the voter's hash at revision `asked`, where 0 means its current revision. Returns `None`
+/// if the voter is still behind `newest` after a linearizable read, which means that its data
+/// differs.
 async fn hash(
     voter: &Voter,
     newest: i64,
@@ -148,9 +152,9 @@ async fn hash(
         Some(Rejection::Compacted) => NoHash::Compacted,
         _ => NoHash::Failed(format!("gives no hash: {}", Silence::from(error).reason)),
     })?;
-    // For revision 0, use the header's revision, which is the hashed one or later. The voter had
-    // already reached `newest`, so a header with `newest` proves that exactly this revision was
-    // hashed.
+    // With `asked == 0`, take the revision from the header, although it may be later than the
+    // hashed one. That is safe: the caller accepts only `newest`, and the voter had reached
+    // `newest` before it hashed.
     let revision = if asked == 0 { it.header.unwrap_or_default().revision } else { asked };
     Ok(Some(Hash { revision, compact_revision: it.compact_revision, hash: it.hash }))
 }

@@ -21,13 +21,13 @@ pub(crate) struct Failure {
 pub(crate) mod exit {
     /// Any error without its own code.
     pub(crate) const ERROR: u8 = 1;
-    /// The client could not be made.
+    /// The client could not connect or authenticate.
     pub(crate) const BAD_CONNECTION: u8 = 2;
     /// The input from the terminal is invalid.
     pub(crate) const INVALID_INPUT: u8 = 3;
-    /// The format or the value of an option does not exist.
+    /// The output format or a flag's value is not supported.
     pub(crate) const BAD_FEATURE: u8 = 4;
-    /// The server ended the command.
+    /// A stream, such as a watch or a backup, was interrupted.
     pub(crate) const INTERRUPTED: u8 = 5;
     /// There are too few, too many or invalid arguments.
     pub(crate) const BAD_ARGS: u8 = 128;
@@ -74,6 +74,7 @@ impl From<client::Error> for Failure {
             client::Error::Authenticate(_) => exit::BAD_CONNECTION,
             _ => exit::ERROR,
         };
+        // Imitate etcdctl's JSON log line only if standard error is not a terminal.
         let line = (!std::io::stderr().is_terminal()).then(|| line.to_string());
         let lines = Vec::from_iter(line.into_iter().chain(connection_problem(&error)));
         Self {
@@ -85,8 +86,8 @@ impl From<client::Error> for Failure {
     }
 }
 
-/// Explains why a call could not connect. This is printed separately, because the error message
-/// must remain etcdctl's, which scripts match and which omits the cause.
+/// Explains why a call could not connect, or returns `None` for any other error. The explanation is
+/// printed on separate lines, because scripts match etcdctl's error message, which omits the cause.
 pub(crate) fn connection_problem(error: &client::Error) -> Option<String> {
     let client::Error::Deadline(Some(reason)) = error else { return None };
     Some(format!(

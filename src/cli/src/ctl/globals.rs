@@ -21,7 +21,7 @@ use super::failure::{Failure, Outcome, exit};
 pub(crate) struct Globals {
     /// The servers for most commands: those of `--endpoints`, or those that DNS lists.
     pub endpoints: Vec<String>,
-    /// The value of `--endpoints`.
+    /// The value of `--endpoints`. Unlike `endpoints`, it is not affected by DNS discovery.
     pub given_endpoints: Vec<String>,
     pub debug: bool,
     pub write_out: String,
@@ -44,13 +44,13 @@ pub(crate) struct Globals {
     pub discovery_srv: String,
     pub discovery_srv_name: String,
     pub insecure_discovery: bool,
-    /// The file with the keys of archives.
+    /// The file with the encryption keys for archives.
     pub archive_key_file: Option<PathBuf>,
     pub allows_unencrypted: bool,
 }
 
-/// The flags that etcdctl lacks. Their variables have a prefix of their own, because etcdctl warns
-/// of unknown ones.
+/// The global flags that etcdctl lacks, each with its environment variable. These do not start with
+/// `ETCDCTL_`, because etcdctl warns of unknown variables with that prefix.
 const OWN_VARIABLES: [(&str, &str); 2] = [
     ("archive-key-file", "MAINSTAY_ARCHIVE_KEY_FILE"),
     ("allow-unencrypted", "MAINSTAY_ARCHIVE_ALLOW_UNENCRYPTED"),
@@ -111,7 +111,9 @@ pub(crate) struct Merged<'a> {
 }
 
 impl<'a> Merged<'a> {
-    /// Combines the command line and the environment. `names` are the global flags.
+    /// Combines the command line and the environment. `names` are the flags that have an
+    /// `ETCDCTL_*` variable. Warns of any other such variable, and fails if a flag and its variable
+    /// are both set.
     pub(crate) fn new(
         matches: &'a ArgMatches,
         environment: &'a BTreeMap<String, String>,
@@ -148,8 +150,9 @@ impl<'a> Merged<'a> {
         matches.value_source(name) == Some(ValueSource::CommandLine)
     }
 
-    /// Returns the value of a flag's environment variable, unless it is empty. The flags in
-    /// `OWN_VARIABLES` override their variables, while `new` rejects such conflicts for the others.
+    /// Returns the value of the environment variable for the flag `name`, unless it is empty. A
+    /// flag in `OWN_VARIABLES` overrides its variable. For other flags, `new` has ensured that not
+    /// both are set.
     fn variable(&self, name: &str) -> Option<&str> {
         let variable = match OWN_VARIABLES.iter().find(|(flag, _)| *flag == name) {
             Some(_) if Self::is_given(self.matches, name) => return None,
@@ -159,6 +162,8 @@ impl<'a> Merged<'a> {
         self.environment.get(&variable).map(String::as_str).filter(|value| !value.is_empty())
     }
 
+    /// Returns a flag's value from its environment variable, parsed with `read`. If the variable is
+    /// unset or invalid, falls back on the command line or the default.
     fn get<T: Clone + Send + Sync + 'static>(
         &self,
         name: &str,
@@ -185,6 +190,7 @@ impl<'a> Merged<'a> {
         self.get(name, |value| read_duration(value).ok()).unwrap_or_default()
     }
 
+    /// Returns a size flag in bytes. `None` means that it is not positive, so the default applies.
     fn size(&self, name: &str) -> Option<usize> {
         let value = self.get(name, |value| read_integer(value).ok()).unwrap_or(0);
         usize::try_from(value).ok().filter(|value| *value > 0)

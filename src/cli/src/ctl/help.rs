@@ -58,7 +58,8 @@ pub(super) fn decorate(root: Command) -> Command {
     with_examples(root, &program, "")
 }
 
-/// Adds the examples that begin with `path` to a command, and does the same for its subcommands.
+/// Adds the matching `EXAMPLES` to the help of `command` and of all its subcommands. `path` has the
+/// words that invoke `command`, such as "member add ", and is empty for the root.
 fn with_examples(mut command: Command, program: &str, path: &str) -> Command {
     let chosen = EXAMPLES.iter().filter(|example| example.starts_with(path)).take(6);
     let lines: String = chosen.map(|example| format!("  {program} {example}\n")).collect();
@@ -72,7 +73,8 @@ fn with_examples(mut command: Command, program: &str, path: &str) -> Command {
     })
 }
 
-/// Returns a line that names the subcommand that is closest to `word`, or nothing.
+/// Returns a "Did you mean" line with the subcommand closest to the mistyped `word`, or an empty
+/// string if none is close enough.
 pub(super) fn suggestion(parent: &Command, word: &str) -> String {
     let distance =
         |name: &str| if word.starts_with(name) { 1 } else { strsim::osa_distance(word, name) };

@@ -2,7 +2,7 @@
 //! escapes.
 
 /// Splits a line into words. A word is `"…"` with Go's escapes, `'…'` without escapes, or a
-/// sequence without spaces. A quote without an end is skipped.
+/// sequence without spaces. An unmatched quotation mark is skipped.
 pub(super) fn words(line: &[u8]) -> Vec<Vec<u8>> {
     let mut words = Vec::new();
     let mut rest = line;
@@ -33,8 +33,8 @@ pub(super) fn words(line: &[u8]) -> Vec<Vec<u8>> {
     words
 }
 
-/// Parses a string at the beginning: with double quotes and Go's escapes, or with backquotes and
-/// without escapes.
+/// Parses the Go string literal at the start of `text`, in double quotes or backquotes. Returns its
+/// value and the remaining text, or `None` if there is no valid literal.
 pub(super) fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     if let Some(raw) = text.strip_prefix(b"`") {
         let end = raw.iter().position(|byte| *byte == b'`')?;
@@ -54,13 +54,15 @@ pub(super) fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-/// Parses the characters after a backslash. Returns the rest of the string.
+/// Decodes one escape sequence and appends it to `value`. `text` starts after the backslash.
+/// Returns the remaining text, or `None` if the sequence is invalid.
 fn escape<'a>(text: &'a [u8], value: &mut Vec<u8>) -> Option<&'a [u8]> {
     let (byte, rest) = text.split_first()?;
     let digits = |count: usize, radix: u32| {
         let digits = std::str::from_utf8(text.get(..count)?).ok()?;
         u32::from_str_radix(digits, radix).ok()
     };
+    // Either the escape stands for the byte `simple`, or `length` hex digits follow.
     let (simple, length) = match byte {
         b'a' => (7, 0),
         b'b' => (8, 0),

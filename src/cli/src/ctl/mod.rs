@@ -114,7 +114,8 @@ impl Shell {
         Ok(Self { runtime, globals, style, credentials: OnceLock::new(), signals })
     }
 
-    /// Returns a future that waits for a signal to stop.
+    /// Installs handlers for the stop signals, and returns a future that completes when one
+    /// arrives.
     fn signal(&self) -> Outcome<BoxFuture<'static, &'static str>> {
         (self.signals)().map_err(|error| {
             Failure::new(exit::ERROR, format!("signals cannot be received: {error}"))
@@ -169,7 +170,8 @@ impl Shell {
         self.connect(endpoints, credentials, security)
     }
 
-    /// Makes a client for any cluster.
+    /// Makes a client with explicit credentials and TLS settings, which may be for another cluster.
+    /// Timeouts and size limits still come from the global flags.
     fn connect(
         &self,
         endpoints: Vec<String>,
@@ -219,7 +221,7 @@ impl Shell {
         Ok(Client::new(&self.runtime, &options)?)
     }
 
-    /// Returns the time limit of a short command.
+    /// Returns `--command-timeout`, as the timeout argument of the client's calls.
     fn limit(&self) -> Option<Duration> {
         Some(self.globals.command_timeout)
     }
@@ -229,7 +231,7 @@ impl Shell {
         print(&printer::render(response, &self.style)?)
     }
 
-    /// For commands that have only two formats: tells whether the user wants JSON.
+    /// Tells whether the output format is `json` rather than `simple`. Fails for any other format.
     fn wants_json(&self) -> Outcome<bool> {
         match self.style.format {
             Format::Simple | Format::Json => Ok(!self.is_simple()),
@@ -252,7 +254,8 @@ struct Security {
     cacert: Option<PathBuf>,
     insecure_transport: bool,
     insecure_skip_tls_verify: bool,
-    /// The name that the certificates of the servers must contain instead of their own.
+    /// If set, the servers' certificates are verified against this name instead of their host
+    /// names.
     domain: Option<String>,
 }
 

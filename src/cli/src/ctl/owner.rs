@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use mainstay_store::datadir::DataDirPaths;
 use rustix::fs::{CWD, Dir, FileType, Gid, Mode, OFlags, Uid, fchown, fstat, openat};
 
-/// A guard that, when dropped, chowns root's files in a data directory to the directory's owner.
+/// A guard that, when dropped, chowns root's files in a data directory to the directory's owner. It
+/// holds the data and WAL directories and that owner, or `None` if there is nothing to do.
 pub(crate) struct KeepOwner(Option<([PathBuf; 2], Uid, Gid)>);
 
 impl KeepOwner {
-    /// Notes the owner. Call it before anything is written.
+    /// Records the data directory's current owner. Call this before writing anything there.
     pub(crate) fn of(paths: &DataDirPaths) -> Self {
         Self::nearest(paths, &paths.member)
     }

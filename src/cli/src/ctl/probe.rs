@@ -20,7 +20,8 @@ use super::Shell;
 use super::cli::list;
 use super::failure::Outcome;
 
-/// The flag for servers whose client URLs speak only gRPC.
+/// Defines `--metrics-endpoints`, which is needed if the members' client URLs do not serve
+/// `/metrics`.
 pub(super) fn metrics_flag() -> Arg {
     list("metrics-endpoints", "URLs with the members' /metrics, if their client URLs have none")
 }
@@ -32,8 +33,8 @@ pub(super) struct Probe {
     pub members: Vec<Seen>,
     /// Whether any member has returned the member list.
     pub is_listed: bool,
-    /// The endpoints that belong to another cluster than the first one that responds. That cluster
-    /// may have the same id.
+    /// The endpoints that belong to a different cluster than the first responding endpoint. This
+    /// includes a split-off cluster that has the same cluster id.
     pub foreign_endpoints: Vec<String>,
 }
 
@@ -60,7 +61,7 @@ pub(super) struct Silence {
 #[derive(Clone)]
 pub(super) struct Reading {
     pub at: Instant,
-    /// The wall time of this machine.
+    /// This machine's wall time when the metrics arrived.
     pub time: Duration,
     pub scrape: Scrape,
     /// Lower and upper bounds, in seconds, on how far the member's clock is ahead of this
@@ -77,7 +78,7 @@ impl Seen {
         }
     }
 
-    /// Returns the id as commands and metrics write it.
+    /// Returns the member's id in hex, as commands and metrics spell it.
     pub(crate) fn id(&self) -> String {
         format!("{:x}", self.member.id)
     }
@@ -90,7 +91,7 @@ impl Seen {
         self.scrape()?.value(name)
     }
 
-    /// Returns the value of a flag, if the member reports it.
+    /// Returns the value of the server flag `name`, if the member reports it in its metrics.
     pub(crate) fn flag(&self, name: &str) -> Option<&str> {
         self.scrape()?.label("mainstay_flag_info", Some(("flag", &[name])), "value")
     }
@@ -100,18 +101,19 @@ impl Seen {
         self.member.is_learner && self.flag("read-replica").is_some()
     }
 
-    /// Tells whether the metrics show a member without a leader. Nobody can authenticate there, so
-    /// it may not report its status.
+    /// Tells whether the metrics show that the member is running but has no leader. Authentication
+    /// needs a leader, so such a member may fail Status requests and appear to be down.
     pub(crate) fn runs_without_leader(&self) -> bool {
         self.metric("etcd_server_has_leader") == Some(0.0)
     }
 
-    /// Returns the repair that runs or waits.
+    /// Returns the member's automatic repair, if one is running or blocked.
     pub(crate) fn repair(&self) -> Option<Repair> {
         Repair::of(self.scrape()?)
     }
 
-    /// Returns `converting`, `waiting` or `joining` for a member that replaces etcd.
+    /// If the member is still importing etcd's data, returns its stage: `converting`, `waiting` or
+    /// `joining`.
     pub(crate) fn import_stage(&self) -> Option<&str> {
         import_stage(self.scrape()?)
     }
@@ -136,7 +138,8 @@ impl Seen {
         Stats::between(&before.scrape, &now.scrape, now.at - before.at, now.time)
     }
 
-    /// Returns the server and its version, as far as the member reports them.
+    /// Returns the server's name and version, such as `etcd 3.6.0`. Returns `None` if the member's
+    /// status or metrics are missing.
     pub(crate) fn version(&self) -> Option<String> {
         let (api, scrape) = (&self.status.as_ref().ok()?.version, self.scrape()?);
         Some(units::printable(&match scrape.by_label("mainstay_version", "version").pop_first() {
@@ -175,6 +178,7 @@ impl Probe {
         })
     }
 
+    /// Returns the leader, according to the most up-to-date member.
     pub(crate) fn leader(&self) -> Option<&Seen> {
         self.member(Some(self.newest()?.1.leader).filter(|id| *id != 0)?)
     }
@@ -187,7 +191,8 @@ impl Probe {
         Some(self.newest()?.1.header.as_ref()?.revision)
     }
 
-    /// Returns the alarms, each with its kind and the name of its member.
+    /// Returns the active alarms as `(kind, member name)`. They are parsed from the `errors` in the
+    /// status of the most up-to-date member.
     pub(crate) fn alarms(&self) -> Vec<(String, String)> {
         let alarm = |text: &String| {
             let field = |name| text.split_whitespace().find_map(|word| word.strip_prefix(name));
@@ -198,20 +203,21 @@ impl Probe {
     }
 }
 
-/// Makes probes of one cluster. It keeps its connections, and remembers the members while nobody
-/// responds.
+/// Probes one cluster repeatedly, reusing its connections. If no member responds, it keeps the last
+/// known member list.
 pub(super) struct Prober<'s> {
     shell: &'s Shell,
     /// The time limit of each request.
     limit: Duration,
-    /// The given endpoints in their order, and then the members' own URLs.
+    /// One client for each URL: first those of `--endpoints`, in order, and then those from the
+    /// member list.
     clients: Vec<(String, Client)>,
     metrics_clients: Vec<Client>,
     members: Vec<Member>,
     cluster_id: Option<u64>,
 }
 
-/// The responses at one URL.
+/// The results of asking one URL for its status, member list and metrics.
 struct Responses {
     endpoint: String,
     status: Result<StatusResponse, Silence>,
@@ -233,8 +239,8 @@ impl Responses {
         scrape.value("process_start_time_seconds")
     }
 
-    /// Tells whether two responses with the same cluster id come from separate clusters. Restores
-    /// with the same flags give such clusters, and so does `--force-new-cluster`.
+    /// Tells whether two responses with the same cluster id come from separate clusters. Clusters
+    /// can share an id after restores with the same flags, or after `--force-new-cluster`.
     fn is_split_from(&self, other: &Self) -> bool {
         if self.ids() == other.ids() {
             // Both responses claim to be the same member. They are not if the processes started at
@@ -266,7 +272,8 @@ impl Responses {
 }
 
 impl<'s> Prober<'s> {
-    /// Prepares the connections. `matches` has [`metrics_flag`].
+    /// Creates the clients. The command in `matches` must define [`metrics_flag`]. `limit` is the
+    /// timeout of each request.
     pub(crate) fn new(shell: &'s Shell, matches: &ArgMatches, limit: Duration) -> Outcome<Self> {
         let client = |url: &String| shell.client_of(vec![url.clone()]);
         let clients = shell.globals.endpoints.iter().map(|url| Ok((url.clone(), client(url)?)));
@@ -373,8 +380,9 @@ impl<'s> Prober<'s> {
         }
     }
 
-    /// Updates `clients` to the given endpoints plus, for each member, the URL at which it
-    /// responded, or all its URLs if it did not. Returns the index of the first new client.
+    /// Keeps `clients` in line with the member list. Besides `--endpoints`, it needs the URL at
+    /// which each member responded, or all URLs of a member that did not. New clients are appended,
+    /// and the result is the index of the first new one.
     fn update_clients(&mut self, all: &[Responses]) -> usize {
         let urls = |member: &Member| match self.response_of(member, all) {
             Some(response) => vec![response.endpoint.clone()],
@@ -394,11 +402,13 @@ impl<'s> Prober<'s> {
         known
     }
 
+    /// Finds the response that carries `member`'s id, whichever URL it came from.
     fn response_of<'r>(&self, member: &Member, all: &'r [Responses]) -> Option<&'r Responses> {
         all.iter().find(|it| it.ids() == Some((self.cluster_id.unwrap_or(0), member.id)))
     }
 
     /// Finds a listed member's status among the responses, or works out why there is none.
+    /// `foreign` has the URLs at which another cluster responded.
     fn find(&self, member: &Member, all: &[Responses], foreign: &[String]) -> Seen {
         let silence = |reason: &str| Err(Silence { reason: reason.to_owned(), is_denied: false });
         let tried = all.iter().find(|it| member.client_urls.contains(&it.endpoint));
@@ -457,6 +467,8 @@ async fn read(client: &Client, limit: Duration) -> Option<Reading> {
     let exact = scrape.value("mainstay_time_seconds").map(|time| (time, time));
     // Fall back on the HTTP `Date` header, which is truncated to whole seconds.
     let clock = exact.or(page.date.map(|date| (date.as_secs_f64(), date.as_secs_f64() + 1.0)));
+    // The member read its clock at some time between `asked` and `arrived`, which bounds the
+    // offset.
     let clock_ahead = clock.map(|(earliest, latest)| (earliest - arrived, latest - asked));
     Some(Reading { at, time: runtime.wall(), scrape, clock_ahead })
 }

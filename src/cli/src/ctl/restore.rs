@@ -82,25 +82,27 @@ enum MakeError {
     Restore(#[from] RestoreError),
 }
 
-/// Values that take the place of those on the command line, by the names of their flags.
+/// Flag values, by flag name, that override the command line. `--all-members` uses them to give
+/// each member its own name, directory and URLs.
 pub(crate) type Overrides = BTreeMap<&'static str, String>;
 
-/// How far the revision moves with `--config-file`. That is more than a week of 1,500 writes a
-/// second, so no client has seen the new revision.
+/// The default `--bump-revision` with `--config-file`. It covers more than a week at 1,500 writes
+/// per second, so that the restored revision is higher than any that clients have seen.
 const DEFAULT_BUMP: i64 = 1_000_000_000;
 
-/// A restore whose flags are valid and whose directories are free.
+/// A planned restore. Its flags are validated, and its target directories were found usable.
 pub(crate) struct Restore {
     config: Config,
     member: NewMember,
     bump_revision: u64,
+    /// Whether `--replace` was given, so that existing data is moved aside.
     replaces: bool,
     /// Whether the settings come from the configuration file of a server.
     is_configured: bool,
 }
 
 impl Restore {
-    /// Checks the flags of [`with_flags`]. It changes nothing.
+    /// Validates the flags of [`with_flags`] and the target directories, without writing anything.
     pub(crate) fn plan(
         runtime: &Runtime,
         matches: &ArgMatches,
@@ -111,6 +113,8 @@ impl Restore {
         let bump = if is_default { DEFAULT_BUMP } else { matches.number("bump-revision") };
         let bump_revision = u64::try_from(bump)
             .map_err(|_| Failure::bad_args("--bump-revision must not be negative"))?;
+        // A revision bump and `--mark-compacted` must go together. With `--config-file`, the latter
+        // flag may be omitted.
         if (bump_revision > 0) != matches.flag("mark-compacted")
             && (!is_configured || is_given(matches, "mark-compacted"))
         {
@@ -130,8 +134,8 @@ impl Restore {
         Ok(Self { config, member, bump_revision, replaces, is_configured })
     }
 
-    /// Derives the cluster's token from a digest of the data. Then neither an old member nor one
-    /// with other data can join the new cluster.
+    /// Appends `digest`, which identifies the restored data, to the cluster token. That changes the
+    /// cluster id, so neither an old member nor one restored from other data can join.
     pub(crate) fn tied_to(mut self, digest: &str) -> Outcome<Self> {
         self.config.initial_cluster_token += &format!("-{digest}-{}", self.bump_revision);
         self.member = new_member(&self.config, self.member.level)?;
@@ -216,7 +220,7 @@ fn is_given(matches: &ArgMatches, flag: &str) -> bool {
     matches.value_source(flag) == Some(ValueSource::CommandLine)
 }
 
-/// Reads flags as the server would.
+/// Parses `flags` with the server's own parser, ignoring the environment.
 fn parse(flags: impl IntoIterator<Item = String>) -> Outcome<Config> {
     let args = Vec::from_iter(["mainstay".to_owned()].into_iter().chain(flags));
     let parsed = config::parse(&args, &BTreeMap::new()).map_err(|exit| {
@@ -227,7 +231,8 @@ fn parse(flags: impl IntoIterator<Item = String>) -> Outcome<Config> {
     Ok(parsed.config)
 }
 
-/// Returns the settings of the new member. A flag takes precedence over the configuration file.
+/// Returns the settings of the new member. In order of precedence, they come from `overrides`,
+/// explicit flags, the configuration file, and the flags' defaults.
 fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config> {
     let file = match matches.get_one::<String>("config-file") {
         Some(path) if path.is_empty() => return Err(Failure::bad_args("--config-file is empty")),
@@ -260,7 +265,8 @@ fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config>
     Ok(config)
 }
 
-/// Describes the new member, as the server would with the same settings.
+/// Computes the member id, the cluster id and the bootstrap log entries, as a server with the same
+/// settings would.
 fn new_member(config: &Config, level: FormatLevel) -> Outcome<NewMember> {
     let named: Vec<(String, Vec<String>)> =
         config.initial_cluster.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect();
@@ -281,8 +287,9 @@ fn check_hash(image: &Image, skip: bool) -> Outcome {
     image.check_hash().map_err(failed)
 }
 
-/// Checks that nothing is overwritten. Both directories may exist, because they can be the roots of
-/// volumes.
+/// Checks that the restore would overwrite no data. `data_dir` and `wal_dir` may already exist,
+/// because they can be mount points. With `replaces`, `data_dir` may also hold an old member's
+/// data.
 fn check_room(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -294,7 +301,8 @@ fn check_room(
     if let Some(dir) = wal_dir.filter(|dir| !datadir::is_unused(disk, dir, is_without_data)) {
         return Err(failed(format!("wal-dir {} exists and is not empty", shown(dir))));
     }
-    // Also allow the entry that leads to `wal_dir`, whose volume may be mounted inside `data_dir`.
+    // The names that `data_dir` may contain. They include the folder that leads to `wal_dir`,
+    // because the WAL's volume may be mounted inside `data_dir`.
     let expected = |name: &str| {
         name == "member"
             || name.starts_with(OLD_MEMBER)
@@ -347,6 +355,7 @@ fn occupy(
     check_room(&*disk, paths, data_dir, wal_dir, false)?;
     let paths = paths.clone();
     removals.add(move || {
+        // Capture the lock, so that the directory stays locked as long as this cleanup step exists.
         let _held = &lock;
         datadir::remove_unrestored(&*disk, &paths)
     });
@@ -381,7 +390,7 @@ fn make(
     Ok(summary)
 }
 
-/// Runs all steps of an import, and reports the progress every second.
+/// Runs an import of etcd's data to completion, and logs the progress every second.
 pub(crate) fn convert(runtime: &Runtime, mut import: Import) -> Outcome<Import> {
     let mut reported = runtime.now();
     while import.result().is_none() {

@@ -19,7 +19,7 @@ const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
 /// Where the manifest is moved ("parked") to stop the pod.
 const PARKED: &str = "/etc/kubernetes/etcd.yaml";
 
-/// How long a member may take to say whether it has a key.
+/// The timeout of each read that looks for Kubernetes keys to detect the supervisor.
 const LIMIT: Duration = Duration::from_secs(2);
 
 /// What starts and stops the members.
@@ -27,7 +27,8 @@ const LIMIT: Duration = Duration::from_secs(2);
 pub(super) enum Supervisor {
     Systemd,
     StaticPod,
-    /// The chart. The operator sets `NAMESPACE`, and `POD` to the member's name.
+    /// The Helm chart. Its commands expect the operator to set the shell variables `NAMESPACE` and
+    /// `POD` (the member's name).
     Helm,
 }
 
@@ -38,16 +39,16 @@ pub(super) enum Action<'a> {
     /// Find the lines of the log that have this word.
     SearchLog(&'a str),
     ShowStatus,
-    /// Start it if it is down. This does nothing to a member that runs.
+    /// Start the member if it is down. This does nothing to a running member.
     Start,
     Stop,
     Restart,
-    /// Find out why it is down, and start it.
+    /// Show the member's log, to find out why it is down, and then restart it.
     Revive,
-    /// Keep a copy of this data directory, whose path is already quoted for a shell, and let the
-    /// member fetch the store of a peer.
+    /// Copy the data directory aside, and let the member fetch a peer's store. The field is the
+    /// directory's path, already quoted for a shell.
     Rebuild(&'a str),
-    /// Give these flags these values, and restart.
+    /// Set each `(flag, value)` in the member's configuration, and restart the member.
     Set(&'a [(&'a str, f64)]),
     /// Raise the limit of open files to this number, and restart.
     AllowFiles(f64),
@@ -68,7 +69,7 @@ impl Action<'_> {
     }
 }
 
-/// Returns the variable that stands for a flag of the server.
+/// Returns the environment variable for a server flag, such as `ETCD_DATA_DIR` for `data-dir`.
 pub(super) fn variable_of(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
@@ -76,7 +77,7 @@ pub(super) fn variable_of(flag: &str) -> String {
 impl Supervisor {
     const ALL: [Self; 2] = [Self::Systemd, Self::StaticPod];
 
-    /// Returns the flag that overrides the detection.
+    /// Defines `--supervisor`, which overrides the automatic detection.
     pub(crate) fn flag() -> Arg {
         text("supervisor", "what runs the members, for the printed commands; detected by default")
             .value_parser(["systemd", "static-pod", "helm"])
@@ -107,8 +108,8 @@ impl Supervisor {
         };
         let is_kubeadm = has("/registry/configmaps/kube-system/kubeadm-config".to_owned()).await?;
         for name in members {
-            // Also look for a node with this name, because the pod is missing while its manifest is
-            // moved away.
+            // The pod's key is missing while the member is stopped by moving its manifest away. So
+            // in a kubeadm cluster, also accept a Node (under `minions`) with the member's name.
             if has(format!("/registry/pods/kube-system/etcd-{name}")).await?
                 || is_kubeadm && has(format!("/registry/minions/{name}")).await?
             {
@@ -118,8 +119,9 @@ impl Supervisor {
         Some(Self::Systemd)
     }
 
-    /// Returns the supervisors to print commands for, each with a suffix for the instruction. If
-    /// none was `found`, these are systemd and a static pod. Otherwise, the suffix is empty.
+    /// Returns the supervisors to print commands for, each with a label to append to the
+    /// instruction. A known supervisor (`found`) needs no label. Otherwise, both systemd and a
+    /// static pod are returned.
     pub(crate) fn candidates(found: Option<Self>) -> Vec<(Self, &'static str)> {
         let label = |it| match it {
             Self::Systemd => (it, " (with systemd)"),
@@ -129,7 +131,8 @@ impl Supervisor {
         found.map_or_else(|| Self::ALL.map(label).to_vec(), |it| vec![(it, "")])
     }
 
-    /// Returns the command for an action. `service` is the name of the unit and of its program.
+    /// Returns the shell command that performs `action` under this supervisor. `service` is the
+    /// name of both the systemd unit and the program: `mainstay` or `etcd`.
     pub(crate) fn command(self, action: Action, service: &str) -> String {
         const LOGS: &str = "/var/log/pods/kube-system_etcd-*/etcd/*.log";
         let also = |action| self.command(action, service);
@@ -209,11 +212,11 @@ impl Supervisor {
             }
             (Self::StaticPod, Action::ReadLog | Action::ShowStatus) => format!("tail -n 50 {LOGS}"),
             (Self::StaticPod, Action::SearchLog(word)) => format!("grep {word} {LOGS}"),
-            // The kubelet restarts a pod by itself, unless its manifest is parked.
+            // The kubelet restarts a pod by itself, so act only if the manifest was moved away.
             (Self::StaticPod, Action::Start) => format!("(test -e {MANIFEST} || {})", start_pod()),
             (Self::StaticPod, Action::Stop) => stop_pod().join(" && "),
-            // Sleep so that the kubelet notices the stop. It may scan its manifests only every 20
-            // s.
+            // Sleep so that the kubelet notices the stop, because it may scan its manifests only
+            // every 20 seconds.
             (Self::StaticPod, Action::Restart) => {
                 format!("{} && sleep 20 && {}", also(Action::Stop), start_pod())
             }

@@ -31,7 +31,7 @@ pub(crate) fn base64(bytes: &[u8]) -> String {
     BASE64_STANDARD.encode(bytes)
 }
 
-/// Thin lines, without lines between the rows.
+/// etcdctl's table style: thin borders, and no separators between the rows.
 const LIGHT: TableStyle = TableStyle::new()
     .top_border(LineStyle::new('┌', '─', '┬', '┐'))
     .header_lines(ContentLineStyle::new('│', '│', '│'))
@@ -61,7 +61,8 @@ pub(crate) fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Aligns rows in columns without lines. The columns in `numbers` are aligned to the right.
+/// Formats rows as a table without borders. `numbers` has the indexes of the numeric columns, which
+/// are aligned to the right.
 pub(crate) fn columns<const N: usize>(
     rows: impl Iterator<Item = [String; N]>,
     numbers: std::ops::Range<usize>,

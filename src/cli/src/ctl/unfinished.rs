@@ -13,11 +13,12 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::failure::{Outcome, failed};
 
-/// How often a removal is tried. It can fail if the command has just added a file to the directory.
+/// How many times a removal is tried. Removing a directory can fail if the command, which is still
+/// running, has just added a file to it.
 const ATTEMPTS: usize = 3;
 
-/// The files of a running command. Dropping this removes them, unless [`Unfinished::keep`] was
-/// called.
+/// A cleanup guard for the files that a command creates. They are removed when it is dropped or a
+/// stop signal arrives, unless [`Unfinished::keep`] was called.
 pub(crate) struct Unfinished(Arc<Mutex<Removals>>);
 
 /// The steps that remove the files. They run in reverse order.
@@ -63,7 +64,7 @@ impl Unfinished {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Declares all files complete.
+    /// Marks the command as successful, so that its files are kept.
     pub(crate) fn keep(self) {
         *self.hold() = Removals { steps: Vec::new(), is_over: true };
     }
@@ -76,11 +77,13 @@ impl Drop for Unfinished {
 }
 
 impl Removals {
-    /// Adds a step. Its errors are ignored, because its files may be gone already.
+    /// Registers a cleanup step. Its errors are not reported, because its files may be gone
+    /// already.
     pub(crate) fn add<E>(&mut self, remove: impl Fn() -> Result<(), E> + Send + 'static) {
         self.steps.push(Box::new(move || remove().is_ok()));
     }
 
+    /// Runs the cleanup steps, newest first, and tries each up to `ATTEMPTS` times.
     fn run(&mut self) {
         self.is_over = true;
         while let Some(step) = self.steps.pop() {

@@ -98,8 +98,8 @@ pub(super) fn migration() -> Command {
 /// The versions of etcd whose storage etcdutl can migrate.
 const MINORS: std::ops::RangeInclusive<u32> = 5..=7;
 
-/// Mainstay's files do not depend on the version of the cluster, so there is never anything to
-/// migrate. The command checks its arguments and says what to do instead.
+/// Runs `migrate`. Mainstay's files do not depend on the cluster's version, so there is never
+/// anything to migrate. The command only validates its arguments and says what to do instead.
 pub(super) fn run_migration(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let dir: &PathBuf = matches.get_one("data-dir").expect("the parser requires it");
     let target = matches.string("target-version");
@@ -127,7 +127,7 @@ pub(super) fn run_migration(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Ve
     .into_bytes())
 }
 
-/// Reads `3.Y`. The errors are etcd's.
+/// Parses a version `3.Y` and returns `Y`. The error message matches etcd's.
 fn minor_of(target: &str) -> Outcome<u32> {
     let minor = target.strip_prefix("3.").and_then(|minor| minor.parse().ok());
     minor.ok_or_else(|| {

@@ -33,8 +33,10 @@ pub(super) fn run(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let [path] = paths.as_slice() else {
         return Err(failed(format!("accepts 1 arg(s), received {}", paths.len())));
     };
+    // Reject an invalid `--write-out` before the slow hashing.
     super::format(matches)?;
     let revision = matches.number("rev");
+    // A path that can be listed is a data directory. Anything else is a backup or etcd's database.
     let hash = if disk.list(path).is_ok() {
         hash_of_directory(disk, path, revision)?
     } else {

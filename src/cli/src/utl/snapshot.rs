@@ -48,6 +48,7 @@ pub(super) fn definition() -> Command {
         )
 }
 
+/// Returns the only positional argument. `command` is the subcommand's name, for the error message.
 fn path<'a>(matches: &'a ArgMatches, command: &str) -> Outcome<&'a PathBuf> {
     let paths: Vec<&PathBuf> = matches.get_many("paths").unwrap_or_default().collect();
     match paths.as_slice() {
@@ -58,6 +59,7 @@ fn path<'a>(matches: &'a ArgMatches, command: &str) -> Outcome<&'a PathBuf> {
 
 pub(super) fn run_status(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let path = path(matches, "status")?;
+    // Reject an invalid `--write-out` before reading the file.
     super::format(matches)?;
     let image = open(disk, path)?;
     // Unlike etcdutl, verify the checksum, so that a backup that cannot be restored does not look
@@ -137,7 +139,8 @@ pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Ve
     Ok(Vec::new())
 }
 
-/// Restores the data of a member that does not start, by way of a temporary backup.
+/// Recovers the data of a member that cannot start: writes what is usable in `source` to a
+/// temporary backup, and restores that.
 fn salvage(
     runtime: &Runtime,
     restore: Restore,

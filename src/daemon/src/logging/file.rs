@@ -18,7 +18,7 @@ use mainstay_runtime::timestamp;
 pub(super) struct LogFile {
     path: PathBuf,
     file: File,
-    /// The size of the file, if it may be rotated.
+    /// The current size of the file, which decides when to rotate it.
     bytes: u64,
     rotation: Option<LogRotation>,
 }
@@ -51,7 +51,8 @@ impl LogFile {
 
     fn rotate(&mut self, rotation: &LogRotation, now: SystemTime) -> io::Result<()> {
         match std::fs::rename(&self.path, old_name(&self.path, now)) {
-            // Another program has moved the file, or the last attempt to begin a new one failed.
+            // There is nothing to rename if another program has moved the file, or if the last
+            // rotation failed after its rename. Just open a new file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
@@ -74,7 +75,7 @@ fn parts(path: &Path) -> (String, String) {
     (format!("{}-", text(path.file_stem())), extension)
 }
 
-/// Returns the new name of a full file.
+/// Returns the name that the log file gets when it is rotated at `now`.
 fn old_name(path: &Path, now: SystemTime) -> PathBuf {
     let (head, tail) = parts(path);
     path.with_file_name(format!("{head}{}{tail}", time_text(now)))
@@ -86,7 +87,7 @@ fn time_text(time: SystemTime) -> String {
     timestamp(since)[..23].replace(':', "-")
 }
 
-/// Deletes the old files that are too many or too old.
+/// Deletes the rotated files that exceed `rotation.files_max` or `rotation.days_max`.
 fn remove_old(path: &Path, rotation: &LogRotation, now: SystemTime) -> io::Result<()> {
     let (head, tail) = parts(path);
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -112,7 +113,8 @@ fn remove_old(path: &Path, rotation: &LogRotation, now: SystemTime) -> io::Resul
     Ok(())
 }
 
-/// Tells whether a part of a name is a time. Other files next to the log must stay.
+/// Tells whether `text` has the format of `time_text`. This keeps `remove_old` from deleting
+/// unrelated files with similar names.
 fn is_time(text: &str) -> bool {
     let pattern = "0000-00-00T00-00-00.000";
     text.len() == pattern.len()

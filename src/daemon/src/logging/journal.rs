@@ -25,7 +25,7 @@ impl Journal {
         Ok(Self { socket })
     }
 
-    /// Writes a line. `caller` is the place in the source.
+    /// Writes a line. `caller` is the source location of the log statement.
     ///
     /// # Errors
     /// If the journal does not accept the line. The caller has to write it elsewhere.

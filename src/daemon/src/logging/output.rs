@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use mainstay_config::LogLevel;
 
-/// The memory for the lines that wait.
+/// The memory limit for the queued lines of one output.
 const BYTES_MAX: usize = 4 << 20;
 
 /// The memory that a line needs in addition to its text, at most.
@@ -34,13 +34,13 @@ const FINISH_MAX: Duration = Duration::from_secs(3);
 /// A line as the outputs write it.
 pub(super) struct Line {
     pub(super) level: LogLevel,
-    /// The place in the source.
+    /// The source location of the log statement.
     pub(super) caller: String,
     /// The text with a newline at its end.
     pub(super) text: String,
 }
 
-/// An output with its thread, which runs until the process ends.
+/// One destination of the log, with a queue and a writer thread that runs until the process ends.
 pub(super) struct Output {
     shared: Arc<LineQueue>,
 }
@@ -61,7 +61,7 @@ struct LineQueue {
 struct Queue {
     items: VecDeque<Item>,
     bytes: usize,
-    /// Whether lines are being lost.
+    /// Whether the queue has overflowed. New lines are then dropped until it is half empty.
     is_full: bool,
     /// Whether the thread is writing an item that is not in the queue any more.
     is_writing: bool,
@@ -69,7 +69,7 @@ struct Queue {
 
 enum Item {
     Line(Arc<Line>),
-    /// The number of lines that were lost at this place.
+    /// Stands in for this many consecutive lines that were dropped because the queue was full.
     Lost(u64),
 }
 
@@ -126,7 +126,8 @@ impl Output {
     /// Waits until all lines are written, but only for a short time.
     pub(super) fn finish(&self) {
         let busy = |queue: &mut Queue| queue.is_writing || !queue.items.is_empty();
-        // If the time is over, the last lines are lost.
+        // On a timeout, give up on the remaining lines, so that a stuck output cannot block the
+        // exit.
         let _ = self.shared.finished.wait_timeout_while(self.shared.queue(), FINISH_MAX, busy);
     }
 
@@ -158,6 +159,8 @@ impl LineQueue {
         }
     }
 
+    /// The writer thread's loop. Writes the queued lines forever. After losing lines, it first
+    /// writes a notice with their count, which `report` builds.
     fn write_all(
         &self,
         mut write: impl FnMut(&Line) -> io::Result<()>,

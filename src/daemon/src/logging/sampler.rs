@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// The length of a period.
+/// The sampling period, after which the count for a message starts again from zero.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// In each period, the first `LINES` lines of a message are printed, and then one in every `LINES`.
@@ -18,7 +18,7 @@ const LINES: u64 = 100;
 /// fewer.
 const MESSAGES_MAX: usize = 4096;
 
-/// Counts the lines of each message.
+/// Counts the log lines for each message text, to thin out bursts of the same message.
 #[derive(Default)]
 pub(crate) struct Sampler(Mutex<BTreeMap<String, Count>>);
 
@@ -38,7 +38,7 @@ impl Sampler {
             messages.insert(message.to_owned(), Count { since: now, lines: 1 });
             return true;
         };
-        // The wall clock may go back. Then a new period begins, too.
+        // Start a new period if the old one is over, or if the wall clock has jumped back.
         if now.checked_sub(count.since).is_none_or(|passed| passed >= PERIOD) {
             *count = Count { since: now, lines: 0 };
         }

@@ -17,7 +17,8 @@ pub use self::rules::{
 pub use self::versions::{IntactVersions, LastDeletion, add_dependents, scope_of_dependents};
 use crate::{Content, ObjectKey, decode};
 
-/// Tells whether an API server has stored a key. Other programs store manifests, which have no UID.
+/// Tells whether `kv` is an object that a Kubernetes API server has stored. A readable object must
+/// have a UID, which rules out plain manifests that other programs have stored.
 pub fn is_object(kv: &KeyValue) -> bool {
     ObjectKey::parse(&kv.key).is_some()
         && match decode(&kv.value) {
@@ -26,7 +27,7 @@ pub fn is_object(kv: &KeyValue) -> bool {
         }
 }
 
-/// Looks up a key in an ordered list.
+/// Looks up `key` in `kvs`, which must be sorted by key.
 pub fn find<'a>(kvs: &'a [KeyValue], key: &[u8]) -> Option<&'a KeyValue> {
     kvs.binary_search_by_key(&key, |it| &it.key).ok().map(|at| &kvs[at])
 }

@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use crate::{Content, ObjectKey, decode, items, string};
 
-/// An old version of a key, and what happens to it.
+/// One item of an `undelete` plan: an old version of a key, and what to do with it.
 pub struct Entry {
     /// The key with its old value.
     pub kv: KeyValue,
@@ -46,7 +46,8 @@ pub enum Action {
 }
 
 impl Entry {
-    /// Decodes an old version, and plans to put it back.
+    /// Makes an entry for the old version `kv`, and decodes its value. The initial action is to
+    /// write the key if it is missing.
     pub fn new(kv: KeyValue) -> Self {
         let content = decode(&kv.value);
         Self {
@@ -67,12 +68,14 @@ impl Entry {
         matches!(self.action, Action::Put(_))
     }
 
-    /// Returns the parts of the key, unless the value belongs to another application.
+    /// Parses the key as that of a Kubernetes object. Returns `None` if the key or the value does
+    /// not belong to Kubernetes.
     pub fn key(&self) -> Option<ObjectKey<'_>> {
         ObjectKey::parse(&self.kv.key).filter(|_| !matches!(self.content, Content::Other))
     }
 
-    /// Returns the kind and the name, fit for a terminal.
+    /// Returns the object's kind and name, sanitised for a terminal. For any other value, returns
+    /// the word "key" and the key itself.
     pub fn title(&self) -> (String, String) {
         let title = self
             .content
@@ -88,13 +91,13 @@ impl Entry {
         self.content.object().map_or(&[], |it| items(&it.metadata()["ownerReferences"]))
     }
 
-    /// Tells whether the plan writes the entry, and it belongs to this resource.
+    /// Tells whether the entry will be written and has the type `resource`, such as `pods`.
     pub(super) fn is_put_of(&self, resource: &str) -> bool {
         self.is_put() && self.key().is_some_and(|key| key.resource == resource)
     }
 
-    /// Tells whether the object is short-lived. Events expire soon, and the other keys with leases
-    /// are the addresses of API servers.
+    /// Tells whether the object is too short-lived to be worth restoring: an Event, an API server's
+    /// address (`masterleases`), or any other object with a lease.
     pub fn is_expiring(&self) -> bool {
         self.key().is_some_and(|key| {
             self.kv.lease != 0 || ["events", "masterleases"].contains(&&*key.resource)
@@ -145,8 +148,9 @@ fn usual_generation(resource: &str) -> usize {
     }
 }
 
-/// Leaves out the objects whose owners are all missing, and then their dependents. `existing` has
-/// the UIDs of the owners that exist.
+/// Marks objects as `LeaveOut` if none of their owners exists or will be restored, because the
+/// garbage collector would delete them again. Repeats, since that can orphan further objects.
+/// `existing` has the UIDs of the owners that are in the cluster now.
 pub(super) fn leave_out_orphans(entries: &mut [Entry], existing: &BTreeSet<String>) {
     loop {
         let returning: BTreeSet<String> =
@@ -175,16 +179,18 @@ pub(super) fn leave_out_orphans(entries: &mut [Entry], existing: &BTreeSet<Strin
 /// The place of an object in the order of writes.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    /// The phase in which the object is written. The caller pauses between waves.
     wave: usize,
     /// Groups the objects with the same topmost owner: that owner's index plus 1. It is 0 for an
     /// object with neither owners nor dependents.
     family: usize,
-    /// The number of owners above the object.
+    /// The number of levels of owners above the object.
     depth: usize,
 }
 
-/// Orders the writes into waves, between which the caller pauses. Each wave is a list of groups,
-/// and the entries of a group should share a transaction. The module docs explain the order.
+/// Orders the writes so that Kubernetes' controllers keep the objects: owners before their
+/// dependents, and namespaces last. Returns a list of waves, between which the caller pauses. Each
+/// wave is a list of groups, and the entries of a group should share a transaction.
 pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     let mut puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
     // Sort by age, because an owner is usually older than its dependents. This also orders
@@ -201,6 +207,7 @@ pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
                 .collect()
         })
         .collect();
+    // The indexes in `puts` of the objects that own others.
     let heads: BTreeSet<usize> = owners.iter().flatten().copied().collect();
     let mut ranks: Vec<Option<Rank>> = vec![None; puts.len()];
     let mut has_changed = true;
@@ -215,6 +222,8 @@ pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
             } else {
                 0
             });
+            // Top-level owners and their direct dependents share wave 0. Each deeper level gets its
+            // own wave.
             ranks[at] = Some(Rank { wave: depth.saturating_sub(1), family, depth });
             has_changed = true;
         }

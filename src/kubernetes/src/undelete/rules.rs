@@ -13,7 +13,7 @@ use crate::{Content, DEFINITIONS, ObjectKey, decode, items, root_of, string};
 /// The hint that is shown when a key is skipped because of a lease.
 pub const LEASE_FLAGS: &str = "add --with-lease or --without-lease";
 
-/// Reads the present keys of the cluster that gets the objects back.
+/// Read access to the current keys of the cluster to which objects are restored.
 pub trait Cluster {
     /// Why a read has failed.
     type Error;
@@ -21,7 +21,7 @@ pub trait Cluster {
     /// Returns a key with its value, if it exists.
     fn read(&self, key: Bytes) -> impl Future<Output = Result<Option<KeyValue>, Self::Error>>;
 
-    /// Calls `each` with the keys that have a prefix.
+    /// Calls `each` for every key that starts with `prefix`. With `keys_only`, values are omitted.
     fn list(
         &self,
         prefix: &str,
@@ -35,7 +35,7 @@ pub trait Cluster {
 pub struct Options {
     /// Whether existing keys get their old values too.
     pub overwrites: bool,
-    /// Whether the user has named the restore point.
+    /// Whether the user chose the restore point with `--at`.
     pub has_chosen_point: bool,
     /// What happens to keys that had a lease.
     pub leases: Leases,
@@ -52,12 +52,13 @@ pub enum Leases {
     Detach,
 }
 
-/// The namespaces whose deletion must be stopped, and the warnings that follow the plan.
+/// What planning finds besides the action for each object: the namespaces whose deletion must be
+/// stopped first, and warnings for the user.
 #[derive(Default)]
 pub struct Surroundings {
-    /// The keys of the namespaces that come back, but whose deletion is still going on.
+    /// The keys of the namespaces that will be restored, but that Kubernetes is still deleting.
     pub terminating: BTreeSet<Bytes>,
-    /// Sentences for the user.
+    /// The warnings to print below the plan.
     pub warnings: Vec<String>,
 }
 
@@ -90,8 +91,9 @@ fn decide_leases(entries: &mut [Entry], leases: Leases) {
     }
 }
 
-/// Compares the old objects with the present cluster, and chooses the action for each one that
-/// is still to be put back. `present` has the present versions of their keys, in order.
+/// Chooses the action for each Kubernetes object in `entries` by comparing it with the cluster.
+/// Entries that are already skipped or left out stay so. `present` has the current versions of the
+/// entries' keys, sorted by key.
 ///
 /// # Errors
 /// If a read of the cluster fails.
@@ -117,8 +119,9 @@ pub async fn decide_objects<C: Cluster>(
     for entry in entries.iter_mut().filter(|it| it.is_put()) {
         let (mut now, mut is_live) = (find(present, &entry.kv.key), true);
         if entry.content.is_terminating() {
-            // Fail only if the user chose the restore point, and never for a pod: some pods are
-            // terminating at any point in time.
+            // The old version was already terminating, so it is not restored. That is a failure
+            // (`LeaveOut`) only if the user chose the restore point. It never is for a pod, because
+            // some pods are terminating at any time.
             let is_missed =
                 options.has_chosen_point && entry.key().is_some_and(|key| key.resource != "pods");
             entry.action = match is_missed {
@@ -200,7 +203,7 @@ async fn existing_owners<C: Cluster>(
         .filter(|it| it.action == Action::Put(0))
         .filter_map(|it| it.uid.as_deref())
         .collect();
-    // The UIDs by the name of the owner.
+    // `wanted` maps the name of each owner to look for to the UIDs that the references give for it.
     let (mut wanted, mut roots) = (BTreeMap::<&str, BTreeSet<&str>>::new(), BTreeSet::new());
     for entry in puts() {
         for owner in entry.owners().iter().filter(|it| !returning.contains(string(&it["uid"]))) {
@@ -267,7 +270,7 @@ async fn content_of<C: Cluster>(cluster: &C, key: Bytes) -> Result<Option<Conten
     Ok(cluster.read(key).await?.map(|kv| decode(&kv.value)))
 }
 
-/// Returns warnings about what the plan cannot ensure.
+/// Returns warnings about the risks that remain after restoring encrypted objects or node ports.
 fn caveats(entries: &[Entry]) -> impl Iterator<Item = String> {
     let puts = || entries.iter().filter(|it| it.is_put());
     let caveats = [
@@ -285,9 +288,11 @@ fn caveats(entries: &[Entry]) -> impl Iterator<Item = String> {
     caveats.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned())
 }
 
-/// Chooses the action for an object whose key exists in the cluster, with the value in `now`.
+/// Chooses the action for an object whose key exists in the cluster. `now` is the current version,
+/// and `overwrites` allows replacing a changed value.
 fn action_for_existing(entry: &Entry, now: &KeyValue, overwrites: bool) -> Action {
     let content = decode(&now.value);
+    // A different UID means that a new object was created under the same name.
     let is_another = content
         .object()
         .zip(entry.content.object())
@@ -300,7 +305,8 @@ fn action_for_existing(entry: &Entry, now: &KeyValue, overwrites: bool) -> Actio
     );
     let is_controlled_pod = kind == "pods" && !entry.owners().is_empty();
     if content.is_terminating() && (kind == "pods" || is_another) {
-        // Do not overwrite it: a kubelet does not resume a pod that it has begun to stop.
+        // Wait for the deletion to finish instead of overwriting. For a pod, the reason is that a
+        // kubelet does not resume one that it has begun to stop.
         Action::LeaveOut(
             "Kubernetes is still deleting it; repeat the command when it is gone".to_owned(),
         )
@@ -322,7 +328,7 @@ fn action_for_existing(entry: &Entry, now: &KeyValue, overwrites: bool) -> Actio
     }
 }
 
-/// Something that only one Service may have.
+/// A cluster IP or a node port. Each can belong to only one Service.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Allocation {
     Address(String),
@@ -354,8 +360,8 @@ fn allocations(service: &Entry) -> Vec<Allocation> {
     addresses.chain(ports.map(Allocation::NodePort)).collect()
 }
 
-/// Returns the key of the object that `entry` is useless without (a claim's PersistentVolume, or a
-/// custom resource's definition), and the warning to show if that object is missing.
+/// Returns the key of another object that `entry` needs, and the warning to show if it is missing.
+/// A volume claim needs its PersistentVolume, and a custom resource needs its definition.
 fn needed_beside(entry: &Entry) -> Option<(Bytes, String)> {
     let (ObjectKey { root, resource, .. }, (_, name)) = (entry.key()?, entry.title());
     if resource == "persistentvolumeclaims" {

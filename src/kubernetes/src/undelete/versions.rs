@@ -18,7 +18,8 @@ pub struct LastDeletion {
     pub began: Option<i64>,
     /// The time of that revision, by the API server's clock.
     pub time: Option<String>,
-    /// Whether some version is encrypted, so that the deletion may have begun earlier.
+    /// Whether any version was encrypted. Its `deletionTimestamp` cannot be read, so the deletion
+    /// may have begun before `began`.
     pub is_encrypted: bool,
     is_terminating: bool,
 }
@@ -39,7 +40,8 @@ impl LastDeletion {
 
 /// Finds the last versions that terminating objects had before their deletion began.
 pub struct IntactVersions<'a> {
-    /// Each terminating entry with its last intact version so far, by its key.
+    /// Maps the key of each terminating entry to that entry and to the newest non-terminating
+    /// version found so far.
     wanted: BTreeMap<Bytes, (&'a mut Entry, Option<KeyValue>)>,
     began: Option<i64>,
 }
@@ -57,7 +59,8 @@ impl<'a> IntactVersions<'a> {
         self.wanted.values().map(|(it, _)| it.kv.mod_revision).min()
     }
 
-    /// Processes a change of any key. The changes of one key must come oldest first.
+    /// Feeds one change from the history into the search. Changes of unrelated keys are ignored.
+    /// The changes of each key must come oldest first.
     pub fn note(&mut self, revision: i64, kv: &KeyValue) {
         let Some((entry, intact)) = self.wanted.get_mut(&kv.key) else { return };
         if !(entry.kv.create_revision..=entry.kv.mod_revision).contains(&revision) {
@@ -66,7 +69,8 @@ impl<'a> IntactVersions<'a> {
         if !decode(&kv.value).is_terminating() {
             let value = Bytes::copy_from_slice(&kv.value);
             *intact = Some(KeyValue { value, mod_revision: revision, ..entry.kv.clone() });
-            // This version is not terminating, so any earlier deletion was cancelled.
+            // This version is not terminating, so the last deletion must begin later. Forget any
+            // earlier start.
             self.began = None;
         } else if intact.is_some() {
             self.began.get_or_insert(revision);
@@ -88,16 +92,18 @@ impl<'a> IntactVersions<'a> {
     }
 }
 
-/// Returns where to search for dependents of the objects to be restored: their key prefix, and
-/// their namespace if they all share one.
+/// Returns `(root, namespace)`, the scope in which to search for dependents of the objects to be
+/// restored. The namespace is `None` unless they all share one. Returns `None` if there are no such
+/// objects.
 pub fn scope_of_dependents(entries: &[Entry]) -> Option<(&str, Option<&str>)> {
     let keys = entries.iter().filter(|it| it.is_put()).filter_map(Entry::key);
     let homes: BTreeSet<_> = keys.map(|key| (key.root, key.namespace)).collect();
     homes.first().map(|&(root, namespace)| (root, namespace.filter(|_| homes.len() == 1)))
 }
 
-/// Adds the candidates that depend on the objects to be restored. Otherwise, a StatefulSet would
-/// come back without its volume claims, and get empty ones. Returns whether there were any.
+/// Adds to `entries` those `candidates` that depend, directly or indirectly, on the objects to be
+/// restored. Otherwise, a StatefulSet would come back without its volume claims, and get empty
+/// ones. Returns whether any were added.
 pub fn add_dependents(entries: &mut Vec<Entry>, candidates: Vec<KeyValue>) -> bool {
     let Some((root, _)) = scope_of_dependents(entries) else { return false };
     let owners = || entries.iter().filter(|it| it.is_put());

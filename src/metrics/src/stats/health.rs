@@ -17,7 +17,7 @@ const ELECTIONS_MAX: f64 = 4.0;
 /// One reason why a cluster is not healthy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
-    /// Whether something does not work. Otherwise, it only needs attention.
+    /// `true` if something is broken, `false` if it only needs attention.
     pub is_error: bool,
     /// The topic, in capitals.
     pub label: &'static str,
@@ -38,7 +38,7 @@ impl Notice {
 }
 
 impl Stats {
-    /// Returns everything that the metrics of a member show to be wrong.
+    /// Returns the problems that a member's metrics show. `name` is the member's name in messages.
     pub fn notices(&self, name: &str) -> Vec<Notice> {
         let mut all = Vec::from_iter(self.split(name));
         all.extend(self.repair.as_ref().map(|it| it.notice(name)));
@@ -82,16 +82,17 @@ impl Stats {
 /// The bounds on how many changes of the leader a member has seen in the last [`ELECTIONS_WINDOW`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Elections {
-    /// The changes that are certainly recent.
+    /// The lower bound: leader changes that are known to be within the window.
     pub least: f64,
-    /// The changes that may be recent.
+    /// The upper bound: leader changes that may be within the window.
     pub most: f64,
 }
 
 impl Elections {
-    /// Mainstay reports the exact number. etcd only has a total since its start. Its changes are
-    /// known to be recent if it started within the window, or if they are in `change`, the
-    /// difference between the last two scrapes. `time` is the member's wall time.
+    /// Estimates the recent leader changes from the scrape `now`, taken at the wall time `time`.
+    /// Mainstay reports the exact number. etcd only has a total since its start, which is exact if
+    /// it started within the window. Otherwise, the lower bound comes from `change`, the difference
+    /// between the last two scrapes.
     pub(super) fn of(now: &Scrape, change: &Scrape, time: Duration) -> Option<Self> {
         const SEEN: &str = "etcd_server_leader_changes_seen_total";
         if let Some(recent) = now.value("mainstay_leader_changes_recent") {
@@ -122,7 +123,7 @@ impl Elections {
 pub enum Verdict {
     /// All hashes are equal.
     Equal,
-    /// Most voters of the cluster agree, and these members do not agree with them.
+    /// A majority of the voters has the same hash, and the listed members differ from it.
     Wrong(Vec<NodeId>),
     /// There are different hashes, and none of them has a majority.
     Undecided,

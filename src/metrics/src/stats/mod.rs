@@ -20,7 +20,7 @@ pub use prefixes::{Busy, Prefixes};
 pub use repair::Repair;
 pub use scrape::{Latency, Scrape};
 
-/// The live views show the averages over this time.
+/// The status page and `top` average their rates over this period.
 pub const WINDOW: Duration = Duration::from_secs(10);
 
 /// The work of one member between two scrapes, and its state at the second one. Rates are per
@@ -46,15 +46,14 @@ pub struct Stats {
     pub disk_hangs: Option<f64>,
     /// Whether the free disk space is below the reserve.
     pub disk_is_short: bool,
-    /// The flags of the certificates that have expired or cannot be used. etcd does not report
-    /// them.
+    /// The flags whose certificate files have expired or cannot be used. Always empty for etcd.
     pub dead_certificates: Vec<String>,
     /// The recent changes of the leader.
     pub elections: Option<Elections>,
     /// The number of members in `--initial-cluster` that the cluster has never had. etcd does not
     /// report it.
     pub absent_members: Option<f64>,
-    /// The repair that runs or waits.
+    /// The member's automatic repair, if one is running or blocked.
     pub repair: Option<Repair>,
     /// The age of the last repair, if it is less than a day.
     pub seconds_since_repair: Option<f64>,
@@ -75,8 +74,8 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Compares two scrapes of one member. There are no rates and latencies if the member has
-    /// restarted between them. `time` is the wall time of the second one.
+    /// Computes the stats from two scrapes of one member, taken `elapsed` apart. `time` is the wall
+    /// time of `now`. Rates and latencies are `None` if the member restarted in between.
     pub fn between(before: &Scrape, now: &Scrape, elapsed: Duration, time: Duration) -> Self {
         let change = now.since(before).filter(|_| !elapsed.is_zero()).unwrap_or_default();
         let per_second = |count: Option<f64>| count.map(|count| count / elapsed.as_secs_f64());
@@ -125,13 +124,14 @@ impl Stats {
 /// The use of a member's memory budget.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Budget {
-    /// The size of all pools.
+    /// The size of the budget, summed over all its pools.
     pub bytes: f64,
-    /// The bytes that are charged to them.
+    /// The bytes of the budget that are in use.
     pub used_bytes: f64,
-    /// The user or address with the most bytes, if there is any client.
+    /// The client (user or address) that uses the most memory, and its bytes. `None` without
+    /// clients.
     pub heaviest: Option<(String, f64)>,
-    /// The rate of requests and connections that get no memory.
+    /// The rate of requests and connections that are rejected for lack of memory.
     pub rejections: Option<f64>,
 }
 
@@ -156,7 +156,7 @@ impl Budget {
 pub struct Store {
     /// The length of the file.
     pub file_bytes: f64,
-    /// The pages in use.
+    /// The size of the pages in use.
     pub used_bytes: f64,
     /// The size that counts against the quota. Mainstay counts the pages in use, and etcd the whole
     /// file.
@@ -170,7 +170,8 @@ impl Store {
         let file_bytes = metrics.value("etcd_mvcc_db_total_size_in_bytes")?;
         let used_bytes = metrics.value("etcd_mvcc_db_total_size_in_use_in_bytes")?;
         let logical_bytes = metrics.value("mainstay_store_logical_bytes").unwrap_or(0.0);
-        // The quota honours compression only up to a maximum ratio.
+        // However well the data compresses, at least this fraction of its uncompressed size counts
+        // against the quota.
         let least = logical_bytes / mainstay_types::QUOTA_COMPRESSION_MAX as f64;
         Some(Self {
             file_bytes,

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use super::units;
 
-/// The limits of one sample.
+/// A sample is full once it has this many writes, or `BYTES_MAX` bytes.
 const WRITES_MAX: f64 = 5000.0;
 const BYTES_MAX: f64 = 16e6;
 
@@ -20,7 +20,7 @@ const BYTES_MAX: f64 = 16e6;
 /// deletion.
 const USUAL_WRITES_MAX: usize = 128;
 
-/// The limits of a prefix.
+/// A prefix has at most this many path components, and `PREFIX_BYTES_MAX` bytes.
 const DEPTH_MAX: usize = 4;
 const PREFIX_BYTES_MAX: usize = 120;
 
@@ -47,7 +47,7 @@ pub struct Prefixes {
     loads: BTreeMap<Vec<u8>, [Load; 2]>,
     /// The load of all ordinary writes, without large range deletions.
     total: Load,
-    /// How many writes were left out for each one in the sample.
+    /// The ratio of unsampled to sampled revisions, by which the rates are extrapolated.
     left_out: f64,
 }
 
@@ -65,7 +65,7 @@ pub struct Busy {
 }
 
 impl Busy {
-    /// Formats the two rates. An estimate begins with `~`.
+    /// Formats the rates as `[writes, bytes]`. An estimate begins with `~`.
     pub fn rates(&self) -> [String; 2] {
         let mark = if self.is_estimate { "~" } else { "" };
         [units::number(self.writes), units::bytes(self.bytes)].map(|rate| format!("{mark}{rate}"))

@@ -7,16 +7,17 @@ use super::{Notice, Scrape, Stats, units};
 /// How long a finished repair is still reported.
 const RECENT: Duration = Duration::from_secs(24 * 3600);
 
-/// A repair that runs or waits.
+/// An automatic repair of a member's data that is running or blocked.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Repair {
     /// `rebuild` or `rejoin`.
     pub kind: String,
-    /// The reason why the repair waits.
+    /// Why the repair is blocked, or `None` if it is running.
     pub obstacle: Option<String>,
     /// The bytes that have arrived from another member.
     pub received_bytes: f64,
-    /// The size of that member's store. It is compressed, so more bytes than that may arrive.
+    /// The size of the sending member's store. The store is compressed, so `received_bytes` can
+    /// exceed this.
     pub expected_bytes: f64,
 }
 
@@ -58,7 +59,7 @@ impl Repair {
 }
 
 impl Stats {
-    /// Describes a repair that has ended within the last day. The member is healthy nevertheless.
+    /// Describes a repair that has ended within the last day. This is informational, not a problem.
     pub fn repaired(&self, name: &str) -> Option<String> {
         let seconds = self.seconds_since_repair.filter(|_| self.repair.is_none())?;
         Some(format!("{name} was repaired {} ago", units::time(seconds)))

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 /// A label and its accepted values. `None` accepts all samples.
 type Filter<'f> = Option<(&'f str, &'f [&'f str])>;
 
-/// The samples by the name of their metric, and then by the string of their labels.
+/// One scrape of `/metrics`: the sample values by metric name, and then by unparsed label string.
 #[derive(Clone, Debug, Default)]
 pub struct Scrape(BTreeMap<String, BTreeMap<String, f64>>);
 
 /// A summary of a histogram of durations, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Latency {
-    /// The number of durations. It is above zero.
+    /// The number of observations. It is never zero.
     pub count: f64,
-    /// Their mean.
+    /// The mean duration.
     pub mean: f64,
     /// The bounds of the bucket with the 99th percentile. The upper one may be infinite.
     pub p99: (f64, f64),
@@ -45,15 +45,15 @@ impl Scrape {
         self.samples(name, filter).map(|(_, value)| value).reduce(|a, b| a + b)
     }
 
-    /// Returns the samples of a metric by the value of one label.
+    /// Returns the samples of the metric `name`, keyed by their value of the label `wanted`.
     pub fn by_label(&self, name: &str, wanted: &str) -> BTreeMap<&str, f64> {
         self.samples(name, None)
             .filter_map(|(labels, value)| Some((label(labels, wanted)?, value)))
             .collect()
     }
 
-    /// Returns one label of the first sample that passes a filter. A value with a comma or an
-    /// escape counts as missing.
+    /// Returns the label `wanted` of the first sample of `name` that passes `filter`. A label value
+    /// with a comma or a backslash counts as missing.
     pub fn label(&self, name: &str, filter: Filter<'_>, wanted: &str) -> Option<&str> {
         label(self.samples(name, filter).next()?.0, wanted).filter(|it| !it.contains([',', '\\']))
     }
@@ -76,7 +76,8 @@ impl Scrape {
         Some(change)
     }
 
-    /// Summarises the parts of a histogram that pass a filter. Returns `None` if they are empty.
+    /// Summarises the series of the histogram `name` that pass `filter`. Returns `None` if they
+    /// have no observations.
     pub fn latency(&self, name: &str, filter: Filter<'_>) -> Option<Latency> {
         let count = self.sum(&format!("{name}_count"), filter).filter(|count| *count > 0.0)?;
         let mean = self.sum(&format!("{name}_sum"), filter)? / count;

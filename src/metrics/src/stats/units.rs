@@ -43,7 +43,7 @@ pub fn number(number: impl Into<Option<f64>>) -> String {
     }
 }
 
-/// Formats a share, for which 1 is the whole.
+/// Formats a fraction as a percentage: 1.0 becomes `100%`.
 pub fn percent(share: impl Into<Option<f64>>) -> String {
     share.into().map_or(UNKNOWN.to_owned(), |share| format!("{:.0}%", share * 100.0))
 }

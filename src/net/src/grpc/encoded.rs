@@ -20,7 +20,7 @@ use tonic::Status;
 use super::only;
 use crate::lock;
 
-/// The maximum size of the pieces that are passed to the connection.
+/// The maximum size of a chunk that is passed to the connection. Larger chunks are split.
 const PIECE_BYTES: usize = 64 << 10;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -31,14 +31,14 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 pub struct Encoded(Arc<Mutex<Option<Pieces>>>);
 
 impl Encoded {
-    /// Makes a response from all of its pieces.
+    /// Makes a response from an encoded message, given as consecutive chunks.
     #[must_use]
     pub fn new(pieces: Vec<Bytes>) -> Self {
         Self::of(pieces.iter().map(Bytes::len).sum(), pieces.into(), None)
     }
 
-    /// Makes a response whose pieces arrive while it is sent. Together, they must have `bytes`
-    /// bytes.
+    /// Makes a response whose chunks arrive through `pieces` while it is being sent. Their lengths
+    /// must add up to `bytes`.
     #[must_use]
     pub fn streamed(bytes: usize, pieces: mpsc::Receiver<Result<Bytes, Status>>) -> Self {
         Self::of(bytes, VecDeque::new(), Some(pieces))
@@ -103,6 +103,7 @@ struct Pieces {
 }
 
 impl Pieces {
+    /// Ends the body: drops any unsent chunks, and returns the trailers for `status`.
     fn end(&mut self, status: &Status) -> Frame<Bytes> {
         self.ended = true;
         (self.pieces, self.rest) = (VecDeque::new(), None);
@@ -144,8 +145,8 @@ impl http_body::Body for Pieces {
         let status = if is_whole {
             Status::ok("")
         } else {
-            // The client already knows the length, so only an error can tell it that the message is
-            // not complete.
+            // The length prefix has already been sent, and the chunks do not match it. All we can
+            // do is fail the call.
             Status::internal("mainstay: the response has another length than announced")
         };
         Poll::Ready(Some(Ok(this.end(&status))))

@@ -25,7 +25,8 @@ pub struct FastPath<S> {
 }
 
 impl<S> FastPath<S> {
-    /// Adds the service `name` (such as `etcdserverpb.KV`) to the services of the router.
+    /// Routes requests for `name` (such as `etcdserverpb.KV`) to `service`, and the rest to
+    /// `others`.
     pub fn new(name: &'static str, service: S, others: axum::Router) -> Self {
         Self { name, service, others }
     }

@@ -29,25 +29,26 @@ use super::no_memory;
 /// The length of a message header. It contains a flag for compression and the length of the
 /// message.
 const HEAD: usize = 5;
-/// A message up to this length is small. Its sender need not have authenticated.
+/// The maximum length of a message that a client may send without having authenticated.
 const SMALL_BYTES: usize = 64 << 10;
 /// The number of bytes that are decompressed before other tasks get their turn.
 const INFLATED_BYTES_PER_TURN: u64 = 128 << 10;
 /// The estimated memory of a gzip decompressor.
 const INFLATER_BYTES: usize = 64 << 10;
 
-/// The rules for the messages of one request.
+/// The size limit and memory cost of the incoming messages of one gRPC call.
 pub struct Intake {
     /// The maximum length of a message, before and after its decompression.
     pub bytes_max: usize,
-    /// The most bytes of memory that decoding needs for one byte of a message, including the
-    /// message itself.
+    /// The worst-case bytes of memory per encoded byte, for a message and its decoded form
+    /// together.
     pub expansion: usize,
-    /// Decides whether the client may send a large message. It is awaited before the first one.
+    /// Checks that the client may send messages longer than `SMALL_BYTES`. It is awaited once,
+    /// before the first such message. `None` skips the check.
     pub authenticate: Option<BoxFuture<'static, Result<(), Status>>>,
 }
 
-/// A body that passes messages on when they are complete and charged.
+/// A request body that yields each gRPC message once it is complete and charged to the budget.
 pub(crate) struct MessageBuffer<B>(State<B>);
 
 enum State<B> {
@@ -69,6 +70,7 @@ struct Reader<B> {
 
 impl<B> Drop for Reader<B> {
     fn drop(&mut self) {
+        // tonic's buffer outlives this reader, so leave `kept` charged until the request ends.
         self.charge.set(self.kept.min(self.charge.bytes()));
         std::mem::take(&mut self.charge).keep();
     }
@@ -122,6 +124,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         let (mut message, most) = (Vec::new(), self.intake.bytes_max);
         self.collect(&mut message, HEAD).await?;
         let (flag, length) = (message[0], (&message[1..]).get_u32() as usize);
+        // The flag is 0 for a plain message and 1 for a compressed one.
         if flag > u8::from(self.accepts_gzip) {
             return Err(Status::internal(match flag {
                 1 => "grpc: compressed flag set with identity or empty encoding".to_owned(),
@@ -142,18 +145,19 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         Ok(message.into())
     }
 
-    /// Reserves the memory for our copy of a message, for its decoding, and for `more` bytes.
+    /// Reserves the memory to buffer and decode a message of `length` bytes, plus `more` bytes.
+    /// Before the first large message, it also authenticates the client.
     async fn afford(&mut self, length: usize, more: usize) -> Result<(), Status> {
         if let Some(authenticate) = self.intake.authenticate.take_if(|_| length > SMALL_BYTES) {
             authenticate.await?;
         }
-        // Our copy and tonic's briefly coexist, hence a factor of at least 2. Ours is freed before
-        // decoding, so it does not add to `expansion`.
+        // Our copy of the message and tonic's copy briefly coexist, hence a factor of at least 2.
+        // Our copy is freed before decoding, so it does not add to `expansion`.
         let cost = length.saturating_mul(self.intake.expansion.max(2)).saturating_add(more);
         self.charge.cover(cost).await.map_err(no_memory)
     }
 
-    /// Appends bytes from the body until `message` has this length.
+    /// Appends bytes from the body until `message` is `length` bytes long.
     async fn collect(&mut self, message: &mut Vec<u8>, length: usize) -> Result<(), BoxError> {
         while message.len() < length {
             if !poll_fn(|cx| self.poll_fill(cx)).await? {
@@ -171,8 +175,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         Ok(())
     }
 
-    /// Decompresses a message and gives it a header. The last four bytes of gzip are the length
-    /// (RFC 1952, section 2.3.1).
+    /// Decompresses a message, and returns it with a new gRPC prefix. The uncompressed length is
+    /// known in advance from the last four bytes of the gzip data (RFC 1952, section 2.3.1).
     async fn inflate(&mut self, packed: &[u8]) -> Result<Vec<u8>, Status> {
         let invalid = |why: &dyn std::fmt::Display| {
             Status::internal(format!("grpc: failed to decompress the received message: {why}"))

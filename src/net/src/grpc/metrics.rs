@@ -30,7 +30,7 @@ use crate::caller::ConnectionInfo;
 /// A function that reads the runtime's monotonic clock.
 pub(crate) type Clock = Box<dyn Fn() -> Instant + Send>;
 
-/// When to log a call, and the caller to log.
+/// The settings and the client details for logging a slow or rejected call.
 pub(crate) struct Warning {
     /// A unary call that takes longer is logged.
     pub(crate) after: Duration,
@@ -45,8 +45,8 @@ impl Warning {
     }
 }
 
-/// The longest reason of a rejection in the log, in characters. A reason may repeat a part of the
-/// request.
+/// The maximum characters of an error message that are logged. The limit is needed because a
+/// message may quote the request.
 const REASON_CHARS_MAX: usize = 200;
 
 /// Tells whether a status code is a failure worth logging. The other codes are routine for clients,
@@ -65,7 +65,7 @@ fn is_rejection(code: Code, method: &Method) -> bool {
     }
 }
 
-/// A running call. If it is dropped before its end, it was cancelled.
+/// Records the metrics of a running call. Dropping it before `end` counts the call as cancelled.
 pub(crate) struct Call {
     calls: Arc<Calls>,
     index: usize,
@@ -111,7 +111,7 @@ impl Call {
         self.calls.versions.count(self.method().streams, version.map(HeaderValue::as_bytes));
     }
 
-    /// Returns the counter for the requests of the call.
+    /// Returns the counter for the messages that the client sends in this call.
     pub(crate) fn requests(&self) -> Requests {
         Requests { calls: self.calls.clone(), index: self.index, heads: Heads::default() }
     }
@@ -232,14 +232,15 @@ impl Heads {
     }
 }
 
-/// Counts the requests of a call.
+/// Counts the request messages of a call, and their bytes.
 pub(crate) struct Requests {
     calls: Arc<Calls>,
     index: usize,
     heads: Heads,
 }
 
-/// The body of a request. It is counted if necessary, and its messages are charged.
+/// A request body that charges its messages to the memory budget. If `requests` is set, it also
+/// counts them in the metrics.
 pub struct Asking<B> {
     body: MessageBuffer<B>,
     requests: Option<Requests>,
@@ -276,7 +277,7 @@ where
     }
 }
 
-/// The body of a response. It is counted if necessary.
+/// A response body that can record its messages and its final status in the call's metrics.
 pub struct ResponseBody {
     body: Body,
     call: Option<Counted>,
@@ -288,12 +289,12 @@ struct Counted {
 }
 
 impl ResponseBody {
-    /// Makes a body that is not counted.
+    /// Wraps `body` without recording metrics.
     pub fn plain(body: Body) -> Self {
         Self { body, call: None }
     }
 
-    /// Makes a body whose end also ends the call.
+    /// Wraps `body`, and records its messages and its final status in the metrics of `call`.
     pub(crate) fn counted(body: Body, call: Call) -> Self {
         Self { body, call: Some(Counted { call, heads: Heads::default() }) }
     }

@@ -63,7 +63,8 @@ pub struct Grpc<S> {
     calls: Option<Arc<Calls>>,
     intake: Arc<dyn Fn(&Parts) -> Intake + Send + Sync>,
     slow_call: Option<Duration>,
-    /// Each call clones this `Arc`, so each serving thread has its own to avoid contention.
+    /// Rate-limits the log lines about rejected calls. Every call clones this `Arc`, so each
+    /// serving thread has a separate one, to avoid contention on the reference count.
     rejections: Option<Arc<LogLimit>>,
     tracer: Option<Arc<Tracer>>,
     inner: S,
@@ -89,26 +90,26 @@ impl<S> Grpc<S> {
         }
     }
 
-    /// Sets the function that returns the rules for the messages of a request.
+    /// Sets the function that chooses a call's message limits from its request headers.
     #[must_use]
     pub fn taking(self, intake: impl Fn(&Parts) -> Intake + Send + Sync + 'static) -> Self {
         Self { intake: Arc::new(intake), ..self }
     }
 
-    /// Counts calls.
+    /// Records the metrics of each call in `calls`.
     #[must_use]
     pub fn counted_by(self, calls: Arc<Calls>) -> Self {
         Self { calls: Some(calls), ..self }
     }
 
-    /// Logs counted unary calls that take longer than `slow_call`, and counted calls that are
-    /// rejected.
+    /// Logs rejected calls, and unary calls that take longer than `slow_call`. Has no effect
+    /// without `counted_by`.
     #[must_use]
     pub fn warning_after(self, slow_call: Duration, rejections: LogLimit) -> Self {
         Self { slow_call: Some(slow_call), rejections: Some(Arc::new(rejections)), ..self }
     }
 
-    /// Makes spans for counted calls.
+    /// Creates tracing spans for calls. Has no effect without `counted_by`.
     #[must_use]
     pub fn traced_by(self, tracer: Option<Arc<Tracer>>) -> Self {
         Self { tracer, ..self }
@@ -240,8 +241,8 @@ pub(super) fn only(status: Status) -> Response<Body> {
     status.into_http()
 }
 
-/// Returns the status of a request that gets no memory. Clients of etcd try again after
-/// `Unavailable`, and after no other code.
+/// Returns the status for a request that was denied memory. A temporary shortage becomes
+/// `Unavailable`, because that is the only code that etcd's clients retry.
 #[must_use]
 pub fn no_memory(shortage: Shortage) -> Status {
     let code = if shortage == Shortage::Busy { Code::Unavailable } else { Code::ResourceExhausted };
@@ -319,8 +320,8 @@ where
     }
 }
 
-/// Ends a call with its response. If the headers contain a status, they are the whole response.
-/// Otherwise, the body ends the call.
+/// Arranges for the result of `call` to be recorded in the metrics. A status in the headers
+/// ("Trailers-Only") is recorded at once. Otherwise, the body records it from the trailers.
 fn counted(response: Response<Body>, call: Option<Call>) -> Response<ResponseBody> {
     let Some(mut call) = call else { return response.map(ResponseBody::plain) };
     if response.headers().contains_key("grpc-status") {
@@ -333,7 +334,8 @@ fn too_late() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// Corrects the status of a response, and applies the deadline to its body.
+/// Post-processes a handler's response. Swaps in a pre-encoded or zero-copy body if there is one,
+/// applies `deadline` to the body, and uses grpc-go's error for an unknown method.
 fn finished(
     response: Response<Body>,
     deadline: Option<Sleep>,
@@ -350,10 +352,11 @@ fn finished(
             None => response,
         };
     };
-    let told = || Status::from_header_map(response.headers());
+    let sent = || Status::from_header_map(response.headers());
     match code.as_bytes() {
-        // tonic reports an unknown path as `Unimplemented` (12) without a message. Add grpc-go's.
-        b"12" if told().is_none_or(|status| status.message().is_empty()) => only(unknown.status()),
+        // tonic reports an unknown path as `Unimplemented` (12) without a message. Use the message
+        // that grpc-go would send.
+        b"12" if sent().is_none_or(|status| status.message().is_empty()) => only(unknown.status()),
         _ => response,
     }
 }
@@ -427,11 +430,11 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let secure =
             request.extensions().get::<Arc<ConnectionInfo>>().is_some_and(|caller| caller.secure);
-        let named = || {
+        let has_grpc_type = || {
             let content_type = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
             content_type.is_some_and(|it| it.windows(16).any(|part| part == b"application/grpc"))
         };
-        if request.version() == Version::HTTP_2 && (!secure || named()) {
+        if request.version() == Version::HTTP_2 && (!secure || has_grpc_type()) {
             Either::Grpc(Box::pin(self.grpc.call(request)))
         } else {
             Either::Http(Box::pin(self.http.call(request)))

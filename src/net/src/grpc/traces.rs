@@ -38,12 +38,12 @@ pub struct Span {
     pub code: Code,
 }
 
-/// An entry of the queue.
+/// An entry in the queue from the tracer to the task that exports spans.
 #[derive(Debug)]
 pub enum Item {
     /// A finished call.
     Span(Span),
-    /// Everything before this entry must be sent at once. The sender waits for the response.
+    /// Asks the exporter to send all earlier spans now, and then to signal on this channel.
     Flush(oneshot::Sender<()>),
 }
 
@@ -79,7 +79,7 @@ impl Tracer {
         }
     }
 
-    /// Begins a span if this call gets one.
+    /// Begins a span for a call. Returns `None` if the call is not sampled.
     pub(crate) fn begin(self: &Arc<Self>, path: &str, headers: &HeaderMap) -> Option<Running> {
         let parent = headers.get("traceparent").and_then(|text| Parent::parse(text.to_str().ok()?));
         let (trace, parent) = match parent {
@@ -143,9 +143,9 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Ends the span and passes it on.
+    /// Ends the span and queues it for export.
     pub(crate) fn end(mut self, code: Code) {
-        // The wall clock may have gone back.
+        // The wall clock may have jumped back, so keep the end from preceding the start.
         self.span.end = (self.tracer.wall)().max(self.span.start);
         self.span.code = code;
         // If the queue is full, the span is lost.

@@ -35,14 +35,14 @@ const PIECE_BYTES: usize = 32 << 10;
 /// costs more than the copy.
 const LARGE_BYTES: usize = 4 << 10;
 
-/// The parts of encoded messages, in their order.
+/// A queue of byte chunks that together form the encoded messages of a stream.
 #[derive(Default)]
 pub struct Parts {
     /// The chunks that are ready to be sent.
     whole: VecDeque<Bytes>,
     /// Collects small writes into one chunk, which follows those in `whole`.
     small: Vec<u8>,
-    /// The memory of all parts.
+    /// The budget charge for the bytes in `whole` and `small`.
     charge: Charge,
 }
 
@@ -62,6 +62,7 @@ impl Parts {
         }
     }
 
+    /// Turns the collected small writes into a chunk that is ready to be sent.
     fn finish_small(&mut self) {
         if !self.small.is_empty() {
             self.whole.push_back(std::mem::take(&mut self.small).into());
@@ -72,7 +73,8 @@ impl Parts {
 /// The messages of a stream, as they arrive from a channel.
 pub struct Messages<T>(Arc<Mutex<Channel<T>>>);
 
-/// A channel always has memory for 32 items, so the box saves kilobytes in each idle stream.
+/// Delivers each message with its budget charge. Messages are boxed because tokio's channel always
+/// allocates 32 slots, which would otherwise cost kilobytes in each idle stream.
 type Channel<T> = mpsc::Receiver<Result<(Box<T>, Charge), Status>>;
 
 impl<T: prost::Message + 'static> Messages<T> {
@@ -82,7 +84,8 @@ impl<T: prost::Message + 'static> Messages<T> {
         Self(Arc::new(Mutex::new(messages)))
     }
 
-    /// Returns the extension for the response. `write` appends one encoded message.
+    /// Returns a response extension that sends this stream without tonic's copy. `write` must
+    /// encode one message into the `Parts`.
     #[must_use]
     pub fn zero_copy(&self, write: fn(T, &mut Parts)) -> ZeroCopy {
         let parts = Parts::default();

@@ -25,8 +25,8 @@ use super::frames::{
 };
 use super::hpack::replace_authority;
 
-/// The maximum number of bytes that are held back. A longer block passes unchanged, and so does
-/// everything after it.
+/// The maximum size of an incomplete header block that is buffered. A longer block passes
+/// unchanged, and so does the rest of the connection.
 const HELD_MAX: usize = 64 * 1024;
 
 /// The maximum payload that every receiver accepts (RFC 9113, 4.2).
@@ -35,7 +35,7 @@ const PAYLOAD_MAX: usize = 16 * 1024;
 /// The size of the priority in a HEADERS frame.
 const PRIORITY_LEN: usize = 5;
 
-/// Reads the bytes that one client sends, and corrects them if necessary.
+/// Filters the bytes from one client, and rewrites any URL in `:authority` to `host:port`.
 pub(crate) struct Authorities {
     /// The number of bytes to pass through unchanged before the next frame header.
     skip: usize,
@@ -48,9 +48,9 @@ pub(crate) struct Authorities {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    /// No block has arrived yet.
+    /// No header block has arrived yet.
     Open,
-    /// The client sends URLs.
+    /// The client sends URLs as `:authority`, so every header block must be checked.
     Urls,
     /// Nothing has to be changed on this connection.
     Fine,
@@ -62,7 +62,8 @@ impl Authorities {
         Self { skip: PREFACE.len(), held: BytesMut::new(), block: 0, verdict: Verdict::Open }
     }
 
-    /// Handles bytes from the client. Appends the bytes that the library may read now to `out`.
+    /// Filters `bytes` from the client. Appends those that are ready for the HTTP/2 library to
+    /// `out`, and holds back an incomplete header block.
     pub(crate) fn pass(&mut self, bytes: &[u8], out: &mut BytesMut) {
         let (skipped, bytes) = bytes.split_at(self.skip.min(bytes.len()));
         self.skip -= skipped.len();
@@ -74,7 +75,7 @@ impl Authorities {
         }
     }
 
-    /// Appends the bytes that are held back to `out`, because the client sends no more.
+    /// Flushes the held-back bytes to `out`, at EOF or when no more filtering is needed.
     pub(crate) fn end(&mut self, out: &mut BytesMut) {
         out.unsplit(self.held.split());
         self.block = 0;
@@ -129,7 +130,8 @@ impl Authorities {
     }
 }
 
-/// Returns new frames for a block if its authority must be corrected.
+/// Re-encodes the frames of one header block with `:authority` reduced from a URL to `host:port`.
+/// Returns `None` if the block needs no change or is malformed.
 fn corrected(mut frames: &[u8]) -> Option<Vec<u8>> {
     let mut first = None;
     let mut fragments = Vec::new();
@@ -159,7 +161,8 @@ fn opened(head: Head, mut payload: &[u8]) -> Option<(&[u8], &[u8])> {
     payload.split_at_checked(if head.flags & PRIORITY != 0 { PRIORITY_LEN } else { 0 })
 }
 
-/// Builds the frames for a block.
+/// Splits a header block into a HEADERS frame and any CONTINUATION frames. `first` and `priority`
+/// come from the original HEADERS frame.
 fn framed(first: Head, priority: &[u8], mut block: &[u8]) -> Vec<u8> {
     let mut frames = Vec::with_capacity(HEAD_LEN + priority.len() + block.len());
     let mut head = Head { flags: first.flags & !(PADDED | END_HEADERS), ..first };
@@ -181,10 +184,10 @@ fn framed(first: Head, priority: &[u8], mut block: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Returns the authority of a URL if it has the form of an endpoint. The result is never longer
-/// than the URL.
+/// Extracts `host:port` from an `http(s)` or `unix(s)` URL, or returns `None` for anything else.
+/// The result is never longer than `url`, as `replace_authority` requires.
 fn authority_of(url: &[u8]) -> Option<Vec<u8>> {
-    /// Other clients send this for a Unix socket, because its path is not a host.
+    /// The conventional authority for a Unix socket, whose path is not a valid host.
     const NOWHERE: &[u8] = b"localhost";
     let at = url.windows(3).position(|three| three == b"://")?;
     let (scheme, rest) = (url[..at].to_ascii_lowercase(), &url[at + 3..]);

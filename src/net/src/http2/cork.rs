@@ -55,30 +55,31 @@ const TLS_BYTES: usize = 64 * 1024;
 /// The maximum number of bytes per read.
 const READ_MAX: usize = 16 * 1024;
 
-/// The maximum number of bytes that a connection reads in one turn. They may contain more than a
-/// hundred requests. Then the other connections have their turn, so a client that sends without a
-/// pause does not hold them up.
+/// The maximum number of bytes that a connection reads in one turn (one poll of its task). That is
+/// enough for over a hundred requests. The connection then yields, so that a client that sends
+/// nonstop does not starve the others.
 const TURN_READ_MAX: usize = 8 * 1024;
 
 /// A connection that has written this many bytes in one turn continues in its next turn.
 const TURN_WRITE_MAX: usize = 64 * 1024;
 
 thread_local! {
-    /// A buffer for reads. The bytes are then copied to HTTP's buffer, and nothing stays here.
+    /// A scratch buffer for socket reads. Each read is copied out at once, so all connections of a
+    /// thread can share the buffer.
     static SCRATCH: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_MAX].into());
 }
 
 /// The handle with which the connection's task flushes the socket at the end of each turn.
 pub(crate) struct Cork<S>(Arc<Mutex<Shared<S>>>);
 
-/// The state of a socket between two turns.
+/// The counters and flags of a socket, which the connection's task checks after each poll.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct State {
     /// The number of bytes that were read so far.
     pub(crate) read: usize,
     /// The number of bytes that the socket has accepted so far.
     pub(crate) written: usize,
-    /// The bytes of memory that an idle connection would not need.
+    /// The bytes in unsent output and in the HTTP/2 library's buffers, to be charged to the budget.
     pub(crate) held: usize,
     /// See [`Meter::has_acknowledged`].
     pub(crate) has_acknowledged: bool,
@@ -130,7 +131,8 @@ struct Shared<S> {
     dirty: bool,
     /// Whether the socket did not accept everything at the end of the last turn.
     is_blocked: bool,
-    /// Whether HTTP wanted to write more than it could in this turn.
+    /// Whether a write of the HTTP library had to wait in this turn, so that more output is
+    /// pending.
     has_more: bool,
     failed: Option<io::ErrorKind>,
     read_error: Option<Arc<io::Error>>,
@@ -143,17 +145,18 @@ struct Shared<S> {
 struct Incoming {
     /// Counts pings, if this is enabled for the connection.
     pings: Option<Pings>,
-    /// Watches the frames of a client.
+    /// Tracks the memory use and protocol violations that a client's frames cause.
     meter: Option<Meter>,
-    /// Gets all bytes that are read.
+    /// A callback that observes all incoming bytes.
     listener: Option<Box<dyn FnMut(&[u8]) + Send>>,
-    /// Corrects authorities, if the connection may need it.
+    /// Rewrites URLs in the `:authority` header. `None` if the connection does not need that.
     authorities: Option<Authorities>,
-    /// Bytes from `authorities` that can be read. They are returned before all others.
+    /// The output of `authorities` that the HTTP library has not read yet. Reads return it first.
     corrected: BytesMut,
 }
 
-/// Wraps a socket. `ahead` is returned before the bytes of the socket.
+/// Wraps a socket to buffer its writes. Returns the handle that flushes it, and the stream for the
+/// HTTP library. Reads first return `ahead`, the bytes already taken from the socket.
 pub(crate) fn cork<S: AsyncRead + Unpin>(socket: S, ahead: Bytes) -> (Cork<S>, Corked<S>) {
     cork_reading(socket, ahead, read_from)
 }
@@ -185,8 +188,8 @@ pub(crate) fn cork_reading<S>(
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
-    /// Ends a turn and writes all remaining bytes. If the socket does not accept all of them now,
-    /// it wakes the task later for another turn.
+    /// Ends a turn (one poll of the connection): resets the per-turn limits, and flushes the
+    /// buffer. If the socket does not accept everything, it wakes the task when it is writable.
     ///
     /// # Errors
     /// If the socket has failed. The connection cannot be used any more.
@@ -205,7 +208,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         let has_more = std::mem::take(&mut shared.has_more);
         if let Some(meter) = shared.incoming.meter.as_mut().filter(|_| !shared.is_blocked) {
             if was_blocked && meter.is_congested() {
-                // Reads were paused, without a waker, while the socket was blocked. Resume them.
+                // Reads were paused while the socket was blocked, and registered no waker. Wake the
+                // task to resume them.
                 cx.waker().wake_by_ref();
             }
             if !has_more {
@@ -228,7 +232,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         lock(&self.0).read_error.clone()
     }
 
-    /// Starts to watch the frames of a client. Call this before the first byte.
+    /// Starts to track the client's frames with a `Meter`. Call this before the first read.
     pub(crate) fn meter(&self) {
         lock(&self.0).incoming.meter = Some(Meter::new());
     }
@@ -257,7 +261,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         lock(&self.0).incoming.listener = Some(Box::new(listener));
     }
 
-    /// Starts to correct the client's authorities. Call this before the first byte.
+    /// Starts to rewrite URLs in the client's `:authority` headers. Call this before the first
+    /// read.
     pub(crate) fn correct_authorities(&self) {
         lock(&self.0).incoming.authorities = Some(Authorities::new());
     }
@@ -275,7 +280,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         true
     }
 
-    /// Ends the use of turns. From now on, each flush writes to the socket.
+    /// Uncorks the socket for good, after an upgrade to WebSocket. From now on, each flush writes
+    /// to the socket, and `end_turn` is not needed.
     pub(crate) fn release(&self) {
         lock(&self.0).released = true;
     }
@@ -328,7 +334,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
         Poll::Ready(Ok(n))
     }
 
-    /// Makes space for a write. Waits for the socket only if the buffer is full.
+    /// Completes when the buffer can take a write. Waits for the socket if the buffer is full, and
+    /// yields if the connection has reached its write limit for this turn.
     fn make_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check()?;
         if buggify!("cork_takes_nothing") {
@@ -362,10 +369,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
         self.unwritten.push(bytes);
     }
 
+    /// Fails if an earlier write to the socket has failed.
     fn check(&self) -> io::Result<()> {
         self.failed.map_or(Ok(()), |kind| Err(kind.into()))
     }
 
+    /// Remembers a write error for `check`, and passes `result` through.
     fn keep_error<T>(&mut self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result {
             self.failed = Some(error.kind());
@@ -408,7 +417,8 @@ impl Incoming {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
-    /// Passes at most `wanted` bytes to `put`.
+    /// Reads at most `wanted` bytes, and passes them to `put`. The sources, in order, are the
+    /// rewritten headers in `corrected`, the bytes in `ahead`, and the socket.
     fn read(
         &self,
         cx: &mut Context<'_>,

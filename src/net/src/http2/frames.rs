@@ -67,8 +67,8 @@ impl Frames {
         Self { skip: PREFACE.len(), ..Self::default() }
     }
 
-    /// Returns the next header and removes it and everything before it from `bytes`. Returns `None`
-    /// if there is no complete header.
+    /// Returns the next frame header, and advances `bytes` past it. Returns `None` when `bytes` is
+    /// used up. A partial header is remembered for the next call.
     pub(crate) fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
         let skipped = self.skip.min(bytes.len());
         self.skip -= skipped;

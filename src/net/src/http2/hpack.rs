@@ -26,7 +26,8 @@ const AUTHORITY: usize = 1;
 /// The flag for a string in Huffman code.
 const HUFFMAN: u8 = 0x80;
 
-/// Replaces each value of `:authority` for which `replacement` returns a new one.
+/// Replaces each value of `:authority` for which `replacement` returns a new one. Returns the new
+/// header block, or `None` if nothing was replaced or `block` is malformed.
 pub(crate) fn replace_authority(
     block: &[u8],
     replacement: impl Fn(&[u8]) -> Option<Vec<u8>>,
@@ -79,7 +80,7 @@ impl Coded<'_> {
     }
 }
 
-/// Decodes the length of a string and removes the string from the block.
+/// Reads a length-prefixed string, and advances `block` past it.
 fn string<'a>(block: &mut &'a [u8]) -> Option<Coded<'a>> {
     let huffman = block.first()? & HUFFMAN != 0;
     let len = integer(block, 7)?;
@@ -88,8 +89,8 @@ fn string<'a>(block: &mut &'a [u8]) -> Option<Coded<'a>> {
     Some(Coded { huffman, bytes })
 }
 
-/// Decodes an integer and removes it from the block. The lowest `prefix` bits of the first byte
-/// belong to it.
+/// Decodes an HPACK integer, and advances `block` past it. The integer starts in the lowest
+/// `prefix` bits of the first byte.
 fn integer(block: &mut &[u8], prefix: u32) -> Option<usize> {
     /// No valid length or index needs a larger shift.
     const SHIFT_MAX: u32 = 21;
@@ -131,14 +132,14 @@ fn put_string(string: &[u8], block: &mut Vec<u8>) {
     block.extend(string);
 }
 
-/// The bytes whose codes have at most 15 bits, in the order of their codes. They include all
-/// printable ASCII characters except the backslash. A value that needs a correction contains no
-/// others.
+/// The bytes whose Huffman codes have at most 15 bits, ordered by code. They include all printable
+/// ASCII characters except the backslash, which is enough to decode a URL.
 const SYMBOLS: &[u8; 95] = b"012aceiost %-./3456789=A_bdfghlmnpru:BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz\
     &*,;XZ!\"()?'+|#>\0$@[]~^}<`{";
 
-/// The number of [`SYMBOLS`] whose codes have this many bits. The code is canonical: codes of the
-/// same length are consecutive, and longer ones follow. So these numbers define the whole code.
+/// Element `n` is the number of [`SYMBOLS`] whose Huffman codes have `n` bits. The code is
+/// canonical: codes of the same length are consecutive, and longer ones follow. So these counts
+/// define the whole code.
 const CODES_OF_LEN: [usize; 16] = [0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3];
 
 /// Decodes HPACK's Huffman code. Returns `None` for invalid codes and for bytes that are not in

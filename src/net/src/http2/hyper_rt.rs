@@ -36,8 +36,8 @@ pub(crate) struct Clock {
 
 impl Clock {
     pub(crate) fn new(runtime: Runtime) -> Self {
-        // NB: Any instant is suitable, because only differences to it are used, and these come from
-        // the runtime.
+        // NB: The value of `origin` does not matter. hyper only uses differences between instants,
+        // and those come from the runtime's clock.
         #[allow(clippy::disallowed_methods, reason = "an arbitrary origin, not a reading of time")]
         let origin = Instant::now();
         Self { runtime, origin }

@@ -22,7 +22,8 @@ use super::frames::{ACK, DATA, END_STREAM, Frames, GOAWAY, HEADERS, Head, PING, 
 /// The minimum interval between pings without open requests.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// The number of strikes that a client may have.
+/// The number of strikes (pings that came too soon) that are tolerated. One more closes the
+/// connection.
 const STRIKES_MAX: u32 = 2;
 
 /// Counts the pings of one connection.
@@ -31,7 +32,7 @@ pub(crate) struct Pings {
     interval_min: Duration,
     read: Frames,
     written: Frames,
-    /// The requests whose responses have not ended.
+    /// The stream ids of the requests whose responses have not ended.
     open: BTreeSet<u32>,
     /// The highest id of a stream that the client has opened.
     newest: u32,
@@ -55,7 +56,7 @@ impl Pings {
         }
     }
 
-    /// Handles bytes from the client.
+    /// Scans incoming bytes for pings, and for streams that the client opens or resets.
     pub(crate) fn on_read(&mut self, mut bytes: &[u8]) {
         while let Some(Head { kind, flags, stream, .. }) = self.read.next(&mut bytes) {
             match kind {
@@ -72,7 +73,7 @@ impl Pings {
         }
     }
 
-    /// Handles bytes for the client.
+    /// Scans outgoing bytes for response frames, and for streams that end.
     pub(crate) fn on_write(&mut self, mut bytes: &[u8]) {
         while let Some(Head { kind, flags, stream, .. }) = self.written.next(&mut bytes) {
             if kind == HEADERS || kind == DATA {
@@ -86,6 +87,8 @@ impl Pings {
         }
     }
 
+    /// Counts a strike if this ping came too soon after the previous one. If the server has sent
+    /// response frames in between, clears all strikes instead.
     fn on_ping(&mut self) {
         let now = (self.now)();
         let last = self.last.replace(now);
@@ -99,13 +102,13 @@ impl Pings {
         }
     }
 
-    /// Tells whether the client has too many strikes.
+    /// Tells whether so many pings came too soon that the connection must be closed.
     pub(crate) fn are_too_many(&self) -> bool {
         self.strikes > STRIKES_MAX
     }
 
-    /// Returns the frame that closes the connection. Returns `None` if the last frame is
-    /// incomplete, because no other frame can follow it.
+    /// Returns the GOAWAY frame for "too_many_pings". Returns `None` if another frame is only
+    /// partly written, because the GOAWAY would land in the middle of that frame.
     pub(crate) fn farewell(&self) -> Option<Vec<u8>> {
         const REASON: &[u8] = b"too_many_pings";
         const ENHANCE_YOUR_CALM: u8 = 11;

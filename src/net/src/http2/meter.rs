@@ -11,25 +11,27 @@
 
 use super::frames::{ACK, CONTINUATION, END_HEADERS, Frames, HEADERS, RST_STREAM, SETTINGS};
 
-/// The number of frames that a connection reads while it cannot write.
+/// While its socket is not writable, a connection stops reading after this many frames. Each frame
+/// may make h2 queue a reply.
 const UNANSWERED_MAX: usize = 256;
-/// The memory that the library may keep for the answer to one frame.
+/// The estimated memory of one reply that h2 has queued, such as a stream reset.
 const ANSWER_BYTES: usize = 512;
-/// For every this many bytes written, the client may send one more frame. A reset frame is much
-/// shorter, so the queued resets cannot grow this way.
+/// Each time this many bytes are written, one incoming frame counts as answered. A reset frame is
+/// much shorter, so resets leave the queue faster than a client can provoke new ones.
 const BYTES_PER_FRAME: usize = 64;
-/// The memory for the fields of an incomplete block of headers.
+/// The estimated memory that h2 holds while a header block is incomplete.
 const BLOCK_BYTES: usize = 192 << 10;
-/// The number of violations that a connection may have in its whole life. A correct client has
-/// none.
+/// The maximum number of streams that may be reset for protocol errors over the life of a
+/// connection. A correct client causes none.
 const VIOLATIONS_MAX: usize = 1024;
 /// The codes `PROTOCOL_ERROR`, `FLOW_CONTROL_ERROR` and `FRAME_SIZE_ERROR` (RFC 9113, section 7).
 const VIOLATIONS: [u32; 3] = [1, 3, 6];
 
-/// The counts of one connection.
+/// Tracks the queued replies and protocol violations that one client causes inside h2.
 pub(crate) struct Meter {
     read: Frames,
     written: Frames,
+    /// The number of incoming frames whose replies may still be queued in h2.
     unanswered: usize,
     is_in_block: bool,
     violations: usize,
@@ -48,7 +50,7 @@ impl Meter {
         }
     }
 
-    /// Handles bytes from the client.
+    /// Counts the frames in incoming bytes. Notes incomplete header blocks and the SETTINGS ack.
     pub(crate) fn on_read(&mut self, mut bytes: &[u8]) {
         while let Some(head) = self.read.next(&mut bytes) {
             self.unanswered += 1;
@@ -58,7 +60,7 @@ impl Meter {
         }
     }
 
-    /// Handles bytes for the client.
+    /// Reduces `unanswered` for outgoing bytes, and counts any resets for protocol errors in them.
     pub(crate) fn on_write(&mut self, mut bytes: &[u8]) {
         self.unanswered = self.unanswered.saturating_sub(bytes.len() / BYTES_PER_FRAME);
         while let Some(head) = self.written.next(&mut bytes) {
@@ -69,7 +71,7 @@ impl Meter {
         }
     }
 
-    /// Notes that the library has written everything that it had.
+    /// Records that h2 has no more output, so no replies are queued.
     pub(crate) fn answered(&mut self) {
         self.unanswered = 0;
     }
@@ -79,13 +81,13 @@ impl Meter {
         self.unanswered > UNANSWERED_MAX
     }
 
-    /// Returns an estimate of the bytes that the library keeps for streams that the server does not
-    /// know.
+    /// Estimates the memory that h2 holds outside of any request: queued replies, and an incomplete
+    /// header block.
     pub(crate) fn hidden_bytes(&self) -> usize {
         self.unanswered * ANSWER_BYTES + usize::from(self.is_in_block) * BLOCK_BYTES
     }
 
-    /// Tells whether the connection must end.
+    /// Tells whether the client has caused so many protocol errors that it must be disconnected.
     pub(crate) fn has_too_many_violations(&self) -> bool {
         self.violations > VIOLATIONS_MAX
     }

@@ -14,10 +14,11 @@ use futures_util::future::maybe_done;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use tokio::sync::Semaphore;
 
-/// The number of permits of a connection.
+/// The number of extra requests that a connection may run at once, beyond one for each stream.
 const PERMITS: usize = 64;
 
-/// The permits of one connection. Clones share them.
+/// Limits how many pipelined requests the streams of one connection run at once. Clones share the
+/// limit.
 #[derive(Clone, Debug)]
 pub struct Pipeline(Arc<Semaphore>);
 
@@ -34,18 +35,19 @@ impl Pipeline {
         self,
         mut requests: impl Stream<Item = F> + Unpin,
     ) -> impl Stream<Item = F::Output> + Unpin {
-        // NB: Do not use `FuturesOrdered` here. It wakes its own task whenever it has polled all
-        // its futures. Two streams that do so end the turn of their connection, which then writes
+        // NB: Do not use `FuturesOrdered` here. It wakes itself whenever it has polled all its
+        // futures. When two streams do that, the connection's task yields early, and so flushes
         // tiny packets.
         let (mut running, mut has_ended) = (VecDeque::new(), false);
         stream::poll_fn(move |cx| {
             while !has_ended {
-                let place = (!running.is_empty()).then(|| self.0.clone().try_acquire_owned());
-                let Ok(place) = place.transpose() else { break };
+                let permit = (!running.is_empty()).then(|| self.0.clone().try_acquire_owned());
+                let Ok(permit) = permit.transpose() else { break };
                 match requests.poll_next_unpin(cx) {
-                    // A result keeps its permit while it waits for earlier ones.
+                    // Store the permit with the request, so that a finished request still counts
+                    // while it waits for earlier ones.
                     Poll::Ready(Some(request)) => {
-                        running.push_back((Box::pin(maybe_done(request)), place))
+                        running.push_back((Box::pin(maybe_done(request)), permit))
                     }
                     Poll::Ready(None) => has_ended = true,
                     Poll::Pending => break,

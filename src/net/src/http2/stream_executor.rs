@@ -24,16 +24,17 @@ use mainstay_runtime::{BoxFuture, Instant};
 
 use crate::lock;
 
-/// A turn that has taken this long polls no further futures.
+/// The time limit for one turn (one poll of the connection). The remaining futures then wait for
+/// the next turn.
 const TURN_TIME: Duration = Duration::from_millis(1);
 
-/// The maximum number of futures in one turn, also if all of them are fast.
+/// The maximum number of futures that one turn polls, even if all of them are fast.
 const TURN_POLLS_MAX: usize = 1024;
 
 /// The number of futures that are polled between two readings of the clock.
 const POLLS_PER_READING: usize = 2;
 
-/// Starts futures on a connection.
+/// Spawns futures inside a connection's task.
 #[derive(Clone, Default)]
 pub struct Starter(Arc<Started>);
 
@@ -114,8 +115,8 @@ impl Streams {
         self.turn.begin();
     }
 
-    /// Polls the futures that are ready, as far as this turn permits. Returns `false` if there were
-    /// no new futures.
+    /// Adds the newly spawned futures, and polls all woken futures until the turn's time slice is
+    /// used up. Returns whether there were newly spawned futures.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> bool {
         self.starter.0.connection.register(cx.waker());
         let new = std::mem::take(&mut lock(&self.starter.0.new).futures);
@@ -133,7 +134,7 @@ impl Drop for Streams {
         let mut new = lock(&self.starter.0.new);
         new.ended = true;
         let futures = std::mem::take(&mut new.futures);
-        // NB: Dropping a future may start another one, which needs the lock.
+        // NB: Unlock first. Dropping a future may spawn another one, which needs the lock.
         drop(new);
         drop(futures);
     }
@@ -154,7 +155,7 @@ impl TimeSlice {
         self.ends.store(nanos((self.now)() + TURN_TIME), Ordering::Relaxed);
     }
 
-    /// Tells whether another future may be polled now.
+    /// Counts one poll against the time slice. Returns `false` if the slice is used up.
     fn permits(&self) -> bool {
         let left = self.polls_left.load(Ordering::Relaxed);
         if left == 0 {
@@ -171,7 +172,7 @@ fn nanos(Instant(since): Instant) -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A future that waits for the next turn if this one is over.
+/// A future that yields instead of running once its connection's time slice is used up.
 struct Limited {
     future: BoxFuture<'static, ()>,
     turn: Arc<TimeSlice>,

@@ -10,7 +10,7 @@ use mainstay_runtime::Instant;
 /// The factor by which the window grows. It is large because each step costs a round trip.
 const GROWTH: u32 = 4;
 
-/// The window of one connection.
+/// Auto-tunes the HTTP/2 receive window for the streams of one connection.
 pub(crate) struct Window {
     bytes: u32,
     /// The beginning of the current measurement, and the bytes that have arrived since then.
@@ -28,7 +28,8 @@ impl Window {
         self.bytes
     }
 
-    /// Notes that bytes have arrived. The window may grow to `bytes_max`.
+    /// Records that `bytes` have arrived. If three quarters of the window arrive within two round
+    /// trips, the window probably limits the sender. It then grows, up to `bytes_max`.
     pub(crate) fn on_read(
         &mut self,
         bytes: usize,

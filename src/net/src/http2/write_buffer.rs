@@ -28,6 +28,8 @@ impl WriteBuffer {
         &self.bytes[self.taken..]
     }
 
+    /// Appends `more`. Borrows the thread's spare buffer if the connection has no buffer of its
+    /// own.
     pub(crate) fn push(&mut self, more: &[u8]) {
         if self.bytes.capacity() == 0 {
             self.bytes = SHARED.take();
@@ -44,7 +46,8 @@ impl WriteBuffer {
         self.bytes.capacity()
     }
 
-    /// Notes that the socket has accepted the next `n` bytes.
+    /// Notes that the socket has accepted the next `n` bytes. Once everything is written, a large
+    /// buffer becomes the thread's spare buffer or is freed.
     pub(crate) fn advance(&mut self, n: usize) {
         self.taken += n;
         assert!(self.taken <= self.bytes.len(), "the socket took more bytes than there were");

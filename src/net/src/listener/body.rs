@@ -20,10 +20,11 @@ use mainstay_budget::{Charge, Claim};
 
 use crate::lock;
 
-/// A shorter frame is copied, because it would keep the library's whole read buffer in use.
+/// Frames shorter than this are copied. Keeping a slice would pin h2's whole read buffer in memory.
 const SHARED_BYTES_MIN: usize = 8 << 10;
 
-/// A body up to this length needs no charge of its own, because the request's claim covers it.
+/// A body up to this length is not charged to the budget, because the fixed charge for each request
+/// covers it.
 const WHOLE_BYTES_MAX: usize = 2 << 10;
 
 /// The body of a request.
@@ -44,12 +45,14 @@ struct Arrived {
     /// Collects short frames into one chunk, which follows those in `pieces`.
     short: Vec<u8>,
     charge: Charge,
-    /// The error that follows the data.
+    /// An error to return to the handler after it has read all queued data.
     error: Option<BoxError>,
     reader: Option<Waker>,
 }
 
 impl Arrived {
+    /// Queues the payload of a DATA frame for the handler, and charges it to the budget. `is_last`
+    /// means that the frame ends the stream.
     fn push(&mut self, piece: Bytes, is_last: bool) {
         if piece.is_empty() {
             return;
@@ -68,17 +71,18 @@ impl Arrived {
         }
     }
 
+    /// Moves the collected short frames to `pieces`, as one chunk.
     fn end_short(&mut self) {
         if !self.short.is_empty() {
             self.pieces.push_back(std::mem::take(&mut self.short).into_boxed_slice().into());
         }
     }
 
-    /// Frees bytes, and lets the client send as many more.
+    /// Returns `bytes` to the memory budget and to the stream's flow-control window.
     fn release(&mut self, bytes: usize) {
         self.charge.set(self.charge.bytes() - bytes);
         if let Some(stream) = &mut self.stream {
-            // An error means that the stream is closed.
+            // This only fails if the stream is closed, and then its window no longer matters.
             let _ = stream.flow_control().release_capacity(bytes);
         }
     }

@@ -60,10 +60,10 @@ pub(crate) async fn connection(
     let served = async {
         let opened = tokio::select! {
             biased;
-            // The client has not sent a request yet, so the connection can be closed at once.
+            // On shutdown, close the connection at once, because it has no requests yet.
             () = reached(phases, Phase::Drain) => None,
-            // Box the future of each phase, so that the task only holds memory for the current
-            // phase.
+            // Box this future and those below, so that the task only holds memory for the stage
+            // that is running.
             opened = Box::pin(opened(shared, stream, &mut caller)) => opened,
         };
         let Some((socket, version, ahead)) = opened else { return Ok(()) };
@@ -89,8 +89,8 @@ pub(crate) async fn connection(
     }
 }
 
-/// Does everything before the first request: the TLS handshake, and finding out the version of
-/// HTTP.
+/// Performs the TLS handshake, and detects the HTTP version. Returns the socket, the version, and
+/// the bytes that the detection has already read. Returns `None` if the connection must be closed.
 async fn opened(
     shared: &Shared,
     stream: Box<dyn Stream>,
@@ -103,8 +103,8 @@ async fn opened(
     Some((socket, version?, ahead))
 }
 
-/// Does the TLS handshake if the listener uses TLS. Returns `None` if the connection must be
-/// closed. The reason is in the log.
+/// Performs the TLS handshake if the listener uses TLS. Returns `None` if the connection must be
+/// closed. A failed handshake is logged here.
 async fn secured(
     shared: &Shared,
     mut stream: Box<dyn Stream>,
@@ -138,8 +138,9 @@ async fn secured(
     None
 }
 
-/// Does the TLS handshake and checks the client's certificate. A failure contains the stream if the
-/// client can still read from it.
+/// Performs the TLS handshake, checks the client's certificate, and stores the client's identity in
+/// `caller`. An error comes with the stream if that is still usable, so that it can be closed
+/// without losing the TLS alert.
 async fn handshake(
     shared: &Shared,
     tls: &ServerTls,
@@ -162,7 +163,7 @@ async fn handshake(
 
 /// Logs a connection that was rejected before its first request. The messages are etcd's.
 fn log_rejected(shared: &Shared, remote_addr: &str, error: &io::Error) {
-    // A connection that only tests the port is not worth a warning.
+    // An EOF during the handshake is usually just a port probe, so log it at debug level.
     if error.kind() == io::ErrorKind::UnexpectedEof {
         return tracing::debug!(remote_addr, %error, "rejected connection");
     }
@@ -200,8 +201,8 @@ fn remote_ip(address: &str) -> Option<IpAddr> {
     host.trim_matches(['[', ']']).parse().ok()
 }
 
-/// Closes a stream so that the last written bytes arrive. If there were unread bytes, closing would
-/// reset the connection, and the other side might not get the alert with the reason.
+/// Closes a stream gracefully, by first reading and discarding its input. Closing with unread input
+/// would send a TCP reset, and the client might lose the TLS alert that explains its rejection.
 async fn linger<S: AsyncRead + AsyncWrite + Unpin>(runtime: &Runtime, mut stream: S) {
     let closed = timeout(runtime, LINGER_TIME, async {
         stream.shutdown().await?;
@@ -213,12 +214,12 @@ async fn linger<S: AsyncRead + AsyncWrite + Unpin>(runtime: &Runtime, mut stream
         }
         io::Result::Ok(())
     });
-    // The connection is closed in any case.
+    // Ignore errors and the timeout, because the stream is dropped either way.
     let _ = closed.await;
 }
 
-/// Finds out the HTTP version. Returns it with the bytes that were read for this, or `None` if this
-/// listener does not support it.
+/// Detects the client's HTTP version. Returns the version and the bytes that were read to detect
+/// it. The version is `None` if this listener does not support it.
 async fn spoken(
     shared: &Shared,
     socket: &mut Socket,
@@ -246,7 +247,8 @@ enum Socket {
 }
 
 impl Socket {
-    /// Passes received bytes on. With TLS, they come directly from the decrypted record.
+    /// Reads up to `most` bytes, and passes them to `take`. With TLS, they come directly from the
+    /// decrypted record, which saves a copy.
     fn read_from(
         &mut self,
         cx: &mut Context<'_>,

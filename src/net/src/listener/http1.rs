@@ -34,7 +34,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     phases: &mut latest::Receiver<Phase>,
 ) -> Result<(), BoxError> {
     let mut backlog = Backlog::default();
-    // The claim of the request whose response is being sent.
+    // Holds the memory claim of the request whose response is being sent. If the budget sheds that
+    // claim, the connection is closed.
     let responding = Arc::new(Mutex::new(Claim::default()));
     let queued = backlog.queued.clone();
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
@@ -82,7 +83,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     turns(shared, &caller, &cork, turn, phases).await
 }
 
-/// The body of a response. It keeps the claim of its request.
+/// A response body that counts its chunks in `queued`. Dropping it releases the request's memory
+/// claim in `responding`.
 struct Counted {
     body: Body,
     queued: Queued,

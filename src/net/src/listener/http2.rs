@@ -35,14 +35,14 @@ use crate::http2::stream_executor::Streams;
 use crate::http2::window::Window;
 use crate::options::{Http2, WINDOW_MIN};
 
-/// The maximum number of streams that a client may have reset before the server has handled them. A
-/// client may cancel a hundred watches at once, but a client that does nothing else reaches this
-/// limit.
+/// The maximum number of streams that a client may reset before the server has accepted them. It
+/// allows cancelling hundreds of watches at once, but stops a flood of resets.
 const RESET_STREAMS_MAX: usize = 1024;
 /// The largest window of a stream. It is enough for 5 Gbit/s between continents.
 const WINDOW_MAX: usize = 64 << 20;
-/// The window of a connection. Only the windows of its streams should make a sender wait, because
-/// the data of waiting requests would otherwise block the requests that they wait for.
+/// The connection-level receive window. It is huge, so that only stream windows ever block a
+/// sender. Otherwise, requests that wait for memory could fill it, and block the requests that have
+/// to finish first.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 /// The most bytes of the connection's send window that one stream asks for at a time.
 const SEND_BYTES_MAX: usize = 64 << 10;
@@ -62,7 +62,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         let runtime = runtime.clone();
         cork.count(Pings::new(move || runtime.now(), options.ping_interval_min));
     }
-    // Size the initial stream window so that the pool has room for many full windows.
+    // Size the initial stream window so that the memory pool can hold a full window for each
+    // expected stream.
     let pool =
         options.budget.as_ref().map_or(usize::MAX, |budget| budget.limit(options.endpoint.pool()));
     let window =
@@ -136,8 +137,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         if state.has_too_many_violations {
             return Poll::Ready(Err("the client has provoked too many resets".into()));
         }
-        // The window applies to each stream, so divide the limit by their number. A client with
-        // many streams fills the link even with small windows.
+        // Every stream gets the same window, so divide the memory limit by the number of streams. A
+        // client with many streams fills the link even with small windows.
         let window_max = window(pool / options.endpoint.largest_windows() / streams.count().max(1));
         link.poll(cx, shared, state, window_max, &mut connection)?;
         backlog.poll_shed(cx, &caller.memory, state.held, state.written).map(|()| Err(SHED.into()))
@@ -154,7 +155,8 @@ fn builder(settings: &Http2, window: u32) -> Builder {
         .max_header_list_size(settings.header_list_max)
         .max_send_buffer_size(buggify!("connection_buffers_little", 1024, settings.send_buffer_max))
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-        // `meter.rs` replaces this limit, and explains why.
+        // Disable h2's limit on the resets that it sends, because it also counts harmless late
+        // frames. `Meter` limits real protocol violations instead.
         .max_local_error_reset_streams(None);
     if settings.streams_max != u32::MAX {
         builder.max_concurrent_streams(settings.streams_max);
@@ -167,7 +169,7 @@ struct Link {
     window: Window,
     /// The stream window that was last announced to the client.
     announced: u32,
-    /// When the server sent its settings.
+    /// When the server sent its SETTINGS frame. The delay until the ack is the `round_trip`.
     began: Instant,
     round_trip: Option<Duration>,
     /// The total number of bytes read, and the time of the last read.
@@ -229,7 +231,7 @@ impl Link {
     }
 }
 
-/// Tells a client that its request gets no memory.
+/// Responds with an "overloaded" error, for a request that the memory budget has rejected or shed.
 fn reject(mut respond: SendResponse<Piece>, is_grpc: bool, queued: &Queued) {
     let (head, body) = overloaded(is_grpc).into_parts();
     let Ok(mut stream) = respond.send_response(Response::from_parts(head, ()), is_grpc) else {
@@ -239,7 +241,7 @@ fn reject(mut respond: SendResponse<Piece>, is_grpc: bool, queued: &Queued) {
     if let Poll::Ready(Some(Ok(frame))) = text
         && let Ok(text) = frame.into_data()
     {
-        // An error means that the client has gone.
+        // Ignore the error: it means that the client has disconnected or reset the stream.
         let _ = stream.send_data(queued.piece(text, 0), true);
     }
 }
@@ -253,7 +255,7 @@ struct Exchange {
     runtime: Runtime,
 }
 
-/// The reason why a response is not finished.
+/// The reason why a response was abandoned.
 enum Abort {
     /// The client has reset the stream, or the connection has ended.
     Gone,
@@ -268,8 +270,8 @@ impl From<h2::Error> for Abort {
 }
 
 impl Exchange {
-    /// Feeds the request body, and fails if the claim was shed. Call it on every poll, whatever the
-    /// exchange is waiting for.
+    /// Moves newly arrived data into the request body. Fails if the memory budget has shed the
+    /// request. Call it on every poll, whatever the exchange is waiting for.
     fn attend(&self, cx: &mut Context<'_>) -> Result<(), Abort> {
         if let Some(feeder) = &self.feeder {
             feeder.poll(cx);
@@ -313,12 +315,12 @@ impl Exchange {
         match self.send_body(pin!(body), &mut stream, deadline).await {
             Ok(()) | Err(Abort::Gone) => {}
             Err(Abort::Reset(reason)) => stream.send_reset(reason),
-            // Trailers with a status would wait behind the queued data. Only a reset frees that
-            // data at once.
+            // Reset the stream instead of sending an error status. Plain HTTP has no status
+            // trailers, and gRPC's would wait behind the queued data, which a reset frees at once.
             Err(Abort::Shed) if !self.is_grpc || self.queued.bytes() > 0 => {
                 stream.send_reset(Reason::INTERNAL_ERROR)
             }
-            // An error means that the client has gone.
+            // Nothing is queued, so send a gRPC status. This only fails if the client has gone.
             Err(Abort::Shed) => drop(stream.send_trailers(trailers(&no_memory(Shortage::Busy)))),
         }
     }

@@ -24,7 +24,8 @@ use crate::grpc::no_memory;
 
 /// The HTTP library's overhead per queued response chunk, including the state of a finished stream.
 const PIECE_BYTES: usize = 1 << 10;
-/// The connection's own claim covers this many queued bytes.
+/// This many queued response bytes are not charged, because the fixed charge for each connection
+/// covers them.
 const QUEUED_BYTES_FREE: usize = 8 << 10;
 
 /// Tells whether a request is for gRPC.
@@ -32,8 +33,8 @@ pub(super) fn is_grpc(head: &Parts) -> bool {
     head.headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Returns the response to a request that is rejected or shed. Unless it is for gRPC, it has the
-/// form of the JSON gateway.
+/// Returns the error response for a request that was denied memory. It is a gRPC status if
+/// `is_grpc`, and otherwise an HTTP 503 in the JSON gateway's format.
 pub(super) fn overloaded(is_grpc: bool) -> Response<Body> {
     let status = no_memory(Shortage::Busy);
     if is_grpc {
@@ -92,7 +93,8 @@ impl Buf for Piece {
     }
 }
 
-/// The memory of a connection whose client is slow. The account of its last request pays.
+/// Charges the output that piles up when a client reads slowly. The account of the connection's
+/// last request pays.
 #[derive(Default)]
 pub(super) struct Backlog {
     pub(super) queued: Queued,
@@ -101,8 +103,10 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Updates the charge at the end of a turn. The socket holds `held` bytes and has accepted
-    /// `written` bytes so far. Completes if the connection must be closed.
+    /// Updates the charge after a poll of the connection. `held` is the memory in the connection's
+    /// buffers. `written` is the total number of bytes sent, which shows whether the client is
+    /// still reading. Completes if the budget sheds the backlog, and the connection must then be
+    /// closed.
     pub(super) fn poll_shed(
         &mut self,
         cx: &mut Context<'_>,

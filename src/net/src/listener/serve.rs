@@ -43,7 +43,7 @@ use super::threads::{Place, Threads};
 use crate::http2::hyper_rt::Clock;
 use crate::options::Options;
 
-/// The pause after a failed `accept`. Usually, there are no free descriptors then.
+/// The pause after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often a listener logs that it has no free connections or descriptors, or that it rejects a
@@ -133,7 +133,7 @@ pub struct Serving {
 }
 
 impl Serving {
-    /// Returns the actual address.
+    /// Returns the address that the listener is bound to.
     pub fn address(&self) -> &Address {
         &self.address
     }
@@ -239,6 +239,9 @@ pub(crate) struct Shared {
     pub(crate) gate: std::sync::Mutex<super::turns::Gate>,
 }
 
+/// Accepts connections until shutdown begins, and spawns each one on the least loaded thread.
+/// `sites` has one entry per thread. Each connection holds a clone of `alive`, so that channel
+/// closes when this loop and all connections have ended.
 async fn accept<S: Handler>(
     threads: Arc<Threads>,
     sites: Vec<Site<S>>,
@@ -307,7 +310,8 @@ async fn accept<S: Handler>(
     }
 }
 
-/// Moves a stream to this thread if it was accepted on another one.
+/// Registers `stream` with the current thread if `moves` is set, which means that another thread
+/// accepted it. Returns `None` if that fails.
 fn moved(stream: Box<dyn Stream>, moves: bool) -> Option<Box<dyn Stream>> {
     if !moves {
         return Some(stream);
@@ -317,7 +321,8 @@ fn moved(stream: Box<dyn Stream>, moves: bool) -> Option<Box<dyn Stream>> {
     moved.inspect_err(|error| tracing::warn!(from, %error, "a connection was lost")).ok()
 }
 
-/// Counts a connection until it is dropped.
+/// A guard that counts a connection as open: in the statistics, the connection limit and its
+/// thread's load. Shutdown waits until all guards are dropped.
 #[derive(Debug)]
 pub(crate) struct Open {
     stats: Arc<Stats>,
@@ -345,7 +350,7 @@ impl Drop for Open {
     }
 }
 
-/// Waits for this phase or a later one. If `Serving` was dropped, this counts as the last phase.
+/// Waits until the listener reaches `phase` or a later one, or until `Serving` is dropped.
 pub(crate) async fn reached(phases: &mut latest::Receiver<Phase>, phase: Phase) {
     let _ = phases.wait_for(|now| *now >= phase).await;
 }

@@ -18,8 +18,8 @@ use crate::http2::frames::PREFACE;
 /// The first byte of a TLS handshake record.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Reads one byte and tells whether a TLS handshake begins. Returns `false` at the end of the
-/// stream.
+/// Tells whether the stream begins with a TLS handshake record. The bytes that it consumes stay in
+/// `read`. Returns `false` for an empty stream.
 pub(crate) async fn begins_tls<S>(stream: &mut S, read: &mut BytesMut) -> io::Result<bool>
 where
     S: AsyncRead + Unpin,

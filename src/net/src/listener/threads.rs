@@ -22,7 +22,8 @@ const HALF_LIFE: Duration = Duration::from_secs(1);
 /// would decide where long-lived connections go.
 const EXPECTED_WORK: Duration = Duration::from_millis(100);
 
-/// Work is compared in steps of this size. Within a step, the thread with fewer connections wins.
+/// The granularity at which the threads' busy times are compared. On a tie, the thread with fewer
+/// connections is chosen.
 const WORK_STEP: Duration = Duration::from_millis(50);
 
 /// The threads that serve the connections of some listeners.
@@ -51,9 +52,10 @@ struct Load {
 }
 
 impl Load {
-    /// Adds the work since the last sample, which was taken `passed` ago. Work from a longer
-    /// interval is scaled down to one [`HALF_LIFE`]. Otherwise, small differences would add up, and
-    /// one thread would get all of the next connections.
+    /// Updates `recent` from `total`, the thread's cumulative busy time. `passed` is the time since
+    /// the last sample. If it exceeds [`HALF_LIFE`], the new work is scaled down to that period.
+    /// Otherwise, small differences between threads would add up over a long gap, and one thread
+    /// would get all of the next connections.
     fn add_sample(&mut self, total: Duration, passed: Duration) {
         let half_lives = passed.as_secs_f64() / HALF_LIFE.as_secs_f64();
         let new = total.saturating_sub(self.total).div_f64(half_lives.max(1.0));
@@ -66,12 +68,14 @@ impl Load {
         self.connections += 1;
     }
 
-    /// Removes a connection that was opened `age` before the last sample.
+    /// Removes a connection, and whatever remains of the `EXPECTED_WORK` that `open` added for it.
+    /// `age` is the connection's age at the last sample.
     fn close(&mut self, age: Duration) {
         self.recent = self.recent.saturating_sub(decayed(EXPECTED_WORK, age));
         self.connections -= 1;
     }
 
+    /// Returns the sort key for choosing a thread: its rounded recent work, then its connections.
     fn order(&self) -> (u128, usize) {
         (self.recent.as_nanos() / WORK_STEP.as_nanos(), self.connections)
     }
@@ -83,8 +87,7 @@ fn decayed(work: Duration, passed: Duration) -> Duration {
 }
 
 impl Threads {
-    /// Makes the group of these threads. Each runtime stands for the thread of its serving
-    /// executor.
+    /// Creates a group of serving threads, given one runtime for each thread.
     ///
     /// # Panics
     /// If `runtimes` is empty.

@@ -19,14 +19,16 @@ use crate::caller::ConnectionInfo;
 use crate::http2::cork::Cork;
 use crate::lock;
 
-/// The reason for closing a connection whose memory others need.
+/// The error with which a connection is closed when the memory budget sheds it.
 pub(super) const SHED: &str = "the memory is needed for other clients";
 
-/// A turn of at least this duration counts as long, and costs the connection credit.
+/// A turn (one poll of a connection) of at least this duration counts as long. A connection with
+/// too many long turns is throttled by the `Gate`.
 const LONG_TURN: Duration = Duration::from_micros(500);
-/// A turn costs at most this much virtual time. The kernel has probably preempted a longer one.
+/// The maximum time that one turn is charged in the fair queue. If a turn took longer, the kernel
+/// probably preempted the thread.
 const TURN_COST_MAX: Duration = Duration::from_millis(2);
-/// A long turn costs as much credit as this many short ones earn.
+/// The credit that a connection loses for a long turn. A short turn earns 1.
 const LONG_TURN_COST: i32 = 4;
 /// Below this credit, a connection is *heavy* and must wait at the `Gate` before each turn.
 const CREDIT_MIN: i32 = -2 * LONG_TURN_COST;
@@ -34,7 +36,8 @@ const CREDIT_MIN: i32 = -2 * LONG_TURN_COST;
 /// the member has paused, without becoming heavy.
 const CREDIT_MAX: i32 = 100 * LONG_TURN_COST;
 
-/// Opens the claim of a request, and adds it and the caller to the extensions.
+/// Admits a request to the memory budget, and returns its claim. Adds the claim and the client's
+/// details to the request's extensions.
 pub(super) fn admit(
     shared: &Shared,
     caller: &Arc<ConnectionInfo>,
@@ -69,13 +72,14 @@ pub(crate) struct Gate {
     /// The connection that may run.
     holder: Option<Ticket>,
     waiting: BTreeMap<Ticket, Waker>,
-    /// The number of tickets of each identity.
+    /// The number of waiting or running connections of each identity (user or address).
     tickets: BTreeMap<Option<IdentityId>, u32>,
-    /// The virtual time, and the number of tickets so far.
+    /// The current virtual time of the fair queue, and the serial number of the latest ticket.
     clock: Ticket,
 }
 
-/// The virtual time at which a turn starts, and a serial number.
+/// A connection's position in the `Gate`: its virtual start time, and a serial number to break
+/// ties.
 type Ticket = (Duration, u64);
 
 impl Gate {
@@ -89,9 +93,9 @@ impl Gate {
         ticket
     }
 
-    /// Removes a ticket, whether running or waiting, and admits the next connection. `cost`
-    /// advances the virtual clock, or else a stream of new connections would keep all others
-    /// waiting.
+    /// Removes a ticket, whether running or waiting, and admits the next connection. Advances the
+    /// virtual clock by a share of `cost`. New connections start at the clock's time, so if it
+    /// stood still, they would always overtake the waiting ones.
     fn leave(&mut self, ticket: Ticket, cost: Duration) {
         self.clock.0 += cost / u32::try_from(self.waiting.len() + 1).unwrap_or(u32::MAX);
         self.waiting.remove(&ticket);
@@ -99,6 +103,7 @@ impl Gate {
         self.admit_next();
     }
 
+    /// Wakes the waiting connection with the earliest ticket, unless another one holds the gate.
     fn admit_next(&mut self) {
         if self.holder.is_none()
             && let Some((ticket, waker)) = self.waiting.pop_first()
@@ -109,7 +114,7 @@ impl Gate {
     }
 }
 
-/// Decides whether a connection has to pass the [`Gate`].
+/// Tracks a connection's CPU use, and makes it queue at the [`Gate`] while that use is heavy.
 struct Weight<'a> {
     runtime: &'a Runtime,
     gate: &'a Mutex<Gate>,
@@ -119,7 +124,8 @@ struct Weight<'a> {
     /// The identity that the connection had when it got its ticket.
     identity: Option<IdentityId>,
     ticket: Option<Ticket>,
-    /// The virtual time at which the last turn behind the gate has ended.
+    /// The virtual finish time of the connection's last gated turn. Its next ticket starts no
+    /// earlier.
     finish: Duration,
 }
 
@@ -130,7 +136,9 @@ impl<'a> Weight<'a> {
         Self { runtime, gate, credit, claim, identity: None, ticket: None, finish: Duration::ZERO }
     }
 
-    /// Runs a turn, unless the connection has to wait for it. Only one task may call it.
+    /// Calls `turn` to poll the connection once, and adjusts `credit` by how long that took. A
+    /// heavy connection first waits at the gate. Always call this from the same task, because the
+    /// gate does not update its waker.
     fn poll<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -156,8 +164,9 @@ impl<'a> Weight<'a> {
         done
     }
 
-    /// Returns the connection's ticket, if any, and advances its virtual time by `cost` for each
-    /// ticket that its identity has.
+    /// Gives up the connection's ticket, if any, and charges it `cost` in virtual time. The cost is
+    /// multiplied by the number of its identity's connections at the gate, so that opening more
+    /// connections gains nothing.
     fn leave(&mut self, cost: Duration) {
         let Some(ticket) = self.ticket.take() else { return };
         let mut gate = lock(self.gate);
@@ -174,8 +183,8 @@ impl Drop for Weight<'_> {
     }
 }
 
-/// Runs the turns of a connection until its end. The second argument of `turn` says that the client
-/// must be told to disconnect.
+/// Drives a connection to its end by calling `turn` on each poll, and then flushes it. `turn` gets
+/// `true` when it must begin a graceful shutdown of the connection.
 pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
     shared: &Shared,
     caller: &ConnectionInfo,
@@ -196,7 +205,8 @@ pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
             () = reached(phases, Phase::Drain), if !draining => (draining, goes_away) =
                 (true, true),
             ended = turns => {
-                // After an upgrade, a handler uses the connection, and it does not call `end_turn`.
+                // Uncork the socket. After a WebSocket upgrade, a handler keeps writing to it, and
+                // nobody calls `end_turn` to flush it.
                 cork.release();
                 return match ended {
                     Ok(()) => Ok(cork.emptied().await?),

@@ -22,7 +22,8 @@ use super::load::{self, Roots};
 #[derive(Debug)]
 pub(super) struct Bundle {
     path: PathBuf,
-    /// False for a pipe, where a second read would find nothing or wait for ever.
+    /// Whether `path` is a regular file. A pipe is never reloaded, because a second read would find
+    /// nothing or block forever.
     is_file: bool,
     state: Mutex<State>,
 }
@@ -38,8 +39,8 @@ struct State {
 impl Bundle {
     /// Returns the CAs to trust now. The result is the same `Arc` as long as they do not change.
     pub(super) fn roots(&self) -> Arc<Roots> {
-        // NB: The read happens under the lock. Otherwise, a slow thread could bring back an older
-        // content.
+        // NB: Read the file under the lock. Otherwise, a slow thread could overwrite newer CAs with
+        // the older ones that it has read.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.is_file {
             return state.roots.clone();
@@ -85,14 +86,14 @@ impl Bundle {
     }
 }
 
-/// The bundles that are in use, by their path. All users of a file share one bundle. So they agree
-/// on the last usable content, even if one of them had no handshake while that content was there.
+/// The CA bundles in use, by path. All users of a file share one bundle, so that they all fall back
+/// to the same CAs if the file becomes invalid.
 #[derive(Default)]
 pub(super) struct Bundles(Mutex<BTreeMap<PathBuf, Weak<Bundle>>>);
 
 impl Bundles {
-    /// Returns the bundle of a file, or that of the system. The file must be usable, unless its
-    /// bundle is in use already.
+    /// Returns the shared bundle for the CA file at `path`, or for the system's CAs if `path` is
+    /// `None`. Fails on an invalid file, unless its bundle is already open.
     pub(super) fn open(&self, path: Option<&Path>) -> Result<Arc<Bundle>, TlsError> {
         let path = match path {
             Some(path) => path,

@@ -77,8 +77,8 @@ pub(super) fn verify(
     if search.reaches_root(&leaf, 0) { Ok(()) } else { Err(NoChain) }
 }
 
-/// Checks the signers of a path that webpki has found. The intermediate certificates are sorted
-/// from the leaf to the root.
+/// Applies Go's additional rules to the CAs of a certificate path that webpki has accepted.
+/// `intermediates` is ordered from the leaf to the root.
 pub(super) fn check_signers<'a>(
     intermediates: impl Iterator<Item = CertificateDer<'a>>,
     root: &CertificateDer<'_>,
@@ -116,7 +116,8 @@ impl<'a> Link<'a> {
         Some(Self { der, certificate: certificate(der)? })
     }
 
-    /// Tells whether the search may use this certificate, as a leaf or as a signer.
+    /// Tells whether the search may use this certificate, as a leaf or as a signer. Certificates
+    /// with name or policy constraints are excluded, because the search cannot enforce those.
     fn is_usable(&self, now: UnixTime, usage: Usage) -> bool {
         let is_unchecked = |extension: &ParsedExtension<'_>| {
             matches!(
@@ -167,8 +168,8 @@ impl Search<'_> {
             && self.is_signature_of(child.der, &signer.certificate)
     }
 
-    /// Tells whether the signer's key made the signature on `der`. After too many signatures, it
-    /// always returns `false`.
+    /// Tells whether the key of `signer` signed the certificate `der`. Always returns `false` once
+    /// the search has checked `SIGNATURES_MAX` signatures.
     fn is_signature_of(&self, der: &[u8], signer: &X509Certificate<'_>) -> bool {
         let Some(left) = self.signatures_left.get().checked_sub(1) else { return false };
         self.signatures_left.set(left);
@@ -299,7 +300,7 @@ fn certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
     rest.is_empty().then_some(certificate)
 }
 
-/// The three parts of a signed structure. They are raw bytes, because signatures cover these.
+/// The three parts of a signed certificate, as raw DER, because a signature covers the exact bytes.
 struct Signed<'a> {
     message: &'a [u8],
     algorithm: &'a [u8],
@@ -343,6 +344,8 @@ struct Element<'a> {
 }
 
 impl<'a> Element<'a> {
+    /// Parses the tag, length and contents of the first element in `der`. A length byte of `0x80 +
+    /// n` means that the length is in the next `n` bytes.
     fn read(der: &'a [u8]) -> Option<Self> {
         let (&tag, after) = der.split_first()?;
         let (&first, after) = after.split_first()?;

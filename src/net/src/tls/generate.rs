@@ -37,7 +37,7 @@ pub fn generate(
     wall: Duration,
 ) -> Result<Generated, TlsError> {
     let files = Generated { cert_file: dir.join("cert.pem"), key_file: dir.join("key.pem") };
-    // A crash during the first start can leave an empty file.
+    // Treat an empty file as missing, because a crash during the first start can leave one.
     let is_written = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
     if is_written(&files.cert_file) && is_written(&files.key_file) {
         return Ok(files);
@@ -62,11 +62,11 @@ pub fn generate(
     params.not_after = params.not_before + DAY * 365 * years;
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let certificate = params.self_signed(&key).map_err(failed)?;
-    // The data directory may not exist yet. Only the user of the server may look into it.
+    // This may create the data directory itself, so make it accessible only to its owner.
     let mut private = std::fs::DirBuilder::new();
     private.recursive(true).mode(0o700);
     private.create(dir).map_err(|error| TlsError::Read { path: dir.to_path_buf(), error })?;
-    // Write the key last. After a crash in between, the certificate has no key, and both are made
+    // If we crash between these writes, the key is missing, so the next start generates both files
     // again.
     write(&files.cert_file, certificate.pem().as_bytes(), 0o644)?;
     write(&files.key_file, key.serialize_pem().as_bytes(), 0o600)?;

@@ -50,7 +50,7 @@ impl PeerIdentity {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| malformed)?;
         let mut names = Listed::default();
         let subject = certificate.subject();
-        // If there are several common names, Go uses the last one.
+        // If there are several common names, keep the last one, as Go does.
         for name in subject.iter_common_name() {
             names.common_name = name.as_str().unwrap_or_default().to_owned();
         }
@@ -96,7 +96,8 @@ impl Allowed {
         )))
     }
 
-    /// Checks the certificates of the other side after the handshake. The leaf is the first one.
+    /// Checks the remote side's certificate chain (`shown`, leaf first) against the CRL and the
+    /// allowed names. Returns the leaf's identity, or `None` if the chain is empty.
     ///
     /// `verified` tells whether the handshake has checked them. As in etcd, an unverified
     /// certificate never matches the allowed names.
@@ -128,7 +129,8 @@ fn covers_host(der: &CertificateDer<'_>, host: &str) -> bool {
         .is_ok_and(|leaf| rustls::client::verify_server_name(&leaf, &name).is_ok())
 }
 
-/// Rejects a certificate with addresses or names if none of them belongs to the peer's address.
+/// Checks that one of the IP addresses or DNS names in a certificate belongs to `remote`, the
+/// address that the peer connects from. A certificate that lists neither is accepted.
 ///
 /// As in etcd, a name belongs to the address if a reverse lookup of the address returns the name,
 /// or if the name resolves to the address. A wildcard matches any name with its suffix, so
@@ -186,8 +188,8 @@ async fn has_address(dns: &dyn Resolver, names: &[String], address: IpAddr) -> b
     false
 }
 
-/// Checks that a reverse lookup of `address` returns one of `names`. The error is `Some` if the
-/// lookup itself failed.
+/// Checks that a reverse DNS lookup of `address` returns one of `names`. Returns `Err(None)` if the
+/// lookup succeeds but no name matches, and `Err(Some(_))` if the lookup itself fails.
 async fn has_name(
     dns: &dyn Resolver,
     names: &[String],

@@ -105,8 +105,8 @@ pub(super) fn certificates(
     Ok(found)
 }
 
-// NB: These files belong to the operator, not to the node. So they are not read from the simulated
-// disk.
+// NB: This bypasses the runtime's `Disk` on purpose. TLS files are the operator's configuration,
+// not member data, so even a simulation reads them from the real file system.
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read { path: path.into(), error })
 }

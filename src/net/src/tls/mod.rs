@@ -190,8 +190,8 @@ pub struct ServerTls {
     current: Mutex<ServerConfigs>,
 }
 
-/// The configurations for one certificate and one set of CAs. They contain the sessions that
-/// clients can resume, so they are kept exactly as long as the files do not change.
+/// The rustls configurations for one certificate and one set of CAs. They hold the cache of
+/// resumable sessions, so they are reused until one of the files changes.
 #[derive(Clone)]
 struct ServerConfigs {
     pair: Pair,
@@ -252,15 +252,17 @@ impl ServerTls {
                 accepted.map_err(|(error, stream)| (error, Some(stream)))
             }
             Err(error) => {
-                // Tell the peer that this is an error of the server. It does not matter if this
-                // fails.
+                // Our own TLS files are unusable, so send an `internal_error` alert, on a
+                // best-effort basis.
                 let _ = hello.io.write_all(&ALERT_INTERNAL_ERROR).await;
                 Err((error.into(), Some(hello.io)))
             }
         }
     }
 
-    /// Returns the configuration for a client, based on the current files.
+    /// Returns the rustls configuration for a client, based on the current files. It negotiates
+    /// `h2` by default. It skips ALPN if the client offers `http/1.1`, and either lacks `h2` or
+    /// `prefers_http1` is set.
     fn config(
         &self,
         hello: &ClientHello<'_>,
@@ -268,9 +270,9 @@ impl ServerTls {
     ) -> Result<Arc<ServerConfig>, TlsError> {
         let configs = self.configs()?;
         let offered: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
-        let only_old = offered.contains(&&b"http/1.1"[..])
+        let uses_http1 = offered.contains(&&b"http/1.1"[..])
             && (prefers_http1 || !offered.contains(&&b"h2"[..]));
-        Ok(if only_old { configs.silent } else { configs.http2 })
+        Ok(if uses_http1 { configs.silent } else { configs.http2 })
     }
 
     /// Reads the files again, and rebuilds the cached configurations if anything has changed.
@@ -320,8 +322,9 @@ impl ServerTls {
         Ok(identity)
     }
 
-    /// Checks a client's certificates like a handshake, but without a connection and an address.
-    /// The tests with hostile input use this function too.
+    /// Verifies a client's certificate chain (`shown`, leaf first) outside of a handshake, and
+    /// returns its identity. Does not check the client's address. It is used for resumed sessions,
+    /// and by tests with hostile input.
     ///
     /// # Errors
     /// If the client may not connect.
@@ -335,14 +338,15 @@ impl ServerTls {
     }
 }
 
-/// The fatal alert `internal_error` as the only record of a connection.
+/// A plaintext TLS record with the fatal alert `internal_error`.
 const ALERT_INTERNAL_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
 
 fn rejected(words: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, words.into())
 }
 
-/// Tells whether a [`Bundle`] has returned the same CAs twice.
+/// Tells whether two sets of CAs are the same. Comparing pointers is enough, because a [`Bundle`]
+/// returns the same `Arc` until its CAs change.
 fn are_same(one: Option<&Arc<Roots>>, other: Option<&Arc<Roots>>) -> bool {
     one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
 }
@@ -435,7 +439,7 @@ impl ClientTls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        // A name from DNS can end with a dot. Certificates never contain it.
+        // Strip the trailing dot of a fully qualified DNS name, because certificates omit it.
         let name = self.options.server_name.as_deref().unwrap_or(host).trim_end_matches('.');
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "not a server name"))?;
@@ -466,6 +470,8 @@ impl ClientTls {
         self.options.cert_and_key_files.is_some()
     }
 
+    /// Reads the files again, and returns the rustls configuration. Rebuilds it if they have
+    /// changed.
     fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let pair = read_own_pair(&self.options)?;
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
@@ -557,7 +563,7 @@ fn provider(all: &CryptoProvider, protocol: &Protocol) -> Result<CryptoProvider,
         |suite: &rustls::SupportedCipherSuite| suite.version().version == ProtocolVersion::TLSv1_3;
     provider.cipher_suites = all.iter().copied().filter(is_13).collect();
     for name in &protocol.cipher_suites {
-        // Go has older names for some suites, without the hash at the end.
+        // Also accept a suite's name without `_SHA256`, because Go has such legacy aliases.
         let known = |suite: &&rustls::SupportedCipherSuite| {
             let iana = format!("{:?}", suite.suite());
             iana == *name || iana.strip_suffix("_SHA256") == Some(name)

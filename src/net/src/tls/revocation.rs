@@ -26,7 +26,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 type Serials = BTreeSet<BigUint>;
 
-/// Reads the list, and fails if it has one of the certificates.
+/// Reads the CRL at `path`, and fails if it lists any certificate of `chain`.
 pub(super) fn check(path: &Path, chain: &[CertificateDer<'_>]) -> io::Result<()> {
     match read(path)?.intersection(&serials(chain)?).next() {
         Some(serial) => Err(rejected(format!("transport: certificate serial {serial:x} revoked"))),
@@ -59,6 +59,8 @@ impl RevocationList {
         Arc::new(Self { path, last_read: Mutex::default() })
     }
 
+    /// Tells whether any of `serials` is revoked. Reloads the CRL if the cached copy is stale. An
+    /// unreadable file counts as empty, so that it closes no connections.
     fn has_any(&self, serials: &Serials, now: Instant) -> bool {
         let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
         last_read.take_if(|(time, _)| now.saturating_since(*time) >= INTERVAL);
@@ -72,7 +74,7 @@ impl RevocationList {
 /// CRL or no certificate.
 pub(crate) type Revocation = Option<BoxFuture<'static, ()>>;
 
-/// Watches the list for the certificates that a handshake has accepted.
+/// Returns a future that completes when a certificate of `chain` appears in the CRL `list`.
 pub(super) fn watch(
     list: Option<&Arc<RevocationList>>,
     runtime: &Runtime,
@@ -90,7 +92,7 @@ pub(super) fn watch(
     }))
 }
 
-/// A stream whose reads and writes fail after its [`Revocation`].
+/// A stream whose reads and writes fail once the remote side's certificate is revoked.
 pub(crate) struct Revocable<S> {
     stream: S,
     revocation: Revocation,

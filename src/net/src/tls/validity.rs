@@ -52,7 +52,8 @@ impl Validity {
         Self::of_roots(&load::certificates(path, &load::read(path).ok()?).ok()?)
     }
 
-    /// Reads a certificate and its key as the next handshake will.
+    /// Loads a certificate and its key with the same checks as a handshake, and returns the
+    /// validity of the chain.
     pub fn of_pair(
         platform: &Platform,
         cert_file: &Path,
@@ -97,13 +98,14 @@ impl Validity {
         }
     }
 
-    /// Tells whether the certificate is valid at this wall time.
+    /// Tells whether the certificate is valid at `now`, a time since the Unix epoch.
     pub fn contains(&self, now: Duration) -> bool {
         (self.not_before..=self.not_after).contains(&now)
     }
 
-    /// Tells whether less than 30 days and less than a fifth of the period are left. Tools that
-    /// renew short-lived certificates act before that.
+    /// Tells whether it is time to warn about expiry: less than 30 days and less than a fifth of
+    /// the lifetime are left. The second condition avoids warnings for short-lived certificates,
+    /// which tools renew before that point.
     pub fn ends_soon(&self, now: Duration) -> bool {
         let notice = (self.not_after.saturating_sub(self.not_before) / 5).min(NOTICE_MAX);
         now + notice > self.not_after
@@ -116,8 +118,8 @@ impl ServerTls {
         (&self.options.cert_file, &self.options.key_file)
     }
 
-    /// Reads the CA file as the next handshake will, and returns the validity of the CAs that are
-    /// trusted then.
+    /// Reloads the CA file, and returns the validity of the trusted CA that expires last. Returns
+    /// `None` if no CA file is configured.
     pub fn ca_validity(&self) -> Option<Validity> {
         self.options.trusted_ca_file.as_ref()?;
         Validity::of_roots(&self.bundle.as_ref()?.roots().certificates)

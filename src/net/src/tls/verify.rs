@@ -43,7 +43,8 @@ pub(super) fn anybody(provider: &CryptoProvider) -> Arc<dyn ServerCertVerifier> 
     Arc::new(Anybody { algorithms: provider.signature_verification_algorithms })
 }
 
-/// Looks for a chain from `leaf` to one of the roots. If there is none, the error is webpki's.
+/// Looks for a chain from `leaf` to one of the roots, first with webpki and then with the
+/// Go-compatible `chain::verify`. If both fail, returns webpki's error.
 fn check_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -221,7 +222,8 @@ impl ServerCertVerifier for Anybody {
     }
 }
 
-/// Checks with the rules of TLS 1.2 that the peer has the key of its certificate.
+/// Verifies a TLS 1.2 handshake signature. rustls cannot parse X.509 v1 certificates, so their
+/// signatures are checked here.
 fn signature_12(
     message: &[u8],
     cert: &CertificateDer<'_>,
@@ -240,7 +242,8 @@ fn signature_12(
     }
 }
 
-/// Checks with the rules of TLS 1.3 that the peer has the key of its certificate.
+/// Verifies a TLS 1.3 handshake signature. rustls cannot parse an X.509 v1 certificate, so in that
+/// case it gets only the public key.
 fn signature_13(
     message: &[u8],
     cert: &CertificateDer<'_>,

@@ -111,6 +111,7 @@ impl Node {
         }
     }
 
+    /// Tells whether a majority, including this leader, was heard from since the last quorum check.
     fn quorum_is_active(&self) -> bool {
         let heard = |id| {
             let active = id == self.config.id || self.peers.get(&id).is_some_and(|p| p.active);
@@ -161,6 +162,7 @@ impl Node {
         self.installing.is_none() && !change_pending && self.role != Role::Leader
     }
 
+    /// Starts a pre-vote or an election if this node may campaign. Returns whether it did.
     fn campaign_if_able(&mut self) -> bool {
         let able = self.may_campaign();
         if able && self.config.pre_vote {
@@ -185,6 +187,8 @@ impl Node {
         self.tally_pre_votes();
     }
 
+    /// Starts an election in the next term. `transfer` is true if the leader has asked for it, so
+    /// that nodes vote even though they still hear that leader.
     pub(super) fn become_candidate(&mut self, transfer: bool) {
         self.leave_leader(ReadFailure::LeaderChanged);
         self.role = Role::Candidate;
@@ -327,6 +331,8 @@ impl Node {
     }
 
     pub(super) fn on_vote(&mut self, from: NodeId, last: LogPosition) {
+        // The vote is available to `from` if it already has it, or if this term has neither a vote
+        // nor a leader.
         let free = self.vote == Some(from) || (self.vote.is_none() && self.leader.is_none());
         if !free || !self.is_up_to_date(last) {
             // This node is competing with a candidate whose log is newer. Wait an extra timeout, so
@@ -368,7 +374,8 @@ impl Node {
         }
     }
 
-    /// Counts data that has become durable on this node: its own vote and its own log.
+    /// Handles a completed disk write. A candidate may now count its own vote, and a leader may be
+    /// able to commit more entries.
     pub(super) fn on_durable(&mut self) {
         match self.role {
             Role::Candidate if self.persist.vote() == (self.term, Some(self.config.id)) => {

@@ -19,7 +19,8 @@ impl Node {
         }
     }
 
-    /// Tells whether a request that `peer` has sent in `term` needs no read round.
+    /// Tells whether a request that `peer` sent in `term` proves by itself that this node still
+    /// leads. A read then needs no round of heartbeats.
     ///
     /// The request shows that the peer was in that term after the read had begun, as the response
     /// to a heartbeat would. If the peer and this leader form a quorum, no later leader had been
@@ -34,7 +35,8 @@ impl Node {
     }
 
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, forward: u64) {
-        // `on_message` only passes on requests of the current term.
+        // Passing `self.term` is correct, because `on_message` only dispatches requests of the
+        // current term.
         if self.is_confirmed_by(from, self.term) {
             self.say(from, Message::ReadIndexResponse { forward, index: Some(self.commit) });
         } else if self.role == Role::Leader {
@@ -62,7 +64,7 @@ impl Node {
         }
     }
 
-    /// Completes the rounds that a quorum has confirmed.
+    /// Responds to the reads whose round of heartbeats a quorum has acknowledged.
     pub(super) fn confirm_reads(&mut self) {
         if self.role != Role::Leader || !self.reads.has_rounds() {
             return;

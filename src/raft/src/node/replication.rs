@@ -31,7 +31,8 @@ impl Node {
         }
     }
 
-    /// Forwards a proposal, in the last queued message if that is a `Propose` to the same leader.
+    /// Forwards a proposal to the leader. If the last queued message is already a `Propose` to that
+    /// leader, adds the proposal to it.
     fn forward_proposal(&mut self, leader: NodeId, proposal: Proposal) {
         if let Some(Envelope { to, term, message: Message::Propose { proposals }, .. }) =
             self.out.messages_now.last_mut()
@@ -56,6 +57,8 @@ impl Node {
         }
     }
 
+    /// Appends or rejects a proposal. `origin` is the peer that forwarded it, or `None` if it is
+    /// local.
     fn propose_as_leader(&mut self, origin: Option<NodeId>, proposal: Proposal) {
         match self.admit(&proposal.payload) {
             Ok(()) => self.append_own(proposal.payload),
@@ -127,8 +130,9 @@ impl Node {
         }
     }
 
-    /// Keeps entries that the driver has read from disk as the backlog of a lagging peer. The first
-    /// entry only supplies the `prev` position. Falls back to a snapshot if the read was useless.
+    /// Stores the entries that the driver has read from disk for a lagging peer, for the next
+    /// appends. The first entry only supplies the `prev` position. Falls back to a snapshot if
+    /// there is no further entry, or if there is a gap.
     pub(super) fn on_log_read(&mut self, read: LogRead, mut entries: Vec<Entry>) {
         let (is_current, base) = (read.term == self.term, self.log.base().index);
         let Some(peer) = self.peers.get_mut(&read.to).filter(|_| is_current) else { return };
@@ -196,8 +200,9 @@ impl Node {
         }
     }
 
-    /// Appends the new entries. It truncates the log only if an entry contradicts it, because a
-    /// late append must not remove entries that a newer append has brought.
+    /// Appends the entries that the log lacks. Truncates only at a conflicting entry, because a
+    /// delayed append must not remove newer entries. Returns `false`, and changes no entry, if the
+    /// conflict is with a committed one.
     fn take_entries(&mut self, from: NodeId, entries: Vec<Entry>) -> bool {
         let known = entries.iter().take_while(|entry| self.log.holds(entry.position())).count();
         let Some(first) = entries.get(known).map(|entry| entry.index) else { return true };
@@ -240,8 +245,9 @@ impl Node {
             }
             AppendResponse::Reject { prev, hint } => {
                 let agreeable = self.log.last_agreeable(hint);
-                // If the logs diverge before the log in memory, use the peer's hint. A `next` that
-                // low makes `Sender` read from disk or request a snapshot.
+                // If the logs diverge before the first entry in memory, go by the peer's hint. The
+                // next append then needs trimmed entries, so `Sender` reads from disk or requests a
+                // snapshot.
                 let agreeable =
                     if agreeable == base { hint.index.min(base.index) } else { agreeable.index };
                 peer.on_reject(prev, agreeable);
@@ -341,6 +347,7 @@ struct Sender<'a> {
     peer: &'a mut Progress,
 }
 
+/// What a peer needs next: an append, a disk read from the given index, or a snapshot.
 enum Sent {
     Append(Message),
     ReadNeeded(Index),
@@ -355,8 +362,8 @@ impl Sender<'_> {
         let has_unsent = next <= self.log.last().index;
         let may_send = self.peer.may_send(self.config.inflight_max, self.config.inflight_bytes_max);
         let before = next.prev().expect("the first index is 1");
-        // A new commit index is worth an empty append, but only as far as it covers entries that
-        // the peer was sent.
+        // Send even an empty append if it raises the peer's commit index. Such an append can only
+        // commit up to `before`.
         let wants_append =
             self.peer.needs_append || self.peer.commit_sent < self.commit.min(before);
         let sends_entries = has_unsent && may_send;

@@ -18,6 +18,7 @@ use crate::ready::Role;
 pub(crate) struct Transfer {
     pub(super) target: NodeId,
     elapsed: u32,
+    /// Whether `TimeoutNow` has been sent to the target.
     asked: bool,
 }
 
@@ -35,7 +36,7 @@ impl Node {
         self.continue_transfer(target);
     }
 
-    /// Asks the target to campaign if it has the whole log.
+    /// Sends `TimeoutNow` if `peer` is the target of the leadership transfer and has the whole log.
     pub(super) fn continue_transfer(&mut self, peer: NodeId) {
         let last = self.log.last().index;
         let matched = self.peers.get(&peer).map(|progress| progress.matched());
@@ -47,6 +48,8 @@ impl Node {
         }
     }
 
+    /// Abandons a leadership transfer after one election timeout. A leader that is no longer a
+    /// voter then steps down anyway.
     pub(super) fn tick_transfer(&mut self) {
         if let Some(transfer) = &mut self.transfer {
             transfer.elapsed += 1;
@@ -70,8 +73,8 @@ impl Node {
         }
     }
 
-    /// Steps down. It first sends the commit index to the others. They may still use the old
-    /// configuration, and no other node can tell them that it has ended.
+    /// Steps down after this leader has ceased to be a voter. First sends the commit index, because
+    /// the peers may have no other way to learn that the membership change is committed.
     fn resign(&mut self) {
         self.flush_appends();
         self.become_follower(self.term, None);
@@ -86,7 +89,8 @@ impl Node {
         }
     }
 
-    /// Returns the active voter with the longest log.
+    /// Returns the recently active voter with the longest log, provided that it has all committed
+    /// entries.
     fn best_transferee(&self) -> Option<NodeId> {
         let able = self.peers.iter().filter(|(id, peer)| {
             let caught_up = peer.matched() >= self.commit;

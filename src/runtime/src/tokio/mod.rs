@@ -56,7 +56,7 @@ use super::{
 /// How long [`Tokio::start`] waits for the workers at its end.
 const WORKERS_WAIT: Duration = Duration::from_secs(10);
 
-/// The priority of a quiet worker's thread. A higher number means a lower priority.
+/// The nice increment for a low-priority (`quiet`) worker thread.
 const QUIET_NICE: i32 = 10;
 
 /// A serving thread polls for I/O events after this many task polls. One poll of a busy connection
@@ -79,7 +79,7 @@ pub struct Settings {
     pub log: ProcessLog,
 }
 
-/// The functions of the log that the runtime uses. By default, there is no log.
+/// Callbacks into the process's logger. The default is for programs that have no logger.
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessLog {
     /// Waits a short time until all lines are written. The runtime calls it before it ends the
@@ -108,7 +108,7 @@ pub struct Tokio {
     shared: Arc<Shared>,
     /// The thread of [`Executor::Serve`]: the one for clients or the one for peers.
     serve: Handle,
-    /// The address from which connections start, if it is not the kernel's choice.
+    /// The local address for outgoing connections, or `None` to let the kernel choose.
     source: Option<IpAddr>,
 }
 
@@ -127,7 +127,8 @@ struct Shared {
     names: Mutex<Lookups<String>>,
     cpus: usize,
     descriptors_max: usize,
-    /// Each worker thread has a clone. The receiver notices when the last one is dropped.
+    /// Lets shutdown wait for the workers. Each worker thread holds a clone, so the channel closes
+    /// when all of them have ended and this sender has been dropped.
     worker_alive: Mutex<Option<mpsc::Sender<()>>>,
 }
 
@@ -164,8 +165,8 @@ impl Tokio {
         let descriptors_max = Limits::raised().descriptors_left(settings.serving_threads)?;
         let serve = serving()?;
         let (worker_alive, workers_gone) = mpsc::channel();
-        // Check the global queue before each task, so that the driver runs first when another
-        // thread wakes it, even during a snapshot transfer.
+        // Check tokio's global queue, which has the tasks woken by other threads, before each poll.
+        // The driver then runs promptly, even while a snapshot transfer keeps its thread busy.
         let engine = Builder::new_current_thread().enable_all().global_queue_interval(1).build()?;
         let engine = ExecutorThread::start("engine", engine)?;
         let others = (1..settings.serving_threads)
@@ -191,15 +192,15 @@ impl Tokio {
             }),
         };
         serve.block_on(main(Runtime::new(runtime.clone())));
-        // End the executors first. Their tasks hold the workers, and a worker thread ends when its
-        // last holder is gone.
+        // Stop the executors first. Their tasks hold `Worker` handles, and a worker thread ends
+        // only when all of its handles are dropped.
         drop(others);
         drop(engine);
 
         drop(serve);
         drop(lock(&runtime.shared.worker_alive).take());
         drop(runtime);
-        // Any other error means that all senders are gone, which is the normal end.
+        // Wait for the worker threads. The channel disconnects when the last one has ended.
         if workers_gone.recv_timeout(WORKERS_WAIT) == Err(mpsc::RecvTimeoutError::Timeout) {
             tracing::warn!("a worker thread did not end in time");
         }
@@ -269,9 +270,9 @@ fn serving() -> io::Result<::tokio::runtime::Runtime> {
         .enable_all()
         .on_thread_unpark(yielding::woke_up)
         .event_interval(SERVE_POLLS)
-        // Run tasks that another thread has woken first. Otherwise, tokio polls several busy
-        // connections for each such task, and the driver's responses would be slow to get past
-        // newly accepted connections in that queue.
+        // Give priority to tokio's global queue, which has the tasks woken by other threads. By
+        // default, tokio polls many busy local tasks for each task from that queue. The driver's
+        // responses would then wait a long time behind newly accepted connections there.
         .global_queue_interval(1)
         .build()
 }
@@ -288,7 +289,7 @@ impl ExecutorThread {
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
-            // An error means that the sender was dropped, which also ends the thread.
+            // Run tasks until `stop` is dropped. That completes `stopped` with an expected error.
             let _ = runtime.block_on(stopped);
         });
         let thread = thread.map_err(|error| no_thread(name, &error))?;
@@ -306,7 +307,8 @@ impl Drop for ExecutorThread {
     }
 }
 
-/// Ends the process if it is dropped during a panic. The log has the message of the panic already.
+/// Aborts the process if it is dropped during a panic. It first flushes the log, which already
+/// contains the panic message.
 struct AbortOnPanic(ProcessLog);
 
 impl Drop for AbortOnPanic {
@@ -423,8 +425,8 @@ impl System for Tokio {
     }
 
     fn default_address(&self) -> Option<IpAddr> {
-        // Connecting a UDP socket sends nothing, but the kernel chooses the route. Both addresses
-        // are reserved for documentation.
+        // Connecting a UDP socket sends nothing, but makes the kernel pick the source address for
+        // the route. The targets are reserved example addresses, so they use the default route.
         let routes = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
         routes.into_iter().find_map(|(from, to)| {
             let socket = std::net::UdpSocket::bind(from).ok()?;
@@ -469,6 +471,8 @@ impl System for Tokio {
 }
 
 impl Tokio {
+    /// Spawns a thread that calls `begin` once, and then runs the queued jobs in order. Exits the
+    /// process if the thread cannot be created.
     fn start_worker(&self, name: &'static str, begin: impl FnOnce() + Send + 'static) -> Worker {
         let (queue, jobs) = mpsc::channel::<Job>();
         let alive = lock(&self.shared.worker_alive).clone();

@@ -37,7 +37,9 @@ const BACKLOG: i32 = 4096;
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
 
 impl Tokio {
-    /// Returns the answer of a running or recent lookup, or else runs `lookup` in its own task.
+    /// Resolves `name` through the DNS cache that `kind` selects. Reuses a running or recent lookup
+    /// if there is one. Otherwise, runs `lookup` in its own task, so that it finishes even if the
+    /// caller times out.
     pub(super) async fn look_up<T: Clone + Send + 'static>(
         &self,
         kind: fn(&Shared) -> &Mutex<Lookups<T>>,
@@ -77,8 +79,7 @@ impl Tokio {
                 Ok(AnyListener::Tcp(TcpListener::from_std(listener.into())?, host.clone()))
             }
             Address::Unix(path) => {
-                // The file of a socket remains after its process has ended, and would make the next
-                // bind fail.
+                // Remove any socket file left by an earlier process, or the bind would fail.
                 match std::fs::remove_file(path) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                     _ => {}
@@ -150,8 +151,8 @@ async fn address_to_bind(host: &str, port: u16) -> io::Result<SocketAddr> {
     best.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no such host: {host}")))
 }
 
-/// Turns an IPv4 address that is written as an IPv6 address (`::ffff:10.0.0.1`) into an ordinary
-/// one. A socket for both versions reports its IPv4 clients in the first form.
+/// Converts an IPv4-mapped IPv6 address (`::ffff:10.0.0.1`) to plain IPv4. A dual-stack socket
+/// reports its IPv4 clients in the mapped form.
 fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => (ip, address.port()).into(),
@@ -165,7 +166,8 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 pub(super) fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
     let attempt = |address: SocketAddr| -> io::Result<Socket> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-        // Otherwise, a restart would fail until old connections have left TIME_WAIT.
+        // Without `SO_REUSEADDR`, a restart could not bind until old connections have left
+        // TIME_WAIT.
         socket.set_reuse_address(true)?;
         if reuse_port {
             socket.set_reuse_port(true)?;
@@ -193,7 +195,7 @@ pub(super) fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> 
 /// silent connections, and it keeps few bytes for a receiver that does not read.
 pub(super) fn tuned(stream: TcpStream) -> io::Result<AnyStream> {
     stream.set_nodelay(true)?;
-    // Some emulated kernels do not have this setting.
+    // Ignore the error, because some emulated kernels lack `TCP_NOTSENT_LOWAT`.
     #[cfg(target_os = "linux")]
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(TCP_UNSENT_MAX);
     let probes = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
@@ -235,7 +237,7 @@ impl Listener for AnyListener {
 impl Drop for AnyListener {
     fn drop(&mut self) {
         if let Self::Unix(_, path) = self {
-            // The file may already be gone, and nothing depends on it.
+            // Best effort: the next listener on this path removes any leftover socket file.
             let _ = std::fs::remove_file(path);
         }
     }

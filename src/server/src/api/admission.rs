@@ -20,7 +20,8 @@ use tonic::{Request, Status};
 
 use super::{Api, ServedBy, credentials, fail, token};
 
-/// Classifies a request of gRPC or of the JSON gateway by its path.
+/// Classifies a gRPC or JSON gateway request by its path, for the memory budget. Streams and lock
+/// waits are long-lived. Lease renewals and health probes are vital, so they may use a reserve.
 fn kind(path: &str) -> RequestKind {
     let is_probe = ["/health", "/livez", "/readyz", "/grpc.health.v1.Health/Check"]
         .iter()
@@ -37,11 +38,11 @@ fn kind(path: &str) -> RequestKind {
 /// Returns the worst-case ratio of a request's memory (encoded plus decoded) to its encoded size.
 fn expansion(path: &str) -> usize {
     match path.split('/').nth(1) {
-        // An empty peer URL takes two bytes on the wire. It decodes to a `String` in a vector that
-        // may have twice the capacity it needs.
+        // Worst case: a list of empty peer URLs. Each takes two bytes on the wire, and decodes to a
+        // `String` in a vector that may have twice the capacity it needs.
         Some("etcdserverpb.Cluster") => 1 + size_of::<String>(),
-        // A filter takes one byte on the wire. It decodes to an `i32` in a vector that may have
-        // twice the capacity it needs.
+        // Worst case: a list of filters. Each takes one byte on the wire, and decodes to an `i32`
+        // in a vector that may have twice the capacity it needs.
         Some("etcdserverpb.Watch") => 1 + 2 * size_of::<i32>(),
         // Decoded keys and values point into the message's buffer, but a write copies them into its
         // command. Transactions are also charged per operation (`txn.rs`).
@@ -67,7 +68,8 @@ impl Api {
         })
     }
 
-    /// Returns the account of a client, or `None` if it should have authenticated and has not.
+    /// Returns the memory account that pays for a client's request. Returns `None` if
+    /// authentication is on and the credentials do not identify a user.
     fn account(&self, headers: &HeaderMap, connection: &ConnectionInfo) -> Option<Account> {
         if !self.handle.is_auth_enabled() {
             return connection.memory.account(Pool::Clients);
@@ -109,7 +111,8 @@ impl Api {
         Intake { bytes_max, expansion: expansion(head.uri.path()), authenticate }
     }
 
-    /// Rejects a caller who has not authenticated, with the error that the method would return.
+    /// Rejects a caller who has not authenticated, with the error that the gRPC method would
+    /// return. Otherwise, moves the request's memory to the user's account.
     async fn authenticate(self, request: Request<()>) -> Result<(), Status> {
         let caller = self.admit(&request, ServedBy::Anyone).await?;
         self.handle.authenticated(&caller).await.map_err(fail)?;

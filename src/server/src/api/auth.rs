@@ -26,7 +26,8 @@ fn secret(text: String) -> Secret {
 }
 
 impl Api {
-    /// Proposes a change to the log, and returns the header of the response.
+    /// Proposes a change of users, roles or auth settings through Raft. Returns the response header
+    /// once the change is applied.
     async fn change(
         &self,
         caller: &Caller,

@@ -22,7 +22,8 @@ const MESSAGES_MAX: usize = 4;
 
 type Message = Result<pb::SnapshotResponse, Status>;
 
-/// Streams a backup from a new task, which reads the store at most one `Piece` ahead of the client.
+/// Streams a backup from a new task. The task reads only one step ahead of what it is sending, so a
+/// slow client slows down the reading.
 pub(super) fn stream(
     handle: &Handle,
     backup: BackupStream,
@@ -41,15 +42,16 @@ pub(super) fn stream(
     Receiver(stream)
 }
 
+/// The state of the task that sends one backup to its client.
 struct Sending {
     messages: mpsc::Sender<Message>,
     version: String,
     runtime: mainstay_runtime::Runtime,
     guard: StreamGuard,
     stall_check: StallCheck,
-    /// The bytes that do not fill a blob yet.
+    /// Leftover bytes, buffered until they fill a blob of `BLOB_BYTES`.
     rest: BytesMut,
-    /// The bytes of the file that are not sent yet, once its length is known.
+    /// How many bytes of the file remain to be sent. `None` until the file's length is known.
     left: Option<u64>,
 }
 
@@ -57,7 +59,7 @@ struct Sending {
 type Ended = Option<Status>;
 
 impl Sending {
-    /// Sends the file and then its hash. Reading the next `Piece` overlaps with sending the last.
+    /// Sends the file and then its hash. Each part of the file is sent while the next one is read.
     async fn run(&mut self, mut backup: BackupStream) -> Result<(), Ended> {
         let mut bytes = Bytes::new();
         loop {
@@ -81,7 +83,7 @@ impl Sending {
         }
     }
 
-    /// Sends all whole blobs, and keeps the rest.
+    /// Sends `bytes` in blobs of exactly `BLOB_BYTES`, and buffers the remainder in `self.rest`.
     async fn send_blobs(&mut self, mut bytes: Bytes) -> Result<(), Ended> {
         while self.rest.len() + bytes.len() >= BLOB_BYTES {
             let mut blob = bytes.split_to(BLOB_BYTES - self.rest.len());
@@ -95,6 +97,7 @@ impl Sending {
         Ok(())
     }
 
+    /// Sends one message, after checking that the caller is still an administrator.
     async fn send(&mut self, blob: Bytes) -> Result<(), Ended> {
         self.guard.check(Auth::permits_admin).map_err(|error| Some(fail(error)))?;
         let (left, bytes) =

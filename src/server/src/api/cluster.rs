@@ -86,8 +86,8 @@ impl Cluster for Api {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
-        // NB: Validate the URLs. etcd commits an unparsable URL here, and its members then panic at
-        // every start.
+        // NB: Unlike etcd, validate the URLs. etcd would commit an unparsable URL here, and its
+        // members would then panic at every start.
         if !request.peer_urls.is_empty() {
             check_urls(&request.peer_urls)?;
         }

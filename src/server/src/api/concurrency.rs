@@ -51,8 +51,9 @@ const WITHDRAWALS_MAX: u32 = 10;
 /// How many bytes of events `Changes::next` takes from the hub at a time.
 const TAKE_BYTES: usize = 64 << 10;
 
-/// Converts an error inside a lock or an election to the error that the client sees. In etcd, these
-/// services use a client library, so almost every error loses its code.
+/// Converts an error inside a lock or election call to the error that the client sees. Most codes
+/// become `Unknown`. That matches etcd, where these services go through a client library that drops
+/// the code.
 pub(super) fn relayed(status: Status) -> Status {
     match status.code() {
         Code::DeadlineExceeded | Code::Cancelled => status,
@@ -63,7 +64,7 @@ pub(super) fn relayed(status: Status) -> Status {
 /// The queue of one lock or election, identified by its key prefix.
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
-    /// The beginning of all keys of the queue.
+    /// `NAME/`, the common prefix of the candidates' keys.
     prefix: Bytes,
 }
 
@@ -79,7 +80,8 @@ impl Queue {
         KeyRange::Span { start: self.prefix.clone(), end: RangeEnd::Before(end.into()) }
     }
 
-    /// Returns the key for a lease. As in etcd, the id of a negative lease has a sign.
+    /// Returns a candidate's key: the prefix, followed by the lease id in hex. As in etcd, a
+    /// negative id is written with a minus sign.
     fn key(&self, LeaseId(lease): LeaseId) -> Bytes {
         let sign = if lease < 0 { "-" } else { "" };
         let id = format!("{sign}{:x}", lease.unsigned_abs());
@@ -122,7 +124,7 @@ pub(super) fn put(key: &Bytes, value: Bytes, lease: LeaseId) -> Put {
     Put { key: key.clone(), value, lease, prev_kv, ignore_value, ignore_lease }
 }
 
-/// The first key of a read.
+/// Returns the first key-value pair of a range result. Returns `None` for other operations.
 pub(super) fn first_key(outcome: &OpOutcome) -> Option<&KeyValue> {
     match outcome {
         OpOutcome::Range(range) => range.kvs.first(),
@@ -144,6 +146,7 @@ pub(super) struct Place {
 /// An internal watch on some key ranges, used to wait for a lock or to observe an election.
 pub(super) struct Changes {
     watchers: WatchStream,
+    /// Notified when the watch hub has events for `watchers`.
     due: Arc<Notify>,
     /// Pays for the events that `next` returned last.
     charge: Charge,
@@ -151,7 +154,7 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Watches the changes after a revision.
+    /// Starts to watch `ranges` for changes newer than revision `after`.
     pub(super) fn watch(
         api: &Api,
         caller: &Caller,
@@ -230,9 +233,11 @@ impl Changes {
 type Owned = (Place, Revision, oneshot::Sender<()>);
 
 impl Api {
-    /// Puts a client into a queue, and waits until it is the owner. Also returns the revision at
-    /// which it was the owner. `gone` is the error if its key is deleted before that. `value` is
-    /// `None` for a lock, which keeps the value of a key that exists.
+    /// Queues a client for a lock or an election, and waits until the client is first in the queue.
+    /// Returns its place, and the revision at which it was seen to be first.
+    ///
+    /// `gone` is the error message in case the client's key is deleted during the wait. `value` is
+    /// the key's value. Locks pass `None`, which leaves an existing key's value unchanged.
     ///
     /// NB: The caller must respond without waiting for anything else. Otherwise, the client could
     /// leave without the response, and its key would remain.
@@ -271,7 +276,7 @@ impl Api {
             Ok(entered) => entered,
             Err(status) => return drop(reply.send(Err(status))),
         };
-        // Pin the user, because the caller's token may expire during the wait.
+        // Resolve the caller's token to its user now, because the token may expire during the wait.
         let caller = self.handle.pin_user(&caller, &queue.range()).unwrap_or(caller);
         let mut waited = false;
         let owned = tokio::select! {
@@ -291,8 +296,8 @@ impl Api {
             }
             None => false,
         };
-        // If the key was already the owner, an earlier request may have given this client the lock.
-        // Deleting the key would then release the lock without the client's knowledge.
+        // Keep a key that existed before and was already first in the queue. An earlier request may
+        // have given this client the lock, and deleting the key would silently release it.
         let is_known = !is_new && !waited;
         if !has_response && !is_known {
             self.withdraw(&caller, &key, written).await;
@@ -342,8 +347,8 @@ impl Api {
         Ok(LeaseId(lease))
     }
 
-    /// Creates a client's key, or writes the one that it already has. Also tells whether the key is
-    /// new.
+    /// Adds a client to the queue by creating its key, or by rewriting the key if it exists. The
+    /// returned bool is true if the key was created.
     async fn enter(
         &self,
         caller: &Caller,

@@ -74,12 +74,13 @@ pub fn txn(request: pb::TxnRequest, ops_max: usize) -> Checked<Txn> {
     Ok(Txn::from_wire(request).expect(CHECKED))
 }
 
-/// Checks sizes, keys and the number of operations at every level. The operations of the outer
+/// Checks the keys and the number of operations at every nesting level. The operations of outer
 /// levels count against the limit of a nested transaction.
 ///
-/// NB: `depth` is a limit of our own, because etcd only limits the number of operations. A
-/// transaction that is nested deeper could not be read back from the log, and it would need much of
-/// the stack. With etcd's default for `ops_max`, both limits are the same, and so are the errors.
+/// NB: `depth` is the number of nesting levels still allowed. etcd has no such limit, but a deeper
+/// transaction could not be read back from our log, and would need too much stack. With etcd's
+/// default for `ops_max`, the operation limit already implies this depth, so clients see no
+/// difference.
 fn check_txn(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Checked<()> {
     if depth == 0 {
         return reject(&Rejection::TooManyOps);
@@ -108,8 +109,8 @@ fn check_txn(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Checked<
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
-    /// The deleted ranges as disjoint intervals, from start to end. This makes checking a put one
-    /// lookup instead of a scan of all deletes.
+    /// The deleted ranges as disjoint intervals, mapping each start key to its exclusive end. So
+    /// checking a put takes one lookup instead of a scan of all deletes.
     deletes: BTreeMap<Bytes, Bytes>,
 }
 
@@ -124,7 +125,7 @@ impl Writes {
         earlier.next_back().is_some_and(|(_, end)| key < end.as_ref())
     }
 
-    /// Adds a range, and merges it with those that it touches.
+    /// Records the deletion of `start..end`, merging it with overlapping and adjacent ranges.
     fn delete(&mut self, mut start: Bytes, mut end: Bytes) {
         if start >= end {
             return;
@@ -151,9 +152,11 @@ impl Writes {
     }
 }
 
-/// Rejects a branch that puts a key twice, or that puts and deletes the same key. The two branches
-/// of a nested transaction may write the same keys, because only one of them runs. But they must
-/// not write keys that the operations beside the nested transaction write.
+/// Collects the writes of one branch of a transaction. Rejects the branch if it puts a key twice,
+/// or both puts and deletes a key.
+///
+/// The two branches of a nested transaction may write the same keys, because only one of them runs.
+/// But neither may conflict with the other operations in `ops`.
 fn branch_writes(ops: &[pb::RequestOp]) -> Checked<Writes> {
     use pb::request_op::Request;
     let mut writes = Writes::default();
@@ -168,9 +171,9 @@ fn branch_writes(ops: &[pb::RequestOp]) -> Checked<Writes> {
             writes.delete(delete.key.clone(), end);
         }
     }
-    // NB: The order is that of etcd, and it affects the result. A nested put is compared with the
-    // deletes of this level and of earlier nested transactions. A nested delete is not compared
-    // with the puts of earlier ones.
+    // NB: Check in etcd's order (deletes, nested transactions, puts), because the order affects the
+    // result. A nested put is compared with the deletes of this level and of earlier nested
+    // transactions. A nested delete is not compared with the puts of earlier ones.
     for op in ops {
         let Some(Request::RequestTxn(txn)) = &op.request else { continue };
         let (success, failure) = (branch_writes(&txn.success)?, branch_writes(&txn.failure)?);

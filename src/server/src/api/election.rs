@@ -26,7 +26,7 @@ use crate::frontend::{CHUNK_BYTES, Caller};
 
 const NOT_LEADER: &str = "election: not leader";
 
-/// Returns the key from a request of a leader.
+/// Validates and returns the `leader` field of a `Proclaim` or `Resign` request.
 fn leader_key(leader: Option<pb::LeaderKey>) -> Result<pb::LeaderKey, Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
     if leader.key.is_empty() {
@@ -132,7 +132,7 @@ impl Api {
         pb::LeaderResponse { header: self.header(revision), kv: Some(convert::key_value(leader)) }
     }
 
-    /// Reads the leader's key. Also returns the revision at which it was read.
+    /// Returns the revision of the read, and the key of the election's leader if there is one.
     async fn leader_of(
         &self,
         caller: &Caller,
@@ -148,7 +148,8 @@ impl Api {
         Ok((read.revision, leader.map(|kv| KeyValue { value: charge.attach(kv.value), ..kv })))
     }
 
-    /// Sends each leader and each value that it proclaims, until an error occurs.
+    /// Serves `Observe`: sends each new leader of the election, and each value that a leader
+    /// proclaims. Runs until an error occurs.
     async fn follow(
         &self,
         caller: &Caller,

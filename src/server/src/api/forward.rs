@@ -18,10 +18,10 @@ use crate::common::ServeError;
 use crate::frontend::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
 use crate::transport::grpc::{Client, Transport};
 
-/// A peer gets no further `PushProgress` call while this many are open.
+/// The limit on concurrent `PushProgress` calls to one peer. Further pushes are skipped.
 const PUSHES_MAX: usize = 16;
 
-/// Calls that are passed on to other members.
+/// Implements `PeerCalls` with gRPC calls to the other members.
 pub(crate) struct Forward {
     transport: Transport,
     /// The permits for `PushProgress` calls to each peer.
@@ -61,7 +61,8 @@ async fn keyspace_hash(
     Ok(PeerHash { hash: (!response.behind).then_some(hash), compact_revision, is_independent })
 }
 
-/// Returns the results of renewals, in the order in which the leader decides them.
+/// Sends a batch of lease renewals to the leader. The results may arrive in any order, so each
+/// carries its position in the request.
 async fn renew_leases(
     mut client: Client,
     request: wire::RenewLeasesRequest,
@@ -82,7 +83,8 @@ async fn renew_leases(
     Ok(FuturesUnordered::from_iter(calls).boxed())
 }
 
-/// Completes when no caller waits any more.
+/// Completes when all `callers` have dropped their receivers. A `None` is a caller that already has
+/// its response.
 async fn abandoned<T>(callers: &mut [Option<oneshot::Sender<T>>]) {
     for caller in callers.iter_mut().flatten() {
         caller.closed().await;
@@ -146,6 +148,7 @@ impl PeerCalls for Forward {
             };
             drop(runtime.spawn(Executor::Serve, "push progress", async move {
                 // Ignore errors: without the push, the client requests a progress report itself.
+                // The permit is released only when the call has ended.
                 drop((transport.call(client.push_progress(request)).await, permit));
             }));
         }

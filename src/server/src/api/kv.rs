@@ -97,7 +97,8 @@ impl Kv for Api {
         let request = request.into_inner();
         let serializable = request.serializable;
         let range = convert::range(request)?;
-        // As in etcd, the order `None` is valid with every target.
+        // Only ascending key order may be requested. As in etcd, the order `None` is accepted with
+        // any sort target.
         let (order, target) = range.sort;
         let allowed =
             order == SortOrder::None || (order == SortOrder::Ascend && target == SortTarget::Key);
@@ -196,7 +197,7 @@ impl Kv for Api {
 }
 
 impl Api {
-    /// Serves a transaction that has passed the checks.
+    /// Serves a transaction that is already decoded and validated.
     pub(super) async fn checked_txn(
         &self,
         caller: &Caller,
@@ -297,7 +298,8 @@ impl Api {
     /// header, the count and `more`. For a slow client, this member keeps only a few chunks in
     /// memory.
     ///
-    /// NB: This differs from etcd, which sorts each chunk separately and so loses or repeats keys.
+    /// NB: A sort applies to the whole range. etcd sorts each chunk separately, and so loses or
+    /// repeats keys.
     async fn stream_range(
         &self,
         caller: &Caller,
@@ -338,8 +340,8 @@ impl Api {
     }
 }
 
-/// Sends chunks at the client's pace, and checks its permission again before each one. Each chunk
-/// takes its share of `charge` along.
+/// Sends chunks at the client's pace, and rechecks the client's permission before each one.
+/// `charge` is split among the chunks, so that memory is released as they are sent.
 async fn send_chunks(
     part: Vec<pb::RangeResponse>,
     mut charge: Charge,

@@ -84,8 +84,8 @@ fn head(of: LaterOf, header: Option<pb::ResponseHeader>) -> Bytes {
 /// A part of a message.
 enum Part {
     Bytes(Bytes),
-    /// The rest of a range, to be read again while sending. The charge pays for the state that a
-    /// sorted read keeps until then.
+    /// Keys that were not kept in memory, and are read again while sending. The fields are the kind
+    /// of response, the read to continue, and the charge for that read's sort state.
     Keys(LaterOf, Box<dyn LongRange>, Charge),
 }
 
@@ -104,7 +104,7 @@ impl Draft {
         }
     }
 
-    /// Appends a message as a field.
+    /// Appends `message` as a length-delimited protobuf field with the number `tag`.
     fn field(&mut self, tag: u32, message: Self) {
         let mut head = BytesMut::new();
         encode_key(tag, WireType::LengthDelimited, &mut head);
@@ -118,7 +118,7 @@ impl Draft {
 /// A long range that another thread reads in chunks.
 pub(super) struct ChunkedRange {
     range: Chunked<Box<dyn LongRange>>,
-    /// The memory that the read keeps between its chunks.
+    /// Pays for the state that the read keeps between chunks, for example for sorting.
     working: Charge,
     /// The memory for the next chunk, if it is reserved already.
     next: Option<Charge>,
@@ -138,15 +138,16 @@ impl ChunkedRange {
     }
 }
 
-/// Reduces a charge to the size of an encoded chunk, and ties it to the chunk.
+/// Resizes `charge` to the length of `bytes`, and attaches it so that dropping the bytes releases
+/// it.
 fn charged(bytes: Bytes, mut charge: Charge) -> Bytes {
     charge.set(bytes.len());
     charge.attach(bytes)
 }
 
 impl Api {
-    /// Starts to read a long range. If the read has begun, `first` is its charge from
-    /// [`Handle::range`](crate::frontend::Handle::range).
+    /// Prepares a long range for reading in chunks, and reserves the memory for that. `first` is
+    /// the charge that `Handle::range` has already reserved, if the read came from there.
     pub(super) async fn chunked(
         &self,
         caller: &Caller,
@@ -154,8 +155,8 @@ impl Api {
         first: Option<Charge>,
     ) -> Result<ChunkedRange, Status> {
         let working_bytes = range.working_bytes();
-        // Reserve the working memory and the first chunk together. Otherwise, requests that each
-        // hold the one could deadlock waiting for the other.
+        // Reserve the working memory and the first chunk in one step. With two steps, requests
+        // could each get their working memory, and then all deadlock waiting for a chunk.
         let mut next = first.unwrap_or_else(|| caller.claim.charge(0));
         next.cover(working_bytes + CHUNK_BYTES).await.map_err(no_memory)?;
         let working = next.split(working_bytes);
@@ -163,7 +164,8 @@ impl Api {
     }
 
     /// Builds the response for a long range, or for the previous values of a write. The keys are
-    /// read in chunks, interleaved with other long reads. See `chunked` for `first`.
+    /// read in chunks, interleaved with other long reads. `first` is any memory already reserved
+    /// for the read.
     pub(super) async fn long_range<M: Default>(
         &self,
         caller: &Caller,
@@ -176,9 +178,10 @@ impl Api {
         Ok(self.send(caller, draft))
     }
 
-    /// The first pass: encodes the whole range to find its length. Chunks stay in the draft while
-    /// there is spare memory. After that, the draft gets a fork of the read, from which `stream`
-    /// reads the remaining keys again.
+    /// Encodes the whole range once to find the response's length, which gRPC sends first.
+    ///
+    /// Encoded chunks stay in the draft while there is spare memory. When that runs out, the draft
+    /// gets a copy of the read's cursor instead, and `stream` later rereads the keys from there.
     async fn draft_range(
         &self,
         caller: &Caller,
@@ -195,6 +198,8 @@ impl Api {
         let (mut fits, mut has_rest) = (first.is_some() || has_spare(), false);
         let (mut range, mut has_begun) = (self.chunked(caller, range, first).await?, false);
         loop {
+            // Fork the read before the first chunk that is not kept, so that `stream` can reread
+            // from this position.
             let begins_rest = !fits && !has_rest;
             let read_chunk = move |range: &mut dyn LongRange| {
                 let rest = begins_rest.then(|| range.fork());
@@ -349,7 +354,8 @@ impl Api {
         })
     }
 
-    /// Reads the deferred ranges of a transaction.
+    /// Completes a transaction's outcome by reading, on a background thread, the long ranges that
+    /// the store has deferred.
     pub(super) async fn settled(
         &self,
         caller: &Caller,
@@ -393,6 +399,7 @@ impl Api {
         Box::pin(self.encode_offloaded(caller, weight, make)).await
     }
 
+    /// Builds and encodes a response of about `weight` bytes on a background thread.
     async fn encode_offloaded<M: Message + Default + 'static>(
         &self,
         caller: &Caller,

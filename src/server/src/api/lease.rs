@@ -50,6 +50,9 @@ impl Lease for Api {
     type LeaseKeepAliveStream =
         Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
 
+    /// Renews a lease for each request on the stream. The stream ends with an error if a renewal
+    /// fails, the member stops, or the client requires a leader and there has been none for a
+    /// while.
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
@@ -70,9 +73,9 @@ impl Lease for Api {
             let shared = shared.clone();
             async move { shared.0.renew(&shared.1, request).await }
         };
-        // Run renewals concurrently, so that they share the rounds that confirm the leader. In
-        // sequence, each would cost a round trip between members, which would limit a client to a
-        // few thousand leases.
+        // Run renewals concurrently, so that they share the quorum round trips with which the
+        // leader confirms its leadership. One round trip per renewal would limit a client to a few
+        // thousand leases.
         let mut renewals = pipeline.run(requests.map(renew));
         let mut has_ended = false;
         let mut responses = stream::poll_fn(move |cx| {
@@ -117,8 +120,8 @@ impl Lease for Api {
             } else {
                 Some(Default::default())
             };
-            // The charge can be dropped here, because `build_offloaded` charges for a large
-            // response before it awaits anything.
+            // `_charge` pays for the keys, but may be dropped here: `build_offloaded` below charges
+            // for a large response again before it awaits anything.
             if let Some((keys, _charge)) = keys {
                 response.ttl = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
                 (response.granted_ttl, response.keys) = (lease.granted_seconds, keys);
@@ -170,6 +173,8 @@ impl Api {
         id: i64,
         ttl: i64,
     ) -> Result<(LeaseId, i64, Revision), Status> {
+        // Raise a short TTL to the minimum. An excessive TTL is passed on unchanged, for the state
+        // machine to reject.
         let ttl = if ttl > mainstay_store::lease::TTL_SECONDS_MAX {
             ttl
         } else {

@@ -166,15 +166,16 @@ impl Api {
             claim: request.extensions().get::<Claim>().cloned().unwrap_or_default(),
             origin: net::origin(request.extensions()),
         };
-        // A request with a token that this member has not applied yet is charged as
-        // unauthenticated. `Handle::admit` waits for the token, so keep the headers in order to
-        // move the claim to the user's account afterwards.
+        // A request whose token this member does not know yet is charged to the unauthenticated
+        // pool. `Handle::admit` waits until the token is known. Keep a copy of the headers, so that
+        // the request's memory can then be moved to the user's account.
         let unknown = (admission.claim.pool() == Some(Pool::Unauthenticated))
             .then(|| Box::new((request.metadata().clone(), request.extensions().clone())));
         self.finish_admission(admission, unknown)
     }
 
-    /// The part of [`Api::admit`] that is the same for all types of requests.
+    /// The non-generic part of [`Api::admit`]. `unknown` holds the request's headers and extensions
+    /// if its memory is still charged to the unauthenticated pool.
     async fn finish_admission(
         &self,
         admission: Admission,
@@ -187,7 +188,8 @@ impl Api {
         Ok(caller)
     }
 
-    /// Returns the operations for administrators, if the caller is one.
+    /// Returns the interface for administrative operations. Fails unless the caller is an
+    /// administrator.
     fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, Status> {
         self.handle.admin(caller).map_err(fail)
     }

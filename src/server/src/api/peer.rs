@@ -34,7 +34,7 @@ use crate::transport::{
     CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in,
 };
 
-/// The most renewals of one call that are in progress at a time.
+/// How many renewals of one `RenewLeases` call run concurrently.
 const RENEWALS_MAX: usize = 1024;
 
 /// The gRPC service on the peer ports.
@@ -90,8 +90,9 @@ impl Peer for PeerApi {
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<Self::TransferSnapshotStream>, Status> {
         let number = |name| number_in(request.metadata(), name);
-        // NB: Check the store id. After an operator has restored this data directory, the old
-        // cluster's leader still sends snapshots to this address.
+        // NB: Reject a snapshot that is meant for another data directory (store id). After an
+        // operator has restored this member, the old cluster's leader still sends snapshots to this
+        // address.
         let own = self.transport.store_of(self.local.id());
         if number(STORE_HEADER).is_some_and(|expected| Some(expected) != own) {
             return Err(Status::failed_precondition("the snapshot is for another data directory"));
@@ -100,12 +101,16 @@ impl Peer for PeerApi {
         let id = id.ok_or_else(|| Status::invalid_argument("the transfer has no id"))?;
         let reports = Receiver(self.arrivals.receive(id, request.into_inner()));
         let mut response = Response::<Self::TransferSnapshotStream>::new(Box::pin(reports));
+        // Tell the sender that this transfer can resume after a restart. That is only the case
+        // during a repair.
         if self.local.repairs().progress().is_some() {
             response.metadata_mut().insert(CHECKPOINTS_HEADER, 1_u64.into());
         }
         Ok(response)
     }
 
+    /// Reports this member's view of the cluster. `subject_id` names a member of which the caller
+    /// wants to know whether it was removed.
     async fn describe(
         &self,
         request: Request<wire::DescribeRequest>,
@@ -207,8 +212,8 @@ impl Peer for PeerApi {
             return Err(fail(&ServeError::NotLeader));
         }
         if self.local.status().leader.is_some() {
-            // The peer has abandoned its store, so clear its CORRUPT alarm to let writes resume. If
-            // this fails, the peer clears the alarm itself once it has the copy.
+            // The peer is replacing its store with this copy, so clear its CORRUPT alarm to let
+            // writes resume. If this fails, the peer clears the alarm itself once it has the copy.
             let _ = clear_alarm(&self.local, to).await;
         }
         if let Some(at @ (id, _)) = interrupted.filter(|_| !self.local.is_damaged())
@@ -282,7 +287,8 @@ impl Peer for PeerApi {
         let wire::PushProgressRequest { cluster_id, key, revision } = request.into_inner();
         self.same_cluster(cluster_id)?;
         let (local, (done, pushed)) = (self.local.clone(), oneshot::channel::<()>());
-        // Lock the hub on a serving thread. This thread handles heartbeats and must not block.
+        // Lock the watch hub in a task on a serving thread. Peer calls run on the driver's thread,
+        // which handles heartbeats and must not block.
         drop(self.local.runtime().spawn(Executor::Serve, "push progress", async move {
             local.resources().hub().push_progress(&key, Revision(revision));
             drop(done);

@@ -16,7 +16,8 @@ use crate::maintenance::first_level;
 use crate::transport::STORE_HEADER;
 use crate::transport::grpc::describe;
 
-/// Replaces the member that asks, and returns its new id. Repeating a request returns the same id.
+/// Replaces the requesting member with a new learner, and returns the learner's id. Repeating a
+/// request returns the same id.
 ///
 /// # Errors
 /// `FailedPrecondition` if only an operator can help, and `Unavailable` if a later attempt may
@@ -40,6 +41,8 @@ pub(super) async fn replace(
         return Ok(old.id);
     }
 
+    // The member is about to give up its old data directory, if it has one. Allow that only if the
+    // directory belongs to this member or to one that was already replaced.
     let owner = membership.owner_of(request.old_store_id);
     let is_own = owner.is_some_and(|owner| owner == old.id || membership.is_replaced(owner));
     if request.old_store_id != 0 && bound.is_some() && !is_own {
@@ -66,8 +69,10 @@ pub(super) async fn replace(
     Ok(new)
 }
 
-/// Checks that the process at the member's URL is the one that asks. Otherwise, two clones could
-/// evict each other for ever.
+/// Checks that the rejoin request came from the process that listens at `member`'s peer URLs. That
+/// process is still starting, so it rejects our call, with its `store_id` in a header.
+///
+/// Without this check, two clones of a member could evict each other for ever.
 async fn check_address(local: &LocalMember, member: &Member, store_id: u64) -> Result<(), Status> {
     for url in &member.peer_urls {
         match describe(local.runtime(), url, local.repairs().tls.as_ref(), None).await {

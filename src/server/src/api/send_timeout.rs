@@ -5,7 +5,7 @@
 //! every few minutes, and block the deletion for days.
 //!
 //! A client may pause for [`PAUSE_MAX`] in total. Each byte that it reads gives it more time, so no
-//! client is cut off if it takes at least [`BYTES_PER_SECOND_MIN`].
+//! client is cut off if it reads at least [`BYTES_PER_SECOND_MIN`].
 
 use std::time::Duration;
 
@@ -25,7 +25,9 @@ pub(super) fn too_slow() -> Status {
 /// The time that one client has left to read one response.
 pub(super) struct SendTimeout {
     runtime: Runtime,
+    /// The total time spent waiting for the client so far.
     waited: Duration,
+    /// The bytes sent so far. They earn the client more time.
     taken: u64,
 }
 
@@ -34,7 +36,8 @@ impl SendTimeout {
         Self { runtime: runtime.clone(), waited: Duration::ZERO, taken: 0 }
     }
 
-    /// Returns how long the client may still take for the next message.
+    /// Returns how much longer this member will wait for the client: `PAUSE_MAX`, plus the time
+    /// earned by reading, minus the time already waited.
     fn left(&self) -> Duration {
         let earned = Duration::from_secs(self.taken / BYTES_PER_SECOND_MIN);
         (PAUSE_MAX + earned).saturating_sub(self.waited)

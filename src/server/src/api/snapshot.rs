@@ -31,12 +31,13 @@ use crate::driver::{Destination, Event, Incoming, IncomingError, Label};
 use crate::frontend::LocalMember;
 use crate::transport::{Inbox, RESUME_WITHIN, SIGN_OF_LIFE_INTERVAL, STALL_MAX};
 
-/// How long the response to a snapshot waits if the disk has no space for it.
+/// How long to delay the rejection of a snapshot that does not fit on the disk. This slows down the
+/// leader's retries.
 const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
 
 type Report = Result<wire::SnapshotProgress, Status>;
 
-/// The snapshots that arrive at a member.
+/// Receives snapshots, and routes each `TransferSnapshot` call to the task of its transfer.
 pub(super) struct Arrivals {
     target: Target,
     /// The id of the latest transfer, and the channel that passes new attempts to its task.
@@ -76,7 +77,8 @@ impl Arrivals {
         Self { target, latest: Mutex::new(None) }
     }
 
-    /// Begins or continues the transfer with this id. Returns the reports for the sender.
+    /// Starts or resumes the snapshot transfer `id`. Returns the stream of progress reports for the
+    /// sender.
     pub(super) fn receive(
         &self,
         id: u64,
@@ -88,7 +90,8 @@ impl Arrivals {
         if let Some((_, attempts)) =
             latest.as_ref().filter(|(known, attempts)| *known == id && !attempts.is_closed())
         {
-            // If another attempt waits already, this one ends, and the sender tries again.
+            // Pass this call to the transfer's running task. If another call is already queued
+            // there, this one is dropped, and the sender retries.
             drop(attempts.try_send(attempt));
             return stream;
         }
@@ -107,25 +110,31 @@ impl Arrivals {
     }
 }
 
-/// An incoming snapshot. Dropping it before it is staged counts as a failed transfer, and deletes
-/// the received data unless a repair keeps it for resuming.
+/// An incoming snapshot. It is *staged* once it is complete and the driver has accepted it.
+///
+/// Dropping it earlier counts as a failed transfer. That also deletes the received data, unless a
+/// repair keeps it for resuming.
 struct Arrival {
     target: Target,
     began: Instant,
-    /// The id of the transfer, if it has checkpoints.
+    /// The transfer's id. Set only during a repair, when a transfer can resume after a restart.
     id: Option<u64>,
     incoming: Option<Incoming>,
+    /// The Raft message that came with the snapshot's header.
     message: Option<Envelope>,
-    /// Set as soon as the sender is known.
+    /// Tracks this transfer in the sender's metrics. `None` unless the sender is a known peer.
     transfer: Option<Transfer>,
     has_trailer: bool,
     is_staged: bool,
 }
 
-/// The end of an attempt.
+/// How one `TransferSnapshot` call ended.
 enum End {
+    /// The snapshot is complete, and the driver has it.
     Staged,
+    /// The stream broke or stalled. The sender may call again.
     Broken,
+    /// The sender has made a new call, which takes over.
     Replaced(Box<Attempt>),
 }
 
@@ -155,6 +164,8 @@ impl Arrival {
         Some(self.incoming.insert(incoming).taken())
     }
 
+    /// Stores the snapshot's Raft message, and starts to track the transfer in its sender's
+    /// metrics.
     fn set_message(&mut self, message: Envelope) {
         let peer = self.target.local.metrics().known_peer(message.from);
         self.transfer = peer.map(|peer| Transfer::begin(&peer.snapshots_received));
@@ -202,8 +213,8 @@ impl Arrival {
         }
     }
 
-    /// Receives the chunks of one attempt and counts them in `taken`. Stages the snapshot after the
-    /// last one.
+    /// Receives the chunks of one call, and counts them in `taken`. After the last chunk, hands the
+    /// snapshot to the driver. Returns early if a newer call arrives on `later`.
     async fn pull(
         &mut self,
         mut chunks: Streaming<wire::SnapshotChunk>,
@@ -282,7 +293,7 @@ impl Arrival {
         Status::failed_precondition(error.to_string())
     }
 
-    /// Checks the snapshot, and waits until the driver has staged it.
+    /// Hands the complete snapshot to the driver, and waits until it is staged for installation.
     async fn finish(&mut self) -> Result<(), Status> {
         let (Some(incoming), Some(message)) = (self.incoming.take(), self.message.take()) else {
             return Err(Status::invalid_argument("a snapshot without a header"));
@@ -311,7 +322,8 @@ impl Drop for Arrival {
         match (self.is_staged, self.transfer.take()) {
             (true, Some(transfer)) => transfer.succeed(local.runtime().now() - self.began),
             (false, None) => local.metrics().snapshots_of_nobody.inc(),
-            // Dropping the transfer counts its failure.
+            // Nothing to do: a `Transfer` that is dropped without `succeed` counts itself as
+            // failed.
             _ => {}
         }
     }

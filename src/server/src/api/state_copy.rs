@@ -34,19 +34,22 @@ type Part = Result<wire::SnapshotChunk, Status>;
 /// stream of the remaining parts.
 type Attempt = (u64, oneshot::Sender<mpsc::Receiver<Part>>);
 
-/// The latest copy for each peer.
+/// The latest outgoing copy of the state for each peer, kept so that the peer can resume it.
 #[derive(Default)]
 pub(super) struct Copies(Mutex<BTreeMap<NodeId, Running>>);
 
+/// A handle to the task that sends one copy.
 #[derive(Clone)]
 struct Running {
     id: u64,
+    /// The applied index of the state that is being copied.
     index: Index,
     attempts: mpsc::Sender<Attempt>,
 }
 
 impl Copies {
-    /// Starts to send a copy. Returns its id and its parts.
+    /// Spawns a task that sends a copy of the state to the member `to`. Returns the transfer's id
+    /// and the stream of its parts.
     pub(super) fn begin(
         &self,
         local: &LocalMember,
@@ -105,7 +108,8 @@ async fn send(
     };
     loop {
         let mut next = None;
-        // An error means that the member stops.
+        // Send parts until the copy is complete, the connection breaks, or a request to resume
+        // arrives. `copy.next` fails if this member is stopping.
         while next.is_none()
             && let Some(part) = copy.next(Sender::next_chunk).await.ok()?
         {
@@ -119,6 +123,7 @@ async fn send(
             }
         }
         drop(parts);
+        // The receiver may be restarting, so wait a while for a request to resume.
         let until = runtime.now() + RESTART_WITHIN;
         while next.is_none() && runtime.now() < until && is_away() {
             if let Ok(attempt) = timeout(runtime, POLL, later.recv()).await {

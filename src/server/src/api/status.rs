@@ -45,15 +45,15 @@ pub(crate) fn status(error: &ServeError) -> Status {
             Code::Unavailable,
             "etcdserver: request timed out, waiting for the applied index took too long",
         ),
-        // NB: Without a leader, a proposal in etcd waits until its context ends. So this error has
-        // the code and the message of the context, without the prefix.
+        // NB: Without a leader, a proposal in etcd waits until its Go context expires. So use Go's
+        // error for that, which has no `etcdserver:` prefix.
         ServeError::Deadline => (Code::DeadlineExceeded, "context deadline exceeded"),
         // NB: etcd declares `ResourceExhausted` for this error, but its server sends `Unknown`.
         ServeError::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
         ServeError::TooLarge => (Code::InvalidArgument, "etcdserver: request is too large"),
         ServeError::Stopped => (Code::Unavailable, "etcdserver: server stopped"),
-        // NB: Use `Unavailable`, which makes etcd's clients try another member. `DataLoss`, which
-        // etcd sends for writes, does not.
+        // NB: Use `Unavailable`, which makes etcd's clients try another member. They would not do
+        // so for `DataLoss`, the code with which a corrupt etcd rejects writes.
         ServeError::CorruptMember => (
             Code::Unavailable,
             "mainstay: the data of this member is corrupt, so another member has to respond",
@@ -77,7 +77,7 @@ pub(crate) fn status(error: &ServeError) -> Status {
         ServeError::Unsigned(JwtError::VerifyOnly) => {
             (Code::Unknown, "auth: token signing attempted with verify-only key")
         }
-        // Either tokens are switched off, or signing failed with a key that worked at the start.
+        // Either tokens are disabled, or signing failed although the key was valid at startup.
         ServeError::Unsigned(_) => return rejected(&Rejection::AuthFailed),
         ServeError::NotPrimaryLessor => (Code::Unknown, "not a primary lessor"),
         ServeError::UnsafeChange(UnsafeChange::NotEnoughStarted) => {
@@ -111,7 +111,7 @@ pub(crate) fn status(error: &ServeError) -> Status {
     Status::new(code, text)
 }
 
-/// The error message of a fenced cluster.
+/// The error message of a fenced cluster: one that has stopped serving in order to return to etcd.
 pub(crate) const FENCED: &str = "mainstay: the cluster is fenced; see mainstayctl return-to-etcd";
 
 const LEARNER_NOT_READY: &str =
@@ -203,8 +203,8 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
 /// without a status.
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
-/// Converts a status back into our own error. The status comes from a peer that served a request in
-/// place of this member.
+/// Converts the leader's error for a forwarded `MemberPromote` back into a `ServeError`, by
+/// matching its message. Returns `None` if the message is not one of the expected rejections.
 pub(crate) fn read_back(status: &Status) -> Option<ServeError> {
     let zero = mainstay_types::Revision(0);
     let rejections = [

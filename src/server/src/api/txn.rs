@@ -24,18 +24,20 @@ use super::{Api, ServedBy, fail};
 /// The memory charged per operation or comparison. It covers the decoded and converted forms, the
 /// validation and the outcome.
 const OPERATION_BYTES: usize = 1 << 10;
-/// The serving thread decodes a transaction with at most this many operations and comparisons.
+/// A transaction with more operations and comparisons than this is decoded on a background thread.
 const INLINE_OPERATIONS_MAX: usize = 512;
-/// The serving thread counts at most this many fields.
+/// If a transaction has more protobuf fields than this, even counting its operations is left to a
+/// background thread.
 const INLINE_FIELDS_MAX: usize = 4 * INLINE_OPERATIONS_MAX;
 
-/// The numbers of the fields that lead to nested transactions.
+/// The protobuf field numbers on the path to a nested transaction: `TxnRequest.success`,
+/// `TxnRequest.failure` and `RequestOp.request_txn`.
 const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
 const REQUEST_TXN: u32 = 4;
 
-/// Counts the operations and comparisons of a transaction at all levels.
-/// Returns `None` if there are more than `fields_max` fields.
+/// Counts the operations and comparisons of an encoded transaction, including nested ones, without
+/// decoding it. Gives up and returns `None` after `fields_max` protobuf fields.
 fn count_operations(txn: &[u8], mut fields_max: usize) -> Option<usize> {
     // `open` is a stack with the unread bytes of each nested message. Its levels alternate between
     // `TxnRequest` and `RequestOp`.
@@ -45,8 +47,8 @@ fn count_operations(txn: &[u8], mut fields_max: usize) -> Option<usize> {
             open.pop();
             continue;
         }
-        // The decoder may allocate a lot before it notices a malformed field. So assume the worst
-        // case of one operation per two bytes.
+        // If a field is malformed, assume the worst case of one operation per two bytes. The
+        // decoder may allocate a lot before it notices the error.
         let Some((number, content)) = next_field(rest) else { return Some(txn.len() / 2) };
         fields_max = fields_max.checked_sub(1)?;
         let is_txn = depth % 2 == 1;
@@ -61,7 +63,8 @@ fn count_operations(txn: &[u8], mut fields_max: usize) -> Option<usize> {
     Some(count)
 }
 
-/// Removes the next field from a message. Returns its number, and its content if it has a length.
+/// Consumes the next protobuf field of `message`. Returns the field's number and its content, which
+/// is empty unless the field is length-delimited. Returns `None` if the field is malformed.
 fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let (number, kind) = decode_key(message).ok()?;
     if kind != WireType::LengthDelimited {
@@ -134,6 +137,7 @@ impl Api {
         let count = if let Some(count) = counted {
             count
         } else {
+            // A large transaction is costly even to count, so reject unauthenticated callers first.
             handle.authenticated(&caller).await.map_err(fail)?;
             let message = message.clone();
             let count = move || count_operations(&message, usize::MAX).unwrap_or(usize::MAX);

@@ -50,14 +50,14 @@ use crate::frontend::{WatchError, WatchStream};
 /// The number of responses that may wait for a slow client.
 const RESPONSES_MAX: usize = 16;
 
-/// The number of bytes that the task takes from the hub at a time.
+/// The size of one batch of events that a stream takes from the watch hub.
 const TAKE_BYTES: usize = 256 << 10;
 
 /// After this many requests, the session delivers pending events and yields to other tasks.
 const REQUESTS_PER_TURN: usize = 128;
 
-/// A response shares at most this many event buffers with the hub. Further events are copied into
-/// one buffer, which the connection writes faster than many small ones.
+/// A response references at most this many of the hub's event buffers without copying them. Further
+/// events are copied into one buffer, which the connection writes faster than many small ones.
 const SHARED_EVENTS_MAX: usize = 2048;
 
 /// The memory overhead of an event in a response, in addition to its encoded bytes.
@@ -121,9 +121,9 @@ fn write_in_parts(mut response: EncodedWatchResponse, parts: &mut Parts) {
 }
 
 impl Api {
-    /// Runs a session inside its connection's task if the connection supports that, and spawns it
-    /// otherwise. In a separate task, each message would pass through the thread's run queue two
-    /// more times.
+    /// Runs a watch session inside its connection's task if the connection supports that, and
+    /// spawns it otherwise. Sharing the task saves each message two trips through the thread's run
+    /// queue.
     fn start_session(
         &self,
         connection: Option<Arc<net::ConnectionInfo>>,
@@ -183,13 +183,14 @@ struct Backlog {
     deliveries: VecDeque<Delivery>,
     /// Pays for the events in `deliveries`.
     charge: Charge,
-    /// Whether `deliver` has work to do, either in `deliveries` or in the hub.
+    /// Whether events or progress reports are waiting, either in `deliveries` or in the hub.
     is_due: bool,
     /// Whether the hub had more deliveries than fitted into the last batch.
     more: bool,
-    /// The bytes of events with `prev_kv` that the current call of `deliver` has encoded.
+    /// How many bytes the current `deliver` call has encoded for `prev_kv` watchers. The call stops
+    /// when this reaches `TAKE_BYTES`.
     encoded: usize,
-    /// Counts requests up to `REQUESTS_PER_TURN`.
+    /// Counts the client's requests, so that the session yields after every `REQUESTS_PER_TURN`.
     requests: usize,
 }
 
@@ -210,7 +211,7 @@ struct Draft {
     /// The events beyond `SHARED_EVENTS_MAX`, copied and encoded as protobuf fields.
     fields: BytesMut,
     count: usize,
-    /// About the length of the encoded response.
+    /// The approximate length of the encoded response, used to decide where to fragment it.
     bytes: usize,
     charge: Charge,
 }
@@ -221,6 +222,7 @@ impl Draft {
         Self { head, events: Vec::new(), fields: BytesMut::new(), count: 0, bytes, charge }
     }
 
+    /// Appends an encoded event, and takes over the charge for its memory.
     fn push(&mut self, event: Bytes, charge: Charge) {
         self.charge.merge(charge);
         self.count += 1;
@@ -328,7 +330,7 @@ impl Session {
         self.drained().await;
     }
 
-    /// Waits until the connection has taken all responses.
+    /// Waits until the response channel is empty.
     async fn drained(&self) {
         if self.responses.capacity() < RESPONSES_MAX {
             // Reserving every slot succeeds only when the channel is empty. An error means that the
@@ -364,6 +366,7 @@ impl Session {
         Ok(())
     }
 
+    /// Returns the histograms of how long it takes to send watch responses.
     fn responses_took(&self) -> &WatchResponses {
         &self.api.handle.metrics().watch_responses
     }
@@ -382,6 +385,7 @@ impl Session {
         }
     }
 
+    /// Handles one create, cancel or progress request.
     async fn on_request(
         &self,
         request: pb::WatchRequest,
@@ -394,8 +398,8 @@ impl Session {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.watchers.request_progress();
-                // The hub queues only a few reports, so send this one at once if the client keeps
-                // up.
+                // The hub queues only a few progress reports per stream. So deliver this one at
+                // once, unless the channel is full or other deliveries are already waiting.
                 if self.responses.capacity() > 0 && !backlog.is_due {
                     self.deliver(backlog).await?;
                 }
@@ -483,7 +487,7 @@ impl Session {
     }
 
     /// Sends one batch of events and progress reports. If the backlog is empty, refills it from the
-    /// hub first. The hub's lock is never held across an await.
+    /// hub first.
     async fn deliver(&self, backlog: &mut Backlog) -> Result<(), Gone> {
         if backlog.deliveries.is_empty() {
             let most = mainstay_runtime::buggify!("watch_takes_little", 1, TAKE_BYTES);
@@ -524,8 +528,8 @@ impl Session {
     /// backlog.
     async fn deliver_one(&self, delivery: Delivery, backlog: &mut Backlog) -> Result<(), Gone> {
         match delivery {
-            // Fast path: send the events as the hub encoded them. They are already paid for, and
-            // few enough to send without yielding.
+            // Fast path: send the events as the hub encoded them. `backlog.charge` already covers
+            // their memory, and they are few enough to send without yielding.
             Delivery::Events { watch_id, revision, events, prev_kv: false, fragment: false }
                 if events.len() <= EVENTS_PER_TURN =>
             {
@@ -560,6 +564,7 @@ impl Session {
                 }
                 Ok(())
             }
+            // A single revision with many events.
             Delivery::Bulk { watch_id, revision, part, prev_kv, fragment } => {
                 let (head, charge) =
                     (self.head(watch_id, revision), backlog.charge.split(part.cost()));
@@ -593,8 +598,10 @@ impl Session {
     /// Sends events in one response, or in fragments if they are large and `fragment` is set.
     ///
     /// With `prev_kv`, stops at a revision boundary once the batch has reached `TAKE_BYTES`, and
-    /// leaves the rest in `events`. `are_charged` tells whether `backlog.charge` pays for each
-    /// event.
+    /// leaves the rest in `events`.
+    ///
+    /// `are_charged` is true if `backlog.charge` has a share for each event. It is false for a
+    /// `Delivery::Bulk`, which is charged as a whole.
     async fn send_events(
         &self,
         head: WatchHead,
@@ -615,8 +622,9 @@ impl Session {
             let bytes = match self.encode(&event, prev_kv, &mut charge).await? {
                 Ok(bytes) => bytes,
                 Err(error) => {
-                    // The watcher is being cancelled, so drain its events or `deliver_one` would
-                    // requeue them. Bulk events (`!are_charged`) are never requeued.
+                    // The watcher is being cancelled, so discard its remaining events. Otherwise,
+                    // `deliver_one` would requeue them. That is unnecessary for a `Delivery::Bulk`
+                    // (`!are_charged`), which is never requeued.
                     while events.next().is_some() && are_charged {}
                     let reason = status::as_message(&fail(error));
                     return self.cancel(draft.head.watch_id, reason, backlog).await;
@@ -628,6 +636,7 @@ impl Session {
                 self.drained().await;
             }
             backlog.encoded += if prev_kv { bytes.len() } else { 0 };
+            // For deciding when to yield, each 4 KiB counts as one more event.
             (count, work) = (count + 1, work + 1 + bytes.len() / 4096);
             draft.push(bytes, charge);
             let revision = event.event().revision();
@@ -681,6 +690,7 @@ impl Session {
         }
     }
 
+    /// Sends `draft` as one response. `fragment` tells the client that more fragments follow.
     async fn send_draft(&self, draft: Draft, fragment: bool) -> Result<(), Gone> {
         let Draft { head, events, fields, charge, .. } = draft;
         let (head, fields) = (WatchHead { fragment, ..head }, fields.freeze());

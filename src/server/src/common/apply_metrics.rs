@@ -45,7 +45,7 @@ impl Ops {
         }
     }
 
-    /// Counts an operation whose response is read after the entry is applied.
+    /// Counts an operation whose response is built only after its entry has been applied.
     fn add_later(&mut self, later: &Later) {
         match later.of {
             LaterOf::Range => self.ranges += 1,
@@ -74,7 +74,7 @@ impl Ops {
     }
 }
 
-/// Counts a read-only transaction. Such a transaction is never applied.
+/// Counts a read-only transaction. It bypasses the log, so `count` never sees it.
 pub(crate) fn count_read_only(metrics: &Metrics, txn: &TxnOutcome) {
     let mut ops = Ops::default();
     ops.add_txn(txn);

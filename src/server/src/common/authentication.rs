@@ -110,7 +110,8 @@ impl Authentication {
         }
     }
 
-    /// Tells whether a signed token was issued for a newer table of users than that at `revision`.
+    /// Tells whether `credentials` is a signed token from a newer auth revision than this member's,
+    /// which `revision` returns.
     pub(crate) fn is_ahead(
         &self,
         credentials: &Credentials,
@@ -120,8 +121,9 @@ impl Authentication {
             if Jwt::issued_at(&token.0).is_some_and(|issued| issued > revision()))
     }
 
-    /// Returns the identity that belongs to credentials. It normally has the current revision of
-    /// the permissions. For a signed token, it has the revision at which the token was made.
+    /// Resolves `credentials` to a user and an auth revision. That is the current revision, except
+    /// that a signed token keeps the one at which it was issued. Returns the empty identity if auth
+    /// is disabled or there are no credentials.
     pub(crate) fn identify(
         &self,
         credentials: &Credentials,

@@ -66,7 +66,7 @@ use mainstay_store::datadir::DataDirPaths;
 use mainstay_types::NodeId;
 use tokio::sync::Notify;
 
-/// How the space of a disk is divided, depending on its size.
+/// The WAL segment size and the thresholds for free space, derived from the size of the disk.
 ///
 /// On a disk of 1 GiB or more, log segments have 64 MiB, as in etcd, and the reserve is 96 MiB. On
 /// a smaller disk, the segments are shorter, because the log frees space only in whole segments.
@@ -74,8 +74,8 @@ use tokio::sync::Notify;
 pub(crate) struct Shares {
     /// The length of a log segment.
     pub segment_bytes: u64,
-    /// If less than this is free, the disk is short. It is enough for one segment, and for the
-    /// pages that a few batches of the store take before they free others.
+    /// Below this much free space, the disk counts as short of space. The reserve covers one WAL
+    /// segment, plus the pages that a few flushes allocate before they free old ones.
     pub(crate) reserve_bytes: u64,
     /// A short disk has recovered once this much is free. It exceeds the reserve, to avoid
     /// flapping.
@@ -118,18 +118,19 @@ impl Shares {
 /// log.
 const OUT_BYTES: u64 = 1 << 20;
 
-/// The estimated disk space for one byte of the log, used between two checks. It covers the log
-/// itself, and the row and the index pages in the store.
+/// The estimated bytes of disk space used per byte written to the WAL, including the rows and index
+/// pages in the store. It predicts the free space between two checks.
 const COST_FACTOR: i64 = 4;
 
-/// The known free space on this member's disk. All tasks that write or ask share it.
+/// The last measured free space on this member's disk, shared by all of its tasks.
 #[derive(Debug)]
 pub struct DiskSpace {
     shares: Shares,
     free: AtomicU64,
     /// The bytes in the free pages of the store's file, or 0 while the disk has plenty of space.
     reusable: AtomicU64,
-    /// The bytes that may be written before the next check has to come early.
+    /// The estimated bytes left until the reserve is reached. Using them up triggers an early
+    /// check.
     left: AtomicI64,
     short: AtomicBool,
     /// This member rejects writes, because the disk is short and the cluster needs this member.
@@ -138,8 +139,9 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Creates the state at the start of the member. If the alarm is on ([`is_alarm_raised`]), the
-    /// disk may still be short.
+    /// Creates the state at startup. `alarm_is_on` tells whether this member's NOSPACE alarm is
+    /// raised ([`is_alarm_raised`]). If so, the disk counts as short of space until a check shows
+    /// that it has recovered.
     pub(crate) fn new(alarm_is_on: bool, shares: Shares) -> Self {
         Self {
             shares,
@@ -211,8 +213,7 @@ impl DiskSpace {
         self.reusable.store(if is_tight { reusable() } else { 0 }, Ordering::Relaxed);
     }
 
-    /// Stores the result of a check. Returns whether the disk has become short, or is not short any
-    /// more.
+    /// Records the `free` bytes that a check has measured. Returns whether `is_short` has changed.
     pub(crate) fn observe(&self, free: u64) -> bool {
         self.free.store(free, Ordering::Relaxed);
         let was = self.is_short();
@@ -226,8 +227,8 @@ impl DiskSpace {
     }
 }
 
-/// Tells whether the alarm of member `own` is on at the start. The store may be older than the
-/// entry that raised the alarm, so the entries after it in the log (`ahead`) count too.
+/// Tells whether member `own` has a NOSPACE alarm at startup. `on` lists the alarms in the store.
+/// `ahead` has the log entries that the store lacks, which may raise or clear the alarm.
 pub(crate) fn is_alarm_raised<'a>(
     own: NodeId,
     on: &[Alarm],
@@ -248,8 +249,8 @@ pub(crate) fn is_alarm_raised<'a>(
     })
 }
 
-/// Tells whether the free space is enough for a batch of the store. Its index pages take about as
-/// much as its changes.
+/// Tells whether `free` bytes are enough to flush `batch_bytes` of changes. The size is doubled,
+/// because the index pages take about as much as the changes.
 pub(crate) fn has_space(free: u64, batch_bytes: usize) -> bool {
     free >= OUT_BYTES + 2 * u64::try_from(batch_bytes).expect("a size in memory fits")
 }

@@ -40,7 +40,8 @@ pub enum ServeError {
     /// The memory budget has no room for the request.
     #[error("{0}")]
     NoMemory(#[from] mainstay_budget::Shortage),
-    /// The tables in memory are full, and the request would add to this kind of row.
+    /// The request would add a row to the in-memory tables, which are full. The string names the
+    /// kind of row.
     #[error(
         "there is no memory for further {0}; remove some, or raise the server's \
          --memory-budget-bytes"

@@ -17,7 +17,8 @@ use mainstay_types::{IdentityId, Origin};
 /// The queue. See the module docs.
 pub(crate) struct FairQueue<T> {
     queues: BTreeMap<Origin, VecDeque<T>>,
-    /// The identities with items. The first one is next. `None` is the member itself.
+    /// The client identities with queued items, in round-robin order. `None` stands for the
+    /// member's internal requests.
     order: VecDeque<Option<IdentityId>>,
     /// For each identity, its connections with items. The first one is next.
     connections: BTreeMap<Option<IdentityId>, VecDeque<Origin>>,

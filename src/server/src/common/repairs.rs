@@ -28,8 +28,8 @@ pub(crate) struct Repairs {
     pub(crate) is_automatic: bool,
     /// The settings with which a repair dials its peers.
     pub(crate) tls: Option<Arc<ClientTls>>,
-    /// Set while this member checks whether it may stop for a rebuild, and stays set if it does
-    /// stop.
+    /// Tells peers that this member is about to stop for a rebuild, so that they do not count on it
+    /// for a quorum. It is already set while the member checks whether stopping is safe.
     pub(crate) is_leaving: AtomicBool,
     /// Held while the record is written.
     writing: tokio::sync::Mutex<()>,
@@ -116,8 +116,8 @@ impl Repairs {
             .inspect_err(|error| error!(%error, "the file member/repair cannot be written"))
     }
 
-    /// Clears a recorded finding up to `Damaged`, because the store has proved to be intact. More
-    /// severe findings stay.
+    /// Clears the recorded fault after the store has proved to be intact. A fault more severe than
+    /// `Finding::Damaged` is kept.
     pub(crate) async fn clear_store_finding(&self) {
         let is_remaining = |finding: &Finding| *finding > Finding::Damaged;
         if self.finding().is_some() {

@@ -29,15 +29,15 @@ pub struct NodeStatus {
     pub is_corrupt: bool,
     /// Whether the cluster is fenced for its return to etcd.
     pub is_fenced: bool,
-    /// Whether entries wait for a quorum or for this member's WAL, and none has become durable for
-    /// as long as a request may wait. Reads still work then, because heartbeats need no disk.
+    /// Whether pending entries have made no progress for longer than the request timeout, on a
+    /// quorum or in this member's WAL. Reads still work then, because heartbeats need no disk.
     pub(crate) is_stalled: bool,
     /// Whether linearizable reads can skip the read barrier. That holds if this is the only member
     /// and it has applied all committed entries, including one of its own term (Ongaro 2014, §6.4).
     /// The driver clears this before anybody can learn of another commit.
     pub(crate) barrier_is_open: bool,
-    /// Whether the member is about to stop. It still finishes requests, but it ends the streams and
-    /// waits that have no end.
+    /// Whether the member is about to stop. It still finishes requests, but ends open-ended streams
+    /// and waits.
     pub is_draining: bool,
     /// Why the member has stopped, if it has.
     pub stopped: Option<StopReason>,

@@ -51,8 +51,8 @@ pub(crate) fn remove_when_closed(
     }));
 }
 
-/// Makes a file of the directory shorter, or deletes the directory if all files are short. Returns
-/// whether something is left.
+/// Truncates one file in `dir` by `STEP_BYTES`, or deletes `dir` once no file is larger than that.
+/// Returns whether another step is needed.
 fn remove_a_part(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     let step = buggify!("remove_little", 16 << 10, STEP_BYTES);
     for name in disk.list(dir)? {

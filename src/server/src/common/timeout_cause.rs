@@ -35,6 +35,7 @@ impl TimeoutCause {
         if lost_leader {
             return ServeError::TimeoutLeaderFailed;
         }
+        // Whether the connection to `id` has been up ever since the write arrived.
         let lasts = |id: NodeId| self.connected.get(&id).is_some_and(|begun| *begun < since);
         let is_connected = match self.leader {
             None => true,

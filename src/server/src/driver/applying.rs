@@ -65,7 +65,7 @@ pub(super) enum Task {
 pub(crate) struct ApplyFinished {
     machine: Machine,
     done: Vec<Entry>,
-    /// The entries after them, which the worker has not applied.
+    /// The rest of the batch after `done`, which still has to be applied.
     left: VecDeque<Entry>,
     applied: Applied,
     took: Duration,
@@ -75,7 +75,8 @@ pub(crate) struct ApplyFinished {
 /// fewer entries, waking the worker would take longer than applying them.
 const PAGE_ENTRIES_MIN: usize = 32;
 
-/// With fewer serving threads than this, batches of short entries are never offloaded.
+/// With fewer serving threads than this, cheap entries are always applied on the driver's thread,
+/// however large the batch is.
 const SHARING_THREADS_MIN: usize = 4;
 
 /// The state machine, its queued tasks, and the consumers of its changes: the watch hub and the
@@ -87,7 +88,7 @@ pub(super) struct Applier {
     reader: Reader,
     applied: LogPosition,
     worker: Worker,
-    /// The worker gets batches with at least this many entries.
+    /// Batches with at least this many entries are applied on `worker` instead of inline.
     page_entries_min: usize,
     tasks: VecDeque<Task>,
     hub: Arc<Mutex<Hub>>,
@@ -161,7 +162,7 @@ impl Applier {
         &self.reader
     }
 
-    /// Returns the position of the last finished entry.
+    /// Returns the position of the last applied entry whose results the driver has handled.
     pub(super) fn applied(&self) -> LogPosition {
         self.applied
     }
@@ -186,7 +187,7 @@ impl Applier {
         }
     }
 
-    /// Tells whether the worker has the machine.
+    /// Tells whether the state machine is currently lent to the apply worker.
     pub(super) fn is_lent(&self) -> bool {
         self.machine.is_none()
     }
@@ -201,7 +202,7 @@ impl Applier {
         self.tasks.push_back(task);
     }
 
-    /// Puts entries back that are to be applied before all other tasks.
+    /// Requeues unapplied entries ahead of all other tasks.
     pub(super) fn put_back(&mut self, entries: VecDeque<Entry>) {
         if !entries.is_empty() {
             self.tasks.push_front(Task::Apply(entries));
@@ -213,7 +214,8 @@ impl Applier {
         !self.is_lent() && self.tasks.is_empty()
     }
 
-    /// Tells whether a task can run now. Entries also wait while the store's file is behind.
+    /// Tells whether the next task can run now. An `Apply` task has to wait while unflushed changes
+    /// fill their memory pool.
     pub(super) fn has_work(&self) -> bool {
         let waits = |task: &Task| matches!(task, Task::Apply(_)) && self.store_writer.is_behind();
         !self.is_lent() && self.tasks.front().is_some_and(|task| !waits(task))
@@ -224,9 +226,9 @@ impl Applier {
         if self.has_work() { self.tasks.pop_front() } else { None }
     }
 
-    /// Applies entries up to the first one that may take long, and publishes a slice of their
-    /// events. Returns the number of entries, their results, and the time that they took. It
-    /// applies nothing if the worker should get all of them.
+    /// Applies entries on this thread, stopping before the first expensive one. Publishes a bounded
+    /// number of their watch events. Returns how many entries were applied, their results, and the
+    /// time taken. A count of 0 means that the caller should `offload` the entries.
     pub(super) fn apply_inline(&mut self, entries: &[Entry]) -> (usize, Applied, Duration) {
         if entries.len() >= self.page_entries_min {
             return (0, Applied::default(), Duration::ZERO);
@@ -243,8 +245,9 @@ impl Applier {
         (done, applied, took)
     }
 
-    /// Lends the machine to the worker, which applies either the leading short entries or one long
-    /// entry. The remaining entries wait until the machine is back.
+    /// Lends the machine to the worker, which applies either the cheap entries at the front or a
+    /// single expensive one. The machine and the remaining entries come back in
+    /// `Event::ApplyFinished`.
     pub(super) fn offload(&mut self, mut entries: VecDeque<Entry>) {
         if entries.is_empty() {
             return;
@@ -259,7 +262,8 @@ impl Applier {
         self.worker.run(move || {
             let began = clock.now();
             let (mut applied, mut done) = machine.apply_inline(entries.make_contiguous());
-            // A long entry may have to wait until the budget has reclaimed memory from clients.
+            // `done == 0` means that the first entry is expensive. It may have to wait until the
+            // budget has reclaimed enough memory from clients.
             let waits = done == 0 && budget.make_room(|| machine.memory_bytes(&entries[0].payload));
             let apply = move || {
                 if done == 0 {
@@ -324,8 +328,9 @@ impl Applier {
         });
     }
 
-    /// Takes the machine back from the worker, with its entries and their results. Returns `None`
-    /// if the worker has to publish more events first.
+    /// Takes the machine back from the worker. Returns the applied entries, their results and the
+    /// time taken. If watch events remain unpublished, sends `back` to the worker again and returns
+    /// `None`.
     pub(super) fn take_back(
         &mut self,
         back: ApplyFinished,
@@ -342,7 +347,7 @@ impl Applier {
     }
 
     /// Notes that the driver has handled the results of the entries up to `position`. Returns
-    /// whether they began a term.
+    /// whether they include the first entry of a new term.
     pub(super) fn finished(&mut self, position: LogPosition) -> bool {
         let before = std::mem::replace(&mut self.applied, position);
         assert!(before <= position, "{position} is finished after {before}");
@@ -390,8 +395,8 @@ impl Applier {
         hub.wake_streams();
     }
 
-    /// Returns the time of the next batch for the store's file. While the machine is lent, there is
-    /// none.
+    /// Returns when the next flush or compaction step is due. `logged` is the WAL's durable index.
+    /// Returns `None` while the worker has the machine, because neither can start then.
     pub(super) fn wake_at(&self, logged: Index) -> Option<Instant> {
         self.machine.as_ref().and_then(|_| self.store_writer.wake_at(logged))
     }

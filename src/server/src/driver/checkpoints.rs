@@ -24,7 +24,7 @@ use prost::Message;
 
 use super::snapshots::IncomingError;
 
-/// The time from the end of one checkpoint to the next. A shorter transfer has none.
+/// The time between two checkpoints. A transfer that finishes sooner makes no checkpoint.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The id and the header of a snapshot transfer. It is saved beside the partly received store, so
@@ -43,7 +43,7 @@ impl Label {
         Some(Self { id, header: header.clone(), envelope: envelope? })
     }
 
-    /// Returns the newest store whose transfer can be continued.
+    /// Finds the newest partly received store that can be resumed. Returns its directory and label.
     pub(crate) fn find(disk: &dyn Disk, stores: &Path) -> Option<(PathBuf, Self)> {
         let dir = generations::labelled(disk, stores).pop()?;
         let bytes = generations::label(disk, &dir)?;
@@ -58,7 +58,8 @@ impl Label {
     }
 }
 
-/// Makes the checkpoints of one store.
+/// Periodically makes a partly received store durable, so that its transfer can resume after a
+/// restart.
 pub(super) struct Checkpoints {
     runtime: Runtime,
     disk: Arc<dyn Disk>,
@@ -85,7 +86,7 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Removes the label, so that no later transfer resumes into this store.
+    /// Deletes the saved `Label`, which makes the store no longer resumable.
     pub(super) fn end(self) -> std::io::Result<()> {
         generations::remove_label(&*self.disk, &self.dir)
     }

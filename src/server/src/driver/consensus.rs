@@ -41,14 +41,15 @@ pub(super) struct Consensus {
     wal: WalWriter,
     transport: Transport,
     metrics: Arc<Metrics>,
-    /// The number of the last ticket that the WAL writer got.
+    /// The ticket number of the last batch of writes that was submitted to the WAL writer.
     submitted: u64,
     /// The number of the last ticket that is durable.
     durable: u64,
     /// Votes and acknowledgements that wait for their WAL write, by ticket number.
     held: BTreeMap<u64, Vec<Envelope>>,
     retention: Retention,
-    /// The snapshot that the machine already uses, until the WAL is durably reset to its position.
+    /// The snapshot being installed. It is set from the moment the state machine switches to it
+    /// until the WAL is durably reset to its position.
     installing: Option<SnapshotMeta>,
     /// The applied index at the time when the log in memory was last trimmed.
     trimmed_at: Index,
@@ -98,7 +99,8 @@ impl Consensus {
         &self.wal
     }
 
-    /// Tells the node that the time between two heartbeats has passed.
+    /// Ticks the node, once per heartbeat interval. Also tells it which entries the WAL keeps for
+    /// lagging peers.
     pub(super) fn tick(&mut self, now: Instant) {
         self.node.step(Input::Tick);
         self.retention.update(&self.node.status().peers, self.node.base().index, now);
@@ -152,8 +154,8 @@ impl Consensus {
         self.node.step(Input::PeerConnectionLost(peer));
     }
 
-    /// Takes the node's next requests. Pass them to [`Consensus::send_and_write`] before handling
-    /// any field after `messages_after_persist`.
+    /// Takes the node's next `Ready`. Pass it to [`Consensus::send_and_write`] before handling
+    /// `install`, `committed` or any later field.
     pub(super) fn take_ready(&mut self) -> Option<Ready> {
         self.node.take_ready()
     }
@@ -184,8 +186,9 @@ impl Consensus {
         });
     }
 
-    /// Handles the WAL writer's report of durable tickets, and sends the messages that waited for
-    /// them. `marked` tells whether the WAL was reset after a snapshot.
+    /// Tells the node that the writes identified by `tickets` are durable, and sends the messages
+    /// that waited for them. `marked` is true if the writes included the WAL's reset after a
+    /// snapshot.
     pub(super) fn written(&mut self, tickets: Vec<Ticket>, marked: bool) {
         if marked && let Some(meta) = self.installing.take() {
             info!(index = meta.position.index.0, "installed a snapshot");
@@ -226,8 +229,8 @@ impl Consensus {
         self.transport.send(messages);
     }
 
-    /// Notes that the machine has applied the entries up to `last`, with these membership changes
-    /// among them.
+    /// Tells the node that the entries up to `last` are applied. `conf` lists the membership
+    /// changes among them, each with its index and the state machine's verdict.
     pub(super) fn applied(&mut self, conf: &[(Index, Result<ConfChange, Rejection>)], last: Index) {
         let before = self.node.applied();
         assert!(before < last, "{last} is applied after {before}");
@@ -237,7 +240,8 @@ impl Consensus {
         self.node.step(Input::Applied(last));
     }
 
-    /// Keeps the entries after `at` for a peer that is being sent a snapshot up to there.
+    /// Keeps the WAL entries after `at`, so that `peer` can catch up once it has received a
+    /// snapshot that ends at `at`.
     pub(super) fn keep_entries_for(&mut self, peer: NodeId, at: Index) {
         self.retention.snapshot_begun(peer, at);
     }
@@ -285,8 +289,9 @@ impl Consensus {
         self.node.step(Input::StateReplaced(meta));
     }
 
-    /// Trims the WAL up to `below`, which the store's file covers. After every `trim_every` applied
-    /// entries, also trims the log in memory and returns true.
+    /// Trims the WAL up to `below`. Those entries must be durable in the store. Once every
+    /// `trim_every` applied entries, also trims the in-memory log. Returns whether it did the
+    /// latter.
     pub(super) fn trim(&mut self, below: Index, applied: Index, settings: &Settings) -> bool {
         if buggify!("driver_trims_later") {
             return false;
@@ -312,8 +317,8 @@ impl Consensus {
         excess.map(|upto| self.node.step(Input::Trim(upto))).is_some()
     }
 
-    /// Returns the last index up to which a member's log is known to match this leader's log, and
-    /// the commit index.
+    /// Returns the match index of the member `of` (`None` if it is not a peer), and the commit
+    /// index. Fails unless this member is the leader.
     pub(super) fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
         let status = self.node.status();
         if status.role != Role::Leader {

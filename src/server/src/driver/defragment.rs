@@ -58,9 +58,9 @@ pub(crate) type Reply = oneshot::Sender<Result<(), ServeError>>;
 pub(super) struct Defragmentation {
     parts: Parts,
     metrics: Arc<Metrics>,
-    /// The callers of the current run.
+    /// The callers that wait for the running defragmentation. `None` if none is running.
     current: Option<Vec<Reply>>,
-    /// The callers of the next run.
+    /// The callers that arrived during the running defragmentation. They share the next one.
     waiting: Vec<Reply>,
 }
 
@@ -110,6 +110,8 @@ impl Defragmentation {
         Ok(())
     }
 
+    /// Starts a defragmentation for the waiting callers, unless one is running or all have given
+    /// up.
     fn begin(&mut self, reader: &Reader) {
         if self.current.is_some() {
             return;
@@ -214,8 +216,9 @@ impl Run {
         }
     }
 
-    /// Copies everything and replaces the store. Returns `false` if an installed snapshot has
-    /// replaced it meanwhile. Such a store is compact.
+    /// Copies the store step by step, and switches to the copy. Returns `false` if a snapshot
+    /// replaced the store meanwhile. No retry is needed then, because a store built from a snapshot
+    /// is already compact.
     async fn copy(&self) -> Result<bool, ServeError> {
         loop {
             if self.parts.disk_space.is_short() {

@@ -113,8 +113,8 @@ impl Driver {
     /// entries.
     pub(super) fn receive(&mut self, messages: Vec<Envelope>) {
         for Envelope { from, to, term, message } in messages {
-            // Never limit a member that was imported from etcd: it may need further entries before
-            // it can apply any.
+            // Exempt a member that is still completing an import from etcd. It may need more
+            // entries before it can apply any, so dropping them could block it for ever.
             let is_full = || {
                 self.imported.is_none() && self.consensus.memory().is_full(self.consensus.node())
             };

@@ -49,8 +49,8 @@ impl Driver {
         let storage = reader.store().storage().clone();
         let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
         let finding = match (&reason, self.member.finding()) {
-            // Check for writes only now that the loop has ended, so that no more can be
-            // acknowledged.
+            // A superseded directory counts as disowned if it has writes. That is checked only
+            // here, after the main loop, when no more writes can be acknowledged.
             (_, Some(Finding::Superseded)) if self.has_writes() => Finding::Disowned,
             // A rolled-back member that believes it is the only voter commits alone, so it may have
             // writes that its cluster lacks.
@@ -152,7 +152,8 @@ impl Driver {
     }
 }
 
-/// Tells whether an entry can create a key, a lease, a user or a role.
+/// Tells whether an entry may create a key, a lease, a user or a role. A command that cannot be
+/// decoded counts as a write.
 fn is_write(entry: &Entry) -> bool {
     let Payload::Command(bytes) = &entry.payload else { return false };
     matches!(

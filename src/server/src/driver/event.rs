@@ -27,14 +27,15 @@ pub(crate) type MembersReply = oneshot::Sender<MembersResult>;
 /// A copy of the state for another member.
 pub(crate) struct StateCopy {
     pub(crate) sender: Sender,
-    /// Completes when the copy has to be dropped. Keep it for as long as the sender.
+    /// Completes when the driver cancels the copy. Keep it alive while `sender` is in use, because
+    /// dropping it tells the driver that the copy has ended.
     pub(crate) cancelled: oneshot::Receiver<()>,
 }
 
 /// The channel to the caller that has asked for a `StateCopy`.
 pub(crate) type CopyReply = oneshot::Sender<Result<StateCopy, ServeError>>;
 
-/// One event.
+/// An input to the driver from a client, a peer or a worker.
 pub(crate) enum Event {
     /// Events that a serving thread hands over together, so that they wake the driver only once.
     Batch(Vec<Event>),
@@ -53,26 +54,27 @@ pub(crate) enum Event {
     /// A client asks for the remaining milliseconds of a lease. The response is `None` if the lease
     /// does not exist.
     Remaining { id: LeaseId, reply: oneshot::Sender<Result<Option<u64>, ServeError>> },
-    /// A client asks for all leases. The leader's clock knows when each one ends. The response
-    /// contains only the first leases whose ids are greater than `after`.
+    /// Asks the leader's lease clock for one page of lease deadlines. The page starts after the
+    /// lease id `after`, or at the first lease if that is `None`.
     Deadlines {
         after: Option<LeaseId>,
         reply: oneshot::Sender<Result<Vec<(Duration, LeaseId)>, ServeError>>,
     },
-    /// An operator or, without `by`, this member changes the membership.
+    /// A request to change the membership. `by` is the requesting user, or `None` if this member
+    /// itself makes the change.
     Member { change: Change, by: Option<Principal>, reply: MembersReply },
     /// An operator wants the store to be defragmented.
     Defragment { reply: super::defragment::Reply },
     /// A defragmentation has ended.
     Defragmented { result: Result<(), ServeError>, took: Duration },
-    /// A caller asks for the index up to which a member's log matches the leader's log, and for the
-    /// commit index. Only the leader knows them.
+    /// Asks for the match index of the member `of`, and for the commit index. Only the leader can
+    /// respond.
     Progress { of: NodeId, reply: oneshot::Sender<Result<(Option<Index>, Index), ServeError>> },
     /// An operator transfers leadership.
     Transfer { to: NodeId, reply: oneshot::Sender<Result<(), ServeError>> },
     /// This leader is stuck at the applied index `stalled_at`, and the voter `to` can take over.
     Successor { to: NodeId, stalled_at: Index },
-    /// Another member replaces its state with a copy of this member's state.
+    /// The member `to` asks for a copy of this member's state, to replace its own.
     CopyState { to: NodeId, reply: CopyReply },
     /// Messages from peers have arrived.
     Messages(Vec<Envelope>),
@@ -86,7 +88,8 @@ pub(crate) enum Event {
     /// This member cannot follow the cluster, because it does not understand an entry or a
     /// snapshot. The message says which.
     Unreadable(String),
-    /// This member must not go on with its data, for this reason.
+    /// A fault was found in this member's data, so the member must stop. The string describes the
+    /// fault.
     Found(Finding, String),
     /// Applying an entry hit damaged data. The worker does not return the machine.
     ApplyFailed(String),
@@ -96,11 +99,12 @@ pub(crate) enum Event {
     WalJob(WalJob),
     /// A file of this member was deleted, moved or replaced. The message names it.
     FilesGone(String),
-    /// The worker has applied a long entry and returns the machine.
+    /// The apply worker returns the state machine, with the results of the entries it applied.
     ApplyFinished(Box<super::applying::ApplyFinished>),
     /// The store's worker has written a batch.
     Flushed(Result<LogPosition, StorageError>),
-    /// The disk is full, so the store's worker has not written the batch, or has not compacted.
+    /// The store's worker skipped a job because the disk is full. Contains the unwritten batch, or
+    /// `None` if the job was a compaction step.
     DiskFull(Option<FlushJob>),
     /// The store's worker has finished a step of physical compaction.
     CompactionStepDone(Result<super::store_writer::CompactionStepDone, String>),

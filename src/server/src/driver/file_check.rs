@@ -31,8 +31,9 @@ impl FileCheck {
         Self { worker: runtime.worker("file check"), presence, events, due: runtime.now() }
     }
 
-    /// Starts a check if one is due and the last one has ended. Returns whether it did.
+    /// Starts a check if one is due and the previous one has ended. Returns whether it started one.
     pub(super) fn start_if_due(&mut self, now: Instant) -> bool {
+        // A running check holds a second reference to `presence`.
         if now < self.due || Arc::strong_count(&self.presence) > 1 {
             return false;
         }

@@ -46,20 +46,22 @@ use super::snapshots::Staged;
 /// The pause between two attempts to offer or obtain the cluster's state.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// The state of an imported member that is not a normal member yet.
+/// Tracks a member that was imported from etcd until it has adopted the state that the cluster has
+/// chosen. See the module docs.
 #[derive(Default)]
 pub(super) struct Imported {
-    /// The member of etcd that the machine's state comes from.
+    /// The etcd member whose data the state machine was imported from.
     origin: NodeId,
+    /// Whether the state machine has only a placeholder: a snapshot without keys.
     is_placeholder: bool,
     /// The committed entries that the machine has not applied.
     parked: VecDeque<Entry>,
-    /// The member whose state the cluster uses, once the log names it.
+    /// The member whose state all members adopt. The first committed `StateOffer` decides.
     chosen: Option<NodeId>,
     /// The snapshot of the chosen state. It waits here until the log is committed up to its
     /// position.
     arrived: Option<Staged>,
-    /// Whether that snapshot is being installed.
+    /// Whether the snapshot taken from `arrived` is being installed.
     is_switching: bool,
     /// Whether the machine has the cluster's chosen state, and only has to apply the parked
     /// entries.
@@ -91,7 +93,8 @@ impl Imported {
         Some(Self { origin, is_placeholder, ..Self::default() })
     }
 
-    /// Keeps committed entries until the machine may apply them.
+    /// Holds committed entries back until the machine may apply them. The first `StateOffer` among
+    /// them decides whose state the cluster adopts.
     pub(super) fn park(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             if self.chosen.is_none()
@@ -145,7 +148,7 @@ impl Imported {
         Some(step)
     }
 
-    /// Tells whether this member still needs the state of another one.
+    /// Tells whether this member still needs a snapshot of the state that the cluster has chosen.
     pub(super) fn needs_state(&self) -> bool {
         self.chosen.is_some() && !self.is_settled && !self.is_switching
     }
@@ -157,8 +160,8 @@ impl Imported {
         self.arrived.replace(state)
     }
 
-    /// Returns the arrived state once the log has reached its position. The caller puts it in place
-    /// of this member's own.
+    /// Takes the received snapshot, once the log is committed up to its position. The caller must
+    /// install it and then call `state_replaced`.
     pub(super) fn take_state(&mut self) -> Option<Staged> {
         let last = self.parked.back()?.index;
         let state = self.arrived.take_if(|state| state.meta.position.index <= last)?;
@@ -172,7 +175,8 @@ impl Imported {
         self.arrived
     }
 
-    /// Continues after the machine got the state of the chosen member, which ends at `at`.
+    /// Notes that a snapshot up to `at` was installed. Drops the parked entries that it covers, and
+    /// checks whether the machine now has the cluster's chosen state.
     pub(super) fn state_replaced(&mut self, at: Index, machine: &Machine) {
         assert!(self.is_switching, "the state was replaced without a reason");
         let old = self.parked.partition_point(|entry| entry.index <= at);

@@ -17,7 +17,8 @@ impl Driver {
         self.applier.is_idle() && self.imported.as_ref().is_some_and(Imported::is_settled)
     }
 
-    /// Applies parked entries until `until`.
+    /// Applies the entries that were held back during an import from etcd, stopping at the deadline
+    /// `until`. Ends the import when none are left.
     pub(super) fn apply_parked(&mut self, until: Instant) {
         while self.has_parked_work()
             && self.member.failure().is_none()
@@ -46,7 +47,8 @@ impl Driver {
         }
     }
 
-    /// Sends the state to members that have asked for it. Only the leader does this.
+    /// If this member leads, sends a snapshot to each imported member in `wanted`. Those members
+    /// have asked for one with a `StateWanted` entry.
     pub(super) fn serve_wanted_states(&mut self, wanted: &[NodeId], at_least: Index) {
         let node = self.consensus.node();
         if node.role() != Role::Leader || self.imported.is_some() {
@@ -57,11 +59,12 @@ impl Driver {
         }
     }
 
-    /// Keeps a received snapshot if this imported member needs it to replace only its state, and
-    /// not its log. Otherwise, gives it back to the caller.
+    /// Intercepts a received snapshot that a member imported from etcd is waiting for. Such a
+    /// snapshot replaces the state but not the log. Returns `None` if the snapshot was kept.
+    /// Otherwise, returns it for the normal installation.
     ///
-    /// If the log lacks the position of the state, the core replaces the log too, as for every
-    /// member that is far behind.
+    /// A snapshot whose position is not in the log takes the normal path, which replaces the log
+    /// too.
     pub(super) fn keep_state(&mut self, state: Staged) -> Option<Staged> {
         let node = self.consensus.node();
         let replaces_log =
@@ -81,7 +84,8 @@ impl Driver {
         }
     }
 
-    /// Uses the arrived state once the log has reached its position.
+    /// Installs the snapshot that `keep_state` has kept, once the log is committed up to its
+    /// position.
     pub(super) fn use_arrived_state(&mut self) {
         if let Some(state) = self.imported.as_mut().and_then(Imported::take_state) {
             self.snapshots.switch_store(state, true, &mut self.applier);

@@ -39,11 +39,11 @@ use tokio::sync::oneshot;
 use super::replies::{Replies, Reply};
 use crate::common::error::ServeError;
 
-/// The minimum time between two polls of the clock. It lets many leases share one turn.
+/// The minimum time between two polls of the lease clock, so that one poll handles many leases.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The time between two polls while more leases need an entry than one poll may propose. The pause
-/// lets other writes through.
+/// The shorter poll interval for when one poll could not propose all due expiries and checkpoints.
+/// It is not zero, so that other writes get through.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of leases in one response to a request for all of them.
@@ -52,25 +52,28 @@ pub(crate) const LEASES_PER_PAGE: usize = 4096;
 /// The channel for the TTL of a renewed lease in seconds, or 0 if there is no such lease.
 pub(crate) type RenewReply = Reply<i64>;
 
-/// The entries that are committed and not applied, as far as they concern leases.
+/// The expected effects on leases of the entries that are committed but not yet applied.
 #[derive(Default)]
 struct Ahead {
     /// The last entry that `look_ahead` has scanned.
     seen: Index,
-    /// The last entry that may create or end each lease, and whether the lease is certainly gone
-    /// after it.
+    /// For each affected lease: the index of the last entry that may grant or end it, and `true` if
+    /// the lease is certain to be gone after that entry.
     leases: BTreeMap<LeaseId, (Index, bool)>,
-    /// All such entries, oldest first.
+    /// Every entry recorded in `leases`, oldest first, so that the records can be dropped as the
+    /// entries are applied.
     order: VecDeque<(Index, LeaseId)>,
-    /// The last entry that may change whether a lease can be ended: the alarm CORRUPT, or a change
-    /// of permissions.
+    /// The index of the last entry that changes permissions or the CORRUPT alarm. Until it is
+    /// applied, the outcome of a revocation or expiry cannot be predicted.
     rules: Index,
-    /// The last entry that may fence the cluster, until it is applied.
+    /// The index of the last unapplied entry that may fence the cluster, which stops all service
+    /// for a return to etcd.
     fence: Option<Index>,
 }
 
 impl Ahead {
-    /// Adds an entry that may end a lease. A lease that is already gone stays so.
+    /// Records that the entry at `index` may revoke or expire lease `id`. `is_certain` means that
+    /// it is sure to succeed. A lease that an earlier entry is sure to end stays marked as gone.
     fn add_end(&mut self, index: Index, id: LeaseId, is_certain: bool) {
         let was_gone = self.leases.get(&id).is_some_and(|(_, is_gone)| *is_gone);
         self.add(index, id, was_gone || is_certain);
@@ -89,7 +92,8 @@ pub(crate) struct LeaderLeases {
     next_poll: Instant,
     in_flight: BTreeMap<RequestId, Proposal>,
     ahead: Ahead,
-    /// The renewals that wait for an entry.
+    /// The renewals that cannot be decided until a log entry about their lease is committed or
+    /// applied.
     waiting: BTreeMap<LeaseId, Vec<RenewReply>>,
     /// The renewal responses, with their TTLs, whose ReadIndex round has not begun yet.
     decided: Vec<(RenewReply, i64)>,
@@ -177,8 +181,8 @@ impl LeaderLeases {
             && self.ahead.fence.is_none()
             && !reader.has_alarm(alarms::CORRUPT);
         match command.op {
-            // The grant of a lease that exists has no effect, so it must not delay the renewals of
-            // its owner.
+            // Ignore a grant for an existing lease that no pending entry affects. Such a grant has
+            // no effect, and recording it would delay the lease's renewals.
             Op::LeaseGrant { id, .. }
                 if self.ahead.leases.contains_key(&id) || reader.lease(id).is_none() =>
             {
@@ -196,6 +200,8 @@ impl LeaderLeases {
             }
             Op::LeaseExpire { term, leases } if term == entry.term => {
                 for lease in leases {
+                    // The expiry only takes effect if the lease is still as the leader saw it (same
+                    // `mark`).
                     let is_meant = !self.ahead.leases.contains_key(&lease.id)
                         && reader.lease(lease.id).is_some_and(|it| it.mark.0 == lease.mark);
                     self.ahead.add_end(entry.index, lease.id, may_end && is_meant);
@@ -233,16 +239,17 @@ impl LeaderLeases {
         }
     }
 
-    /// Tries the waiting renewals of a lease again. The clock remembers whether they arrived in
-    /// time.
+    /// Retries the waiting renewals of lease `id`. Passing `now` as their arrival time is safe,
+    /// because the clock has already recorded whether they arrived before the deadline.
     fn ask_again(&mut self, id: LeaseId, now: Instant) {
         for reply in self.waiting.remove(&id).unwrap_or_default() {
             self.renew(id, now, now, false, reply);
         }
     }
 
-    /// Renews a lease for a request that has `arrived` at this member, or lets the caller wait.
-    /// If the request itself has confirmed this leader, its response needs no read round.
+    /// Renews lease `id`, or queues the caller if the result depends on a pending entry. `arrived`
+    /// is when the request reached this member. The response waits for a ReadIndex round to confirm
+    /// this leader, unless `is_confirmed` says that the forwarded request has already done so.
     pub(crate) fn renew(
         &mut self,
         id: LeaseId,
@@ -252,8 +259,9 @@ impl LeaderLeases {
         reply: RenewReply,
     ) {
         let renewal = match self.ahead.leases.get(&id) {
-            // A fence may be committed, so another member may already be sending the final backup.
-            // Reject the renewal, and let the caller retry.
+            // A committed entry may fence the cluster for its return to etcd. Another member may
+            // then already be sending the final backup. So reject the renewal, and let the caller
+            // retry.
             _ if self.ahead.fence.is_some() => Renewal::NotLeader,
             None => self.clock.renew(id, arrived.0, now.0),
             Some((_, true)) => Renewal::Gone,
@@ -284,14 +292,14 @@ impl LeaderLeases {
         }
     }
 
-    /// Sends the responses that a quorum has confirmed.
+    /// Responds to the renewals that waited for the ReadIndex request `id`, which has succeeded.
     pub(crate) fn quorum_confirmed(&mut self, id: ReadId, replies: &mut Replies) {
         for (reply, ttl) in self.unconfirmed.remove(&id).unwrap_or_default() {
             replies.renewal(reply, ttl);
         }
     }
 
-    /// Handles a request for a read index that has failed. The callers ask again.
+    /// Fails the renewals that waited for the ReadIndex request `id`. Their callers retry.
     pub(crate) fn quorum_failed(&mut self, id: ReadId) {
         for (reply, _) in self.unconfirmed.remove(&id).unwrap_or_default() {
             reply.send(Err(ServeError::NotLeader));
@@ -326,7 +334,7 @@ impl LeaderLeases {
         Some(Instant(self.clock.next_poll()?).max(self.next_poll))
     }
 
-    /// Returns the operations to propose now.
+    /// Polls the lease clock if that is due. Returns the expiries and checkpoints to propose.
     pub(crate) fn poll(&mut self, now: Instant) -> Vec<Op> {
         if self.wake_at().is_none_or(|at| at > now) {
             return Vec::new();
@@ -342,7 +350,8 @@ impl LeaderLeases {
         self.clock.hand_over(now.0).into_iter().map(Op::from).collect()
     }
 
-    /// Remembers the id of an operation from the clock that is being proposed.
+    /// Remembers a proposed expiry or checkpoint under `id`, so that the clock can be told if Raft
+    /// rejects it. Ignores other operations.
     pub(crate) fn proposed(&mut self, id: RequestId, op: &Op) {
         let proposal = match op {
             Op::LeaseExpire { term, leases } => leases.first().map(|lease| Proposal::Expire {

@@ -34,7 +34,8 @@ const LAG_ELECTIONS: usize = 2;
 /// Decides when to trim the in-memory log and when to apply backpressure. See the module docs.
 pub(super) struct LogMemory {
     limit: usize,
-    /// The last index at each of the latest ticks, the oldest first.
+    /// The log's last index at each of the last `lag_ticks` ticks, oldest first. A follower that
+    /// has not reached the oldest one lags too much to be waited for.
     ends: VecDeque<Index>,
     lag_ticks: usize,
     /// The peers that have sent nothing since their connection failed.
@@ -71,13 +72,16 @@ impl LogMemory {
         self.absent.insert(peer);
     }
 
-    /// Tells whether the log has room for another small or large proposal. Large ones may fill half
-    /// of the limit, and small ones three quarters. The rest is for the member's own proposals.
+    /// Tells whether the log has room for another small proposal, and for another large one. Large
+    /// ones are admitted until the backlog fills half of the limit, and small ones until three
+    /// quarters. The rest is for internal proposals. A follower always has room, because it only
+    /// forwards proposals.
     pub(super) fn room(&self, node: &Node) -> Lanes<bool> {
         if node.role() != Role::Leader {
             return Lanes { small: true, large: true };
         }
-        // Only connected followers that have reached this index count towards the backlog.
+        // The backlog begins at the slowest follower. Ignore followers that are disconnected or
+        // have not reached `oldest`, so that they cannot block writes.
         let oldest = self.ends.front().copied().unwrap_or_default().max(node.base().index);
         let counts =
             |(peer, matched): &(NodeId, Index)| *matched >= oldest && !self.absent.contains(peer);
@@ -96,8 +100,9 @@ impl LogMemory {
         is_working && bytes_after(node, done(node)) >= self.limit / 8 * 7
     }
 
-    /// Returns the index up to which the log has to be trimmed, if it is too large. `other_bytes`
-    /// of the pool are in other use.
+    /// Returns the index up to which the log must be trimmed to fit its memory pool. `other_bytes`
+    /// is the part of the pool that is used for something else. Returns `None` if the log fits, or
+    /// if nothing can be trimmed.
     pub(super) fn excess(&self, node: &Node, other_bytes: usize) -> Option<Index> {
         let (mut low, mut high) = (node.base().index, done(node));
         let most =

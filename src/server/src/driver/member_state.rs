@@ -44,10 +44,11 @@ pub(super) struct MemberState {
     /// If this member was removed, the start of its `REMOVED_LINGER` period.
     removed: Option<Instant>,
     failed: Option<StopReason>,
-    /// What the failure says about this member's data.
+    /// The fault in this member's data that caused `failed`, if that was the cause.
     finding: Option<Finding>,
     /// The term whose leader contradicts this member's committed entries, and since when.
     contradicted: Option<(Term, Instant)>,
+    /// Counts the ticks for which pending entries have not become committed and locally durable.
     log_stall: Stall,
     /// Whether `log_stall` had lasted longer than the request timeout at the last tick.
     is_stall_long: bool,
@@ -129,7 +130,8 @@ impl MemberState {
         }
     }
 
-    /// Remembers the removal of this member, which runs for [`REMOVED_LINGER`] after `from`.
+    /// Notes that this member was removed from the cluster. It keeps running until `from` plus
+    /// [`REMOVED_LINGER`].
     ///
     /// NB: If a leader removes itself, it may be the only member that knows that the removal is
     /// committed. The other member of a cluster of two cannot find this out alone. So the leader
@@ -141,7 +143,8 @@ impl MemberState {
         }
     }
 
-    /// Returns the latest time for responses that are held back because this member was removed.
+    /// Returns when a removed leader stops waiting for a successor, and sends the membership
+    /// responses that it has held back.
     pub(super) fn release_at(&self) -> Option<Instant> {
         self.removed.map(|since| since + REMOVED_LINGER / 2)
     }
@@ -164,7 +167,7 @@ impl MemberState {
         self.failed.get_or_insert(StopReason::Failed(reason));
     }
 
-    /// Stops this member, because it must not go on with its data.
+    /// Stops this member because of a fault in its data. Only the first failure is kept.
     pub(super) fn found(&mut self, finding: Finding, reason: String) {
         if self.failed.is_none() {
             error!(?finding, error = reason, "stopping because of the data of this member");
@@ -172,12 +175,13 @@ impl MemberState {
         }
     }
 
-    /// Returns the finding for which this member stops, if there is one.
+    /// Returns the fault in this member's data that makes it stop, if any.
     pub(super) fn finding(&self) -> Option<Finding> {
         self.finding
     }
 
-    /// Notes that the leader of a term contradicts a committed entry. Returns for how long it has.
+    /// Notes that the leader of `term` contradicts an entry that this member has committed. Returns
+    /// the time since the first contradiction in that term.
     pub(super) fn contradicted(&mut self, term: Term, now: Instant) -> Duration {
         self.contradicted.take_if(|(known, _)| *known != term);
         now - self.contradicted.get_or_insert((term, now)).1
@@ -188,7 +192,8 @@ impl MemberState {
         self.failed.as_ref()
     }
 
-    /// Notes that a heartbeat interval has passed.
+    /// Checks whether the log has made no progress for longer than the request timeout. Called once
+    /// per heartbeat interval.
     pub(super) fn tick(&mut self, node: &Node, settings: &Settings) {
         self.log_stall.tick(written(node), node.last().index);
         let lasted = settings.heartbeat_interval * self.log_stall.ticks(written(node));
@@ -213,7 +218,8 @@ impl MemberState {
         self.status.borrow().barrier_is_open
     }
 
-    /// Ends the fast path of a sole member, so that linearizable reads go through the driver again.
+    /// Makes linearizable reads go through the driver again. The only member of a cluster lets them
+    /// skip the read barrier while it has applied all committed entries.
     pub(super) fn close_barrier(&self) {
         if self.barrier_is_open() {
             self.status.send_if_modified(|status| {
@@ -234,8 +240,8 @@ impl MemberState {
         self.status.send_modify(|status| status.stopped = Some(reason.clone()));
     }
 
-    /// Asserts that this state follows the machine. `reader` must not be ahead of the last finished
-    /// entry.
+    /// Asserts that the cached members and alarm match the state machine. Call it only when the
+    /// driver has handled the results of all applied entries.
     pub(super) fn check(&self, reader: &Reader) {
         assert!(self.status.borrow().stopped.is_none(), "a stopped member takes another turn");
         assert_eq!(self.members, reader.members(), "a change of the members was missed");

@@ -45,12 +45,13 @@ struct Waiter {
 #[derive(Default)]
 pub(crate) struct MembershipChanges {
     waiting: Vec<Waiter>,
-    /// The responses that are held back.
+    /// The responses that a removed leader holds back while it waits for a successor.
     held: Vec<(MembersReply, MembersResult)>,
 }
 
 impl MembershipChanges {
-    /// Adds a waiter and returns its proposal. The node must get the proposal in `term`.
+    /// Registers a caller, and returns the proposal for its change. Pass the proposal to the Raft
+    /// node while the term is still `term`.
     pub(crate) fn add(
         &mut self,
         id: RequestId,
@@ -84,8 +85,8 @@ impl MembershipChanges {
         true
     }
 
-    /// Handles the first applied entry of a new term. The changes of earlier terms that still wait
-    /// are lost.
+    /// Handles the first applied entry of `term`. Changes from earlier terms can no longer be
+    /// applied, so their callers get `Ok(None)` and may retry.
     pub(crate) fn term_began(&mut self, term: Term) {
         let is_lost = |waiter: &mut Waiter| waiter.taken.is_some_and(|taken| taken < term);
         for waiter in self.waiting.extract_if(.., is_lost) {
@@ -93,13 +94,14 @@ impl MembershipChanges {
         }
     }
 
-    /// Handles an installed snapshot. It may contain changes that still wait.
+    /// Handles an installed snapshot. It may include pending changes, so `term_began` must no
+    /// longer report them as lost.
     pub(crate) fn snapshot_installed(&mut self) {
         self.waiting.iter_mut().for_each(|waiter| waiter.taken = None);
     }
 
-    /// Responds to the waiter of an applied entry, if it has one here. With `hold`, the response is
-    /// held back.
+    /// Responds to the local caller, if any, that waits for the applied change `id`. If `hold` is
+    /// set, the response waits for `release`.
     pub(crate) fn applied(
         &mut self,
         id: RequestId,

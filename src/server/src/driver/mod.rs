@@ -124,19 +124,20 @@ use crate::common::status::NodeStatus;
 use crate::common::timeout_cause::TimeoutCause;
 use crate::transport::Transport;
 
-/// The maximum number of events in one turn. It limits how long the first of them waits for the
-/// node's reaction.
+/// The maximum number of events handled per turn. The Raft node's output is processed only after
+/// all of them, so this bounds the delay for the first event.
 const EVENTS_PER_TURN_MAX: usize = 1024;
 
 /// The maximum number of clients' requests that the driver sorts into their queues in one turn.
 const REQUESTS_PER_TURN: usize = 4096;
 
-/// The maximum number of entries that are applied before the driver checks the time. They take a
-/// few milliseconds.
+/// The maximum number of committed entries in one batch (a "page"). The driver checks the time only
+/// between batches, and applying a full one takes a few milliseconds.
 pub(super) const ENTRIES_PER_PAGE_MAX: usize = 512;
 
-/// Queued messages wait while the driver applies entries. If there are more entries than this, the
-/// messages leave first, so that the peers can work meanwhile.
+/// The transport shares the driver's thread, so it cannot send while entries are being applied.
+/// Before applying more entries than this, the driver lets it send, so that the peers can work in
+/// parallel.
 const ENTRIES_BEFORE_SEND_MAX: usize = 16;
 
 /// How long the driver carries out the node's requests before it handles events and ticks again.
@@ -147,7 +148,7 @@ pub(crate) struct Driver {
     runtime: Runtime,
     settings: Settings,
     inbox: mpsc::UnboundedReceiver<Event>,
-    /// The requests of clients. The driver handles its inbox first.
+    /// Client requests. They have a lower priority than the events in `inbox`.
     requests: mpsc::UnboundedReceiver<Event>,
     consensus: Consensus,
     applier: Applier,
@@ -155,13 +156,15 @@ pub(crate) struct Driver {
     snapshots: Snapshots,
     defragmentation: Defragmentation,
     file_check: FileCheck,
-    /// Set while this member was imported from etcd and does not have the state of the cluster.
+    /// Set after an import from etcd, until this member has adopted the one state that all members
+    /// continue from.
     imported: Option<Imported>,
     transfers: Transfers,
     handover: Handover,
     member: MemberState,
     next_tick: Instant,
-    /// Whether the machine's tasks wait for the next turn, so that queued messages leave first.
+    /// Whether applying is postponed to the next turn, so that the transport can first send the
+    /// queued Raft messages.
     sends_first: bool,
 }
 
@@ -306,14 +309,14 @@ impl Driver {
         others.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
 
-    /// Returns the latest time for the responses that are held back because this member was
-    /// removed. `None` if there are none.
+    /// Returns the deadline for sending the membership responses that a removed leader holds back
+    /// while it waits for a successor. Returns `None` if no response is held back.
     fn release_at(&self) -> Option<Instant> {
         self.member.release_at().filter(|_| self.pending_requests.holds_responses())
     }
 
-    /// Runs the expired timers, and carries out the node's requests. Returns whether all of them
-    /// were carried out.
+    /// Runs the expired timers, and processes the Raft node's output. Returns `false` if work
+    /// remains, in which case the loop must not sleep.
     fn turn(&mut self) -> bool {
         let now = self.runtime.now();
         if now >= self.next_tick {
@@ -329,8 +332,9 @@ impl Driver {
         // down is not enough, because the candidate may still need this member's vote.
         let follows =
             self.consensus.node().leader().is_some_and(|leader| leader != self.settings.id);
-        // A successor may lead before it knows that the removal is committed. If it is the last
-        // voter, it then needs this member's acknowledgement too.
+        // If only one voter remains, hold the response until the deadline. That voter may lead
+        // without knowing that the removal is committed, and then still needs this member's
+        // acknowledgement.
         let may_release = || follows && self.consensus.node().conf_state().voters.len() > 1;
         if self.release_at().is_some_and(|at| now >= at || may_release()) {
             self.pending_requests.release_responses();
@@ -439,8 +443,8 @@ impl Driver {
         );
     }
 
-    /// Handles the requests of clients that have arrived, and passes some of the waiting proposals
-    /// on.
+    /// Handles newly arrived client requests. Then passes queued proposals to the Raft node, as far
+    /// as flow control allows.
     fn serve_clients(&mut self) {
         let mut left = buggify!("driver_one_request_a_turn", 1, REQUESTS_PER_TURN);
         while left > 0
@@ -492,8 +496,9 @@ impl Driver {
         self.member.fail(reason, &self.settings.disk_space);
     }
 
-    /// Runs the machine's tasks and the node's requests for about `PUMP_TIME` at most, so that
-    /// events and ticks are not starved. Returns whether all of the work is done.
+    /// Runs the state machine's queued tasks, and processes the Raft node's `Ready`s. Stops after
+    /// about `PUMP_TIME`, so that events and ticks are not starved. Returns whether no work is
+    /// left.
     fn pump(&mut self) -> bool {
         let clock = self.runtime.clone();
         let until = clock.now() + PUMP_TIME;
@@ -503,9 +508,9 @@ impl Driver {
         self.pump_until(enough) && !self.has_parked_work() && !self.applier.has_work()
     }
 
-    /// Carries out the node's requests until `enough` returns true. The argument of `enough` tells
-    /// whether the last batch of committed entries was full. Returns whether all requests were
-    /// carried out.
+    /// Processes `Ready`s until none is left or `enough` returns true. `enough` is called after
+    /// each one, with `true` if it contained a full batch of committed entries. Returns whether no
+    /// `Ready` is left.
     fn pump_until(&mut self, enough: impl Fn(bool) -> bool) -> bool {
         let mut done = false;
         while self.member.failure().is_none() {
@@ -597,6 +602,8 @@ impl Driver {
         }
     }
 
+    /// Handles a change of term, leader or role. If this member is not the leader, stops the work
+    /// that only a leader does.
     fn on_soft_state(&mut self, soft: raft::SoftState, now: Instant) {
         if self.member.leader_changed(soft, now) {
             self.pending_requests.reads().leader_found(now);
@@ -609,7 +616,7 @@ impl Driver {
         }
     }
 
-    /// Runs a task with the machine, immediately or when the worker returns it.
+    /// Queues a task that needs the state machine, and runs the queue if the machine is available.
     fn with_machine(&mut self, task: Task) {
         self.applier.add(task);
         self.work();
@@ -646,8 +653,9 @@ impl Driver {
         }
     }
 
-    /// Applies the leading short entries on this thread. Long entries, large batches and leftover
-    /// watch events go to the worker.
+    /// Applies the cheap entries at the front of `entries` on this thread, and requeues the rest.
+    /// The apply worker takes over for an expensive entry, for a large batch, or if there are too
+    /// many watch events to publish here.
     fn apply(&mut self, mut entries: VecDeque<Entry>) {
         debug_assert!(!self.member.barrier_is_open(), "reads do not wait for committed entries");
         let (done, applied, took) = self.applier.apply_inline(entries.make_contiguous());
@@ -662,7 +670,8 @@ impl Driver {
         self.applier.put_back(entries);
     }
 
-    /// Handles the results of applied entries, whose events are already published.
+    /// Passes the results of applied entries to the Raft node and to the waiting callers. Their
+    /// watch events must already be published.
     fn finish(&mut self, entries: &[Entry], mut applied: Applied, took: Duration) {
         let now = self.runtime.now();
         self.applier.warn_if_slow(entries, &applied, took, self.settings.slow_apply);

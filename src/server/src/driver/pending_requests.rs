@@ -45,7 +45,7 @@ pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The pause before the driver repeats a failed request for a read index. The value is etcd's.
 const READ_RETRY: Duration = Duration::from_millis(500);
 
-/// The pause before the driver repeats such a request because the leader has changed.
+/// The shorter pause before retrying a ReadIndex request that failed because the leader changed.
 const NEXT_LEADER_RETRY: Duration = Duration::from_millis(10);
 
 /// All callers of one member. See the module docs.
@@ -161,8 +161,8 @@ impl PendingRequests {
         self.proposals.rejected(id);
     }
 
-    /// Returns the request for a read index that all new read barriers and renewals share, if there
-    /// are any.
+    /// Returns the id of one ReadIndex request for all new linearizable reads and lease renewals.
+    /// The caller passes it to the Raft node. Returns `None` if nothing needs a request.
     pub(super) fn ask_for_read(&mut self, now: Instant) -> Option<ReadId> {
         let id = self
             .reads
@@ -172,8 +172,8 @@ impl PendingRequests {
         Some(id)
     }
 
-    /// Handles the node's responses to requests for a read index. Only the entries up to `applied`
-    /// are applied.
+    /// Passes the ReadIndex results in `ready` to the waiting reads and lease renewals. Reads whose
+    /// index is at most `applied` are released at once.
     pub(super) fn on_read_indexes(&mut self, ready: &Ready, applied: Index, now: Instant) {
         for read in &ready.reads {
             self.leases.quorum_confirmed(read.id, &mut self.replies);
@@ -209,6 +209,7 @@ impl PendingRequests {
         if leads {
             self.leases.lead_if_first(reader, entries, node, now);
         }
+        // A leader that has removed itself holds its response back while it waits for a successor.
         let hold = applied.membership_changed && leads && reader.members().is_removed(node.id());
         let outcomes = std::mem::take(&mut applied.outcomes).into_iter();
         for (id, outcome) in outcomes.filter(|(id, _)| self.ids.made(*id)) {

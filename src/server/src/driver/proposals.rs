@@ -47,7 +47,8 @@ struct Waiter {
     fate: Fate,
     _charge: Charge,
     weight: usize,
-    /// The value of `Proposals::window` when it was added. Its weight counts only while they match.
+    /// The value of `Proposals::window` when this waiter was added. `weight` is included in
+    /// `Proposals::proposed` only while the two values are equal.
     window: u64,
 }
 
@@ -69,13 +70,13 @@ pub(crate) struct Proposals {
     /// The waiters by the sequence number of their request id. The rest of the id is the same for
     /// all.
     waiting: BTreeMap<u64, Waiter>,
-    /// The bytes in flight: the weights of the waiters that were added since the last
-    /// `open_window`.
+    /// The bytes in flight, for flow control. Only waiters added since the last `open_window`
+    /// count.
     proposed: Lanes<usize>,
-    /// The number of calls of `open_window`.
+    /// A generation number, which `open_window` increments when it resets `proposed`.
     window: u64,
     deadlines: VecDeque<(Instant, u64)>,
-    /// The proposals to repeat. They are certainly in no log.
+    /// The sequence numbers of the lost proposals, which `retry` proposes again.
     again: Vec<u64>,
 }
 
@@ -90,14 +91,15 @@ impl Proposals {
         self.proposed
     }
 
-    /// Resets the bytes in flight to zero. The current waiters may never get an outcome, and must
-    /// not block new proposals until their deadline.
+    /// Resets the bytes in flight to zero. Call it when the current waiters may never get an
+    /// outcome, so that they do not block new proposals until they time out.
     pub(crate) fn open_window(&mut self) {
         self.proposed = Lanes::default();
         self.window += 1;
     }
 
-    /// Adds a waiter and returns its proposal. The node must get the proposal in `term`.
+    /// Registers a caller, and returns its proposal. Pass the proposal to the Raft node while the
+    /// term is still `term`.
     pub(crate) fn add(&mut self, proposed: Proposed, deadline: Instant, term: Term) -> Proposal {
         let weight = proposed.weight();
         let Proposed { id, data, charge, reply, .. } = proposed;
@@ -134,8 +136,8 @@ impl Proposals {
         }
     }
 
-    /// Handles the first applied entry of a new term. The proposals of earlier terms that still
-    /// wait are lost.
+    /// Handles the first applied entry of `term`. Pending proposals from earlier terms can no
+    /// longer be applied, so they are queued for `retry`.
     pub(crate) fn term_began(&mut self, term: Term) {
         for (id, waiter) in &mut self.waiting {
             if matches!(waiter.fate, Fate::Taken(taken) if taken < term) {
@@ -145,15 +147,16 @@ impl Proposals {
         }
     }
 
-    /// Handles an installed snapshot. It may contain proposals that still wait.
+    /// Handles an installed snapshot. It may include the effects of pending proposals, so a new
+    /// term no longer proves that they are lost.
     pub(crate) fn snapshot_installed(&mut self) {
         let taken = self.waiting.values_mut().filter(|waiter| waiter.fate != Fate::Lost);
         taken.for_each(|waiter| waiter.fate = Fate::InDoubt);
         self.open_window();
     }
 
-    /// Returns the proposals to repeat, and deletes those whose callers have given up. The node
-    /// must get them in `term`.
+    /// Returns the lost proposals whose callers still wait, and drops the other lost ones. Pass
+    /// them to the Raft node while the term is still `term`.
     pub(crate) fn retry(&mut self, term: Term) -> Vec<Proposal> {
         let mut proposals = Vec::new();
         let mut again = std::mem::take(&mut self.again);
@@ -177,8 +180,8 @@ impl Proposals {
         proposals
     }
 
-    /// Responds to the waiters whose deadline has passed. Returns their number. `late` returns the
-    /// error for a proposal that Raft has accepted, from its deadline.
+    /// Fails the waiters whose deadline has passed, and returns their number. For a proposal that
+    /// may still be applied, `late` is called with the deadline and chooses the timeout error.
     pub(crate) fn expire(
         &mut self,
         now: Instant,

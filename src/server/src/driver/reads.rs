@@ -33,9 +33,11 @@ struct Waiter {
 #[derive(Default)]
 pub(crate) struct Reads {
     next: u64,
-    /// Waiters without a request to Raft.
+    /// The reads for which no ReadIndex request has been made yet.
     new: Vec<Waiter>,
+    /// The reads that wait for the response to their ReadIndex request.
     asked: BTreeMap<ReadId, Vec<Waiter>>,
+    /// The reads that wait until their read index is applied.
     confirmed: BTreeMap<Index, Vec<Waiter>>,
     /// Waiters whose request failed, each with the time for the next request.
     again: Vec<(Instant, Waiter)>,
@@ -83,7 +85,8 @@ impl Reads {
         }
     }
 
-    /// Handles a failed request. Its reads will be part of a new request at the given time.
+    /// Handles the failure of the ReadIndex request `id`. Its reads are retried at the time
+    /// `again`.
     pub(crate) fn failed(&mut self, id: ReadId, again: Instant) {
         let waiters = self.asked.remove(&id).unwrap_or_default();
         self.again.extend(waiters.into_iter().map(|waiter| (again, waiter)));
@@ -99,7 +102,7 @@ impl Reads {
         self.again.iter().map(|(at, _)| *at).min()
     }
 
-    /// Opens the barriers that `applied` satisfies.
+    /// Releases the reads whose read index is at most `applied`.
     pub(crate) fn applied(&mut self, applied: Index, replies: &mut Replies) {
         while let Some(first) = self.confirmed.first_entry() {
             if *first.key() > applied {

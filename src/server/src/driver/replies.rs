@@ -60,7 +60,8 @@ struct Batch {
     post: mpsc::UnboundedSender<Vec<Response>>,
 }
 
-/// The responses of a turn.
+/// Collects responses during one turn of the driver, so that each serving thread is woken once for
+/// all of them.
 pub(crate) struct Replies {
     /// One batch for each thread that serves clients.
     batches: Vec<Batch>,
@@ -120,6 +121,7 @@ impl Batch {
     }
 }
 
+/// Delivers a batch of responses to their callers.
 fn give(turn: Vec<Response>) {
     for result in turn {
         match result {

@@ -33,8 +33,8 @@ use super::proposals::Reply;
 use crate::common::error::ServeError;
 use crate::common::fair_queue::FairQueue;
 
-/// The maximum number of clients' proposals in one turn of the driver. They take a few
-/// milliseconds.
+/// The maximum number of client proposals passed to the Raft node per turn of the driver. That many
+/// take a few milliseconds.
 const PROPOSALS_PER_TURN: usize = 512;
 
 /// Proposals that weigh more than this are queued as large ones.
@@ -55,13 +55,13 @@ pub(super) struct Lanes<T> {
 }
 
 impl<T> Lanes<T> {
-    /// Returns the value for a proposal of this weight.
+    /// Returns `small` or `large`, depending on a proposal's weight in `bytes`.
     pub(super) fn of(&mut self, bytes: usize) -> &mut T {
         if bytes <= SMALL_BYTES { &mut self.small } else { &mut self.large }
     }
 }
 
-/// The state that decides which proposals may pass.
+/// The inputs of flow control, which decides whether a queued proposal may go to the Raft node.
 #[derive(Clone, Copy)]
 pub(super) struct Load {
     /// Whether the log has room.
@@ -75,10 +75,11 @@ pub(crate) struct Proposed {
     pub(crate) id: RequestId,
     /// The encoded command.
     pub(crate) data: Bytes,
-    /// The memory that is reserved for applying the command. It keeps the caller's claim open until
-    /// the command is applied or dropped, even if the caller gives up earlier.
+    /// The memory reserved for applying the command. It counts against the caller's share of the
+    /// budget until the command is applied or dropped, even if the caller gives up earlier.
     pub(crate) charge: Charge,
-    /// Whether the proposal may overtake others. Lease revocations may, because they can free much.
+    /// Whether the proposal may skip the queue. This is set for lease revocations, because they can
+    /// free a lot of data.
     pub(crate) urgent: bool,
     /// The time at which the proposal fails if it is still queued.
     pub(crate) deadline: Instant,
@@ -99,11 +100,13 @@ pub(super) enum Admitted {
     Forwarded(Envelope),
 }
 
+/// The queues for one size class of proposals, small or large.
 #[derive(Default)]
 struct Lane {
     own: FairQueue<Proposed>,
     /// Messages with one proposal each.
     forwarded: VecDeque<Envelope>,
+    /// The limit on the bytes that this member has proposed in this lane and not yet applied.
     window: usize,
     own_is_next: bool,
 }
@@ -157,8 +160,8 @@ impl Requests {
 
     /// Queues a proposal under its connection, or returns it if it may go to the node at once.
     ///
-    /// With the feature gate `PriorityRequest`, an urgent proposal overtakes the others, up to
-    /// twice the window.
+    /// With the feature gate `PriorityRequest`, an urgent proposal skips the queue, as long as the
+    /// bytes in flight are below twice their normal limit.
     pub(super) fn enqueue(
         &mut self,
         of: Origin,
@@ -217,8 +220,8 @@ impl Requests {
         if self.passed >= buggify!("driver_one_proposal_a_turn", 1, PROPOSALS_PER_TURN) {
             return None;
         }
-        // Try the large lane first. A few large proposals fill its window, so they cannot starve
-        // the small ones.
+        // Try the large lane first. That cannot starve small proposals, because a few large ones
+        // reach their lane's limit on bytes in flight.
         let large = room.large.then(|| self.lanes.large.next(proposed.large)).flatten();
         let next =
             large.or_else(|| room.small.then(|| self.lanes.small.next(proposed.small))?)?;

@@ -16,22 +16,22 @@ use mainstay_types::{Index, NodeId};
 
 use crate::transport::STALL_MAX;
 
-/// The peers for which entries are kept.
+/// The peers for which the leader keeps WAL entries, so that they can catch up without a snapshot.
 #[derive(Default)]
 pub(super) struct Retention(BTreeMap<NodeId, Kept>);
 
 struct Kept {
     /// The last entry that the peer has, or that its snapshot has.
     at: Index,
-    /// When the peer last made progress, or was last within the log in memory.
+    /// When the peer last made progress, or could last be served from the in-memory log.
     moved: Instant,
     phase: Phase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The peer has not needed entries from disk yet. It is given up as soon as replication breaks,
-    /// because it may be gone for long.
+    /// The peer has not needed entries from disk yet. Its entries are released as soon as
+    /// replication breaks, because it may stay away for a long time.
     Following,
     /// The peer is receiving a snapshot. The transfer has its own timeout.
     Snapshot,
@@ -53,7 +53,9 @@ impl Retention {
         }
     }
 
-    /// Follows the progress of the peers. `base` is the base of the log in memory.
+    /// Updates each peer's position, and stops keeping entries for peers that are gone or stalled.
+    /// `base` is the index just before the in-memory log, so a peer below it needs entries from
+    /// disk.
     pub(super) fn update(
         &mut self,
         peers: &BTreeMap<NodeId, PeerStatus>,
@@ -82,7 +84,7 @@ impl Retention {
         });
     }
 
-    /// Returns the first entry to keep.
+    /// Returns the lowest index that the WAL must keep for a peer, or `None` if no peer is tracked.
     pub(super) fn first(&self) -> Option<Index> {
         self.0.values().map(|kept| kept.at).min()
     }

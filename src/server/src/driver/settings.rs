@@ -41,7 +41,7 @@ pub(crate) struct Settings {
     pub(crate) flush_interval: Option<Duration>,
     /// How many rows one step of physical compaction reads.
     pub(crate) compaction_rows: usize,
-    /// The pause between two of these steps.
+    /// The pause between two steps of physical compaction.
     pub(crate) compaction_pause: Duration,
     /// If applying entries takes longer than this, the driver logs a warning.
     pub(crate) slow_apply: Duration,
@@ -51,7 +51,7 @@ pub(crate) struct Settings {
     pub(crate) lease_clock: mainstay_store::lease::ClockOptions,
     /// The state of the disk space. The WAL writer reports what it uses.
     pub(crate) disk_space: Arc<DiskSpace>,
-    /// The findings about this member's data.
+    /// The record of faults found in this member's data, and of their repair.
     pub(crate) repairs: Arc<Repairs>,
     /// The memory budget.
     pub(crate) budget: Budget,

@@ -65,7 +65,8 @@ pub(crate) struct Arrived {
 /// A staged snapshot after the attempt to make its directory the current store.
 pub(crate) struct Opened {
     pub(super) state: Staged,
-    /// Whether the log stays (see [`imported`](super::imported)).
+    /// Whether the WAL is kept instead of reset. That happens only after an import from etcd (see
+    /// [`imported`](super::imported)).
     pub(super) keeps_log: bool,
     pub(super) switched: std::io::Result<()>,
 }
@@ -79,20 +80,20 @@ pub(crate) struct Staged {
 /// The state of all transfers and installations.
 pub(super) struct Snapshots {
     runtime: Runtime,
-    /// The directory with the generations of the store.
+    /// The parent directory of all stores. Each received snapshot gets a new subdirectory.
     stores: PathBuf,
     /// The worker that reads the store for sending, and deletes stores. The store's own worker does
     /// the writing.
     reading: Worker,
     events: mpsc::UnboundedSender<Event>,
     metrics: Arc<Metrics>,
-    /// The running transfers. Dropping the value cancels one.
+    /// The running snapshot transfers, by receiver. Setting a value to `None` cancels the transfer.
     sending: BTreeMap<NodeId, Option<oneshot::Sender<()>>>,
-    /// The running copies that peers have asked for, each with its last index. Dropping the sender
-    /// cancels the copy.
+    /// The running state copies that peers have requested to rebuild their stores. Each has the
+    /// last index that it includes, and a channel that cancels the copy when dropped.
     copies: BTreeMap<NodeId, (Index, oneshot::Sender<()>)>,
     pause: TransferPause,
-    /// The transfers and copies that wait for the end of the pause.
+    /// The transfers and copies that are postponed while compacted rows are deleted.
     deferred: Vec<Task>,
     problems: Arc<LogLimit>,
     staged: Option<Staged>,
@@ -143,6 +144,8 @@ impl Snapshots {
         }
         let machine = applier.machine();
         let has_placeholders = machine.reader().members().level() >= level::SELF_HEALING;
+        // An imported state is sent as a placeholder, a snapshot without keys, if the format level
+        // allows. See `imported.rs`.
         let sender = match machine.imported_from() {
             Some(_) if has_placeholders => Sender::placeholder(machine),
             _ => Sender::new(machine),
@@ -182,7 +185,8 @@ impl Snapshots {
         drop(self.runtime.for_peers().spawn(Executor::Serve, "send snapshot", task));
     }
 
-    /// Starts a copy for a peer, and ends its earlier one.
+    /// Starts a copy of the state for the peer `to`, which has requested it. Cancels any earlier
+    /// copy for that peer.
     pub(super) fn copy(&mut self, to: NodeId, reply: CopyReply, applier: &mut Applier) {
         let (cancel, cancelled) = oneshot::channel();
         if reply.send(Ok(StateCopy { sender: Sender::new(applier.machine()), cancelled })).is_ok() {
@@ -190,14 +194,16 @@ impl Snapshots {
         }
     }
 
-    /// Keeps the entries that follow the running copies.
+    /// Renews the retention of the WAL entries after each running state copy, so that its receiver
+    /// can catch up afterwards.
     pub(super) fn keep_entries_for_copies(&self, consensus: &mut Consensus) {
         for (to, (at, _)) in self.copies.iter().filter(|(to, _)| !self.sending.contains_key(to)) {
             consensus.keep_entries_for_copy(*to, *at, self.runtime.now());
         }
     }
 
-    /// Tells whether transfers must pause while compacted rows are deleted. If so, it ends them.
+    /// Tells whether snapshot transfers and state copies must pause, so that compacted rows can be
+    /// deleted. If so, also cancels the running ones.
     pub(super) fn yields(&mut self, applier: &Applier, settings: &Settings) -> bool {
         self.copies.retain(|_, (_, cancel)| !cancel.is_closed());
         let is_sending = !self.copies.is_empty() || self.sending.values().any(Option::is_some);
@@ -211,7 +217,7 @@ impl Snapshots {
         yields
     }
 
-    /// Lets a transfer or a copy wait for the end of the pause.
+    /// Postpones a snapshot transfer or state copy until the pause for compaction is over.
     pub(super) fn defer(&mut self, task: Task) {
         self.deferred.retain(|task| !matches!(task, Task::Copy(_, reply) if reply.is_closed()));
         self.deferred.push(task);
@@ -229,7 +235,8 @@ impl Snapshots {
         self.reading.clone()
     }
 
-    /// Ends all transfers. Their receivers would ignore the snapshot of an earlier leader.
+    /// Cancels all snapshot transfers after a loss of leadership. The receivers would ignore a
+    /// former leader's snapshot.
     pub(super) fn cancel_transfers(&mut self) {
         self.deferred.retain(|task| !matches!(task, Task::Send(_)));
         self.sending.values_mut().for_each(|cancel| *cancel = None);
@@ -269,8 +276,8 @@ impl Snapshots {
         self.staged.take().filter(|staged| staged.meta == *meta)
     }
 
-    /// Asserts that no snapshot is left from this turn. The core decides at once whether to install
-    /// it.
+    /// Asserts that no snapshot is still staged at the end of a turn. The Raft node decides
+    /// immediately, so each one must have been installed or discarded.
     pub(super) fn check(&self) {
         let staged = self.staged.as_ref().map(|staged| &staged.meta);
         assert!(staged.is_none(), "{staged:?} is staged, and nobody installs or deletes it");
@@ -322,15 +329,17 @@ pub(crate) struct Incoming {
     worker: Worker,
     /// Decodes the next chunks while `worker` writes earlier ones.
     decoder: Worker,
-    /// Returns an error if the disk has no space for this number of further bytes.
+    /// Fails if the disk has no room for the given number of additional bytes.
     check_space: Arc<dyn Fn(u64) -> Result<(), IncomingError> + Send + Sync>,
-    /// Only the jobs of `worker` lock it. It is `None` after an error.
+    /// The partly received store, or `None` after an error. Only jobs on `worker` lock it.
     receiver: Arc<Mutex<Option<Unfinished>>>,
     /// The number of chunks that are written or queued.
     taken: u64,
-    /// The memory and the result of each chunk that `worker` has not written yet.
+    /// For each chunk queued on `worker`: its size in memory, and the channel for the result of its
+    /// write.
     queue: VecDeque<(usize, oneshot::Receiver<Result<(), IncomingError>>)>,
-    /// The limit for that memory. A larger chunk waits until the queue is empty.
+    /// The limit on the total size of the chunks in `queue`. A chunk that exceeds it alone waits
+    /// until the queue is empty.
     queue_bytes_max: usize,
     directory: Directory,
 }
@@ -483,8 +492,8 @@ impl Incoming {
         })
     }
 
-    /// Waits until the queue has at most this many bytes. Returns the first error of a written
-    /// chunk.
+    /// Waits until the queued chunks take at most `bytes_max`, and collects the results of finished
+    /// writes. Fails if one of those writes has failed.
     async fn drain_to(&mut self, bytes_max: usize) -> Result<(), IncomingError> {
         let mut bytes: usize = self.queue.iter().map(|(bytes, _)| bytes).sum();
         while let Some((own_bytes, written)) = self.queue.front_mut()

@@ -23,15 +23,16 @@ use super::consensus::Consensus;
 use super::event::Event;
 use crate::common::hex;
 
-/// The time that a successor gets to apply the entries that were committed last.
+/// How long a stalled leader waits before it asks a voter for its applied index. The voter needs
+/// that time to apply the latest commits.
 const APPLY_TIME: Duration = Duration::from_millis(500);
 
 /// A stalled leader whose log has no room for proposals transfers leadership after this many
 /// election timeouts.
 const BLOCKING_ELECTIONS: u32 = 3;
 
-/// The longer limit for a stalled leader whose log still has room, so that followers can serve
-/// writes. Leases and membership changes wait meanwhile.
+/// Like `BLOCKING_ELECTIONS`, for a stalled leader whose log still has room. The limit is longer,
+/// because followers can still serve writes. Leases and membership changes have to wait, though.
 const STALLED_ELECTIONS: u32 = 15;
 
 /// The backoff is reset after this many election timeouts without a stall.
@@ -40,8 +41,8 @@ const CALM_ELECTIONS: u32 = 600;
 /// The maximum factor by which the backoff multiplies the two stall limits.
 const BACKOFF_MAX: u32 = 16;
 
-/// Counts the ticks for which an index has stayed below its goal without moving. A suspended
-/// process has no ticks, so a pause is no stall.
+/// Counts the ticks for which a log index has been stuck below its goal. It counts ticks instead of
+/// time, so that a suspended process does not appear stalled.
 #[derive(Default)]
 pub(super) struct Stall {
     at: Index,
@@ -49,19 +50,20 @@ pub(super) struct Stall {
 }
 
 impl Stall {
-    /// Notes that a heartbeat interval has passed.
+    /// Counts one tick. `at` is the current index, and `goal` is the index that it should reach.
     pub(super) fn tick(&mut self, at: Index, goal: Index) {
         let ticks = if at < goal { self.ticks(at).saturating_add(1) } else { 0 };
         *self = Self { at, ticks };
     }
 
-    /// Returns the length of the stall, if the index is now `at`.
+    /// Returns the length of the stall in ticks, or 0 if the current index `at` has moved since the
+    /// last tick.
     pub(super) fn ticks(&self, at: Index) -> u32 {
         if at == self.at { self.ticks } else { 0 }
     }
 }
 
-/// Decides when a leader that applies nothing looks for a successor.
+/// Transfers leadership away from a leader that has stopped applying entries.
 pub(super) struct Handover {
     events: mpsc::UnboundedSender<Event>,
     election_ticks: u32,
@@ -140,7 +142,8 @@ impl Handover {
             self.backoff = 1;
         }
         let limit = if is_blocking { BLOCKING_ELECTIONS } else { STALLED_ELECTIONS };
-        // The node rejects proposals during a transfer, so the attempts have pauses between them.
+        // Try only once every `BLOCKING_ELECTIONS` election timeouts, because the node rejects
+        // proposals during each leadership transfer.
         elections >= limit * self.backoff
             && ticks.is_multiple_of(BLOCKING_ELECTIONS * self.election_ticks)
     }

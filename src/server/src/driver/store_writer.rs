@@ -40,12 +40,12 @@ use super::event::Event;
 /// written twice.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The default flush interval for a packed store. It is longer, because each commit copies the
-/// change buffer.
+/// The default flush interval for a store in the packed (compressed) format. It is longer, because
+/// each commit copies the buffer of pending index changes.
 const PACKED_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A batch is closed when its entries or its changes have this size, even if the pool has room.
-/// That keeps commits and replays short.
+/// A flush starts early once the unflushed entries or their changes reach this size. That keeps
+/// commits short, and also the replay after a crash.
 const FLUSH_BYTES: usize = 8 << 20;
 
 /// The time before the next attempt on a full disk.
@@ -66,14 +66,15 @@ pub(crate) struct StoreWriter {
     kept: Option<FlushJob>,
     /// The worker gets nothing to do before this time, because the disk was full.
     resume_at: Instant,
-    /// The operator's choice for [`Self::flush_interval`].
+    /// The configured flush interval, if any. It overrides the defaults in
+    /// [`Self::flush_interval`].
     chosen_interval: Option<Duration>,
     is_packed: bool,
     compaction_rows: usize,
     compaction_pause: Duration,
     metrics: Arc<Metrics>,
     clock: Arc<dyn Fn() -> Instant + Send + Sync>,
-    /// When the oldest change that is not in a closed batch was applied.
+    /// When the oldest change was applied that no flush has picked up yet.
     dirty_since: Option<Instant>,
     busy: bool,
     /// When the next compaction step may run, if there are rows to delete.
@@ -82,18 +83,19 @@ pub(crate) struct StoreWriter {
     compacting_since: Option<Instant>,
     /// When a compaction step last made progress.
     compaction_moved: Instant,
+    /// `Some` after a flush, when the log can be trimmed further. The index itself is unused.
     trim: Option<Index>,
-    /// Whether the last job was a batch. Then a due compaction step comes next, so that constant
-    /// writes cannot starve it.
+    /// Whether the last job was a flush. If so, a due compaction step runs next, so that constant
+    /// writes cannot starve compaction.
     has_flushed: bool,
     /// The compact revision after the last applied entry.
     compact_revision: Option<Revision>,
-    /// Whether `compact_revision` has changed since the last batch was closed.
+    /// Whether `compact_revision` has changed since the last flush began.
     awaits_compaction: bool,
     budget: Budget,
     /// The memory used by changes that are not in the file yet, as last measured.
     unwritten: Unwritten,
-    /// The size of the entries that are applied and not in a closed batch. A restart would have to
+    /// The size of the applied entries that no flush has picked up yet. A restart would have to
     /// replay them.
     entry_bytes: u64,
 }
@@ -112,7 +114,8 @@ pub(crate) struct CompactionStepDone {
     is_disk_tight: bool,
 }
 
-/// Returns the progress of the physical compaction. Damage ends it, but the member goes on.
+/// Flattens the result of a compaction step. Corruption becomes `Idle`, so it ends the compaction
+/// without stopping the member.
 fn compaction_outcome(
     done: Result<Result<CompactionProgress, Corruption>, StorageError>,
 ) -> Result<CompactionProgress, String> {
@@ -142,8 +145,9 @@ impl StoreWriter {
         let (quota_bytes, disk_space, lacks) =
             (settings.quota_bytes, settings.disk_space.clone(), is_full.clone());
         let fit_space = Arc::new(move |storage: &Storage| {
-            // The check demands twice the given size, so 5/8 tests for 1.25 times the reserve. The
-            // conversion of rows thus pauses before clients' writes are rejected.
+            // The disk is tight below about 1.25 times the reserve: `lacks` requires twice its
+            // argument, hence 5/8. The conversion to the packed format thus pauses before client
+            // writes are rejected.
             let is_disk_tight = lacks(disk_space.reserve_bytes() as usize / 8 * 5);
             storage.fit_space(Space { quota_bytes, is_disk_tight });
             is_disk_tight
@@ -177,14 +181,14 @@ impl StoreWriter {
         }
     }
 
-    /// Tells whether the changes in memory fill their pool, so that applying has to wait for a
-    /// batch.
+    /// Tells whether unflushed changes use up their memory allowance. Applying must then wait for a
+    /// flush.
     pub(crate) fn is_behind(&self) -> bool {
         self.unwritten.total >= self.budget.limit(Pool::Store)
             || self.unwritten.deferred > self.budget.bytes() / 8
     }
 
-    /// Returns the longest time before an applied entry is in a closed batch.
+    /// Returns how long an applied entry may wait before its flush begins.
     fn flush_interval(&self) -> Duration {
         // Physical compaction cannot begin until its revision is flushed, so use the shorter
         // interval while one is waiting.
@@ -205,12 +209,14 @@ impl StoreWriter {
             || storage.overlay_bytes() >= FLUSH_BYTES
     }
 
+    /// Records the memory used by unflushed changes, and reports it to the budget.
     fn measure(&mut self, unwritten: Unwritten) {
         self.unwritten = unwritten;
         self.budget.report(Pool::Store, unwritten.total + unwritten.deferred);
     }
 
-    /// Notes that entries of this size were applied.
+    /// Schedules the flush of newly applied entries, and any compaction work that they cause.
+    /// `entry_bytes` is their total size.
     pub(crate) fn applied(&mut self, reader: &Reader, entry_bytes: u64, now: Instant) {
         self.entry_bytes += entry_bytes;
         let compact_revision = reader.store().compact_revision();
@@ -247,8 +253,8 @@ impl StoreWriter {
         self.busy = false;
     }
 
-    /// Notes that the disk is full, so that the worker did nothing. It gets the same work again
-    /// later.
+    /// Schedules the retry of a job that the worker skipped because the disk is full. `batch` is
+    /// the unwritten batch, or `None` for a compaction step.
     pub(crate) fn disk_full(&mut self, batch: Option<FlushJob>, now: Instant) {
         self.end_job();
         self.resume_at = now + FULL_PAUSE;
@@ -288,7 +294,8 @@ impl StoreWriter {
         self.compaction_moved
     }
 
-    /// Returns the time when the next batch or compaction step is due.
+    /// Returns when the next flush or compaction step is due, or `None` if no timer is needed.
+    /// `logged` is the WAL's durable index.
     pub(crate) fn wake_at(&self, logged: Index) -> Option<Instant> {
         if self.busy {
             return None;
@@ -343,7 +350,8 @@ impl StoreWriter {
         trimmed
     }
 
-    /// Lets the worker write a batch.
+    /// Flushes a batch on the worker. If the disk is full, the batch comes back in
+    /// `Event::DiskFull`, unless memory is too short to wait.
     fn write(&mut self, job: FlushJob, storage: Storage) {
         self.busy = true;
         let (bytes, fit_space) = (storage.overlay_bytes(), self.fit_space.clone());
@@ -365,7 +373,8 @@ impl StoreWriter {
         });
     }
 
-    /// Lets the worker do a step of the compaction and the conversion.
+    /// Runs one step of physical compaction on the worker. The step also converts rows to the
+    /// packed format.
     fn compact(&mut self, reader: &Reader, now: Instant) {
         self.busy = true;
         let store = reader.store();

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use mainstay_runtime::Instant;
 
-/// A sync has stalled if it takes this many times as long as usual, and longer than the longest
-/// pause.
+/// A sync counts as a stall if it takes more than this multiple of the median, and also longer than
+/// `PAUSE_MAX`.
 const STALL_FACTOR: u32 = 8;
 
 const PAUSE_MAX: Duration = Duration::from_millis(8);
@@ -22,7 +22,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(8);
 /// Shorter pauses are skipped, because timers are not precise enough for them.
 const PAUSE_MIN: Duration = Duration::from_micros(500);
 
-/// A stall lengthens the pause by its duration divided by this number.
+/// Each stalled sync adds `1 / STALL_SHARE` of its duration to the pause between syncs.
 const STALL_SHARE: u32 = 32;
 
 /// The time constant of the pause's exponential decay.
@@ -36,13 +36,14 @@ pub(super) struct SyncPacer {
     pause: Duration,
     /// The end of the last sync.
     synced_at: Instant,
-    /// Estimates the concurrent writers: the entries in the last sync or queued during it.
+    /// The estimated number of concurrent writers. A writer usually waits for one entry at a time,
+    /// so each entry in the last sync, or queued during it, counts as one writer.
     writers: usize,
 }
 
 impl SyncPacer {
-    /// Notes a sync. `writers` counts the entries of its batch, and those that have arrived
-    /// meanwhile.
+    /// Updates the pause after a sync that ended at `now`. `writers` is the number of entries that
+    /// were in the sync or arrived during it. Each entry stands for one concurrent writer.
     pub(super) fn synced(&mut self, now: Instant, took: Duration, writers: usize) {
         let usual = *self.usual.get_or_insert(took);
         // Track the median by moving the estimate a small step towards each sample.
@@ -56,7 +57,8 @@ impl SyncPacer {
         (self.synced_at, self.writers) = (now, writers);
     }
 
-    /// Returns how much longer a batch with this many entries should wait.
+    /// Returns how much longer to wait for more entries, or `None` to sync now. `entries` is the
+    /// number already queued. Once it reaches one per writer, no more are expected.
     pub(super) fn pause(&self, now: Instant, entries: usize) -> Option<Duration> {
         let left = (self.synced_at + self.pause).saturating_since(now);
         (left >= PAUSE_MIN && (1..self.writers).contains(&entries)).then_some(left)

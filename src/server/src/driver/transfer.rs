@@ -82,8 +82,8 @@ impl Transfers {
         }
     }
 
-    /// Begins to stop. Returns the connected voter with the most entries if this member leads. The
-    /// caller first transfers leadership to it.
+    /// Notes that this member must stop. If it leads, returns the voter to which the caller should
+    /// first transfer leadership. Connected voters are preferred, and then the longest log.
     pub(super) fn start_stop(
         &mut self,
         done: oneshot::Sender<()>,
@@ -144,8 +144,8 @@ impl Transfers {
         now >= deadline
     }
 
-    /// Continues the current transfers after this member has lost leadership, or learned who leads
-    /// instead.
+    /// Updates the pending leadership transfers after this member has stepped down. `leader` is the
+    /// new leader, if already known.
     pub(super) fn lost_leadership_to(
         &mut self,
         leader: Option<NodeId>,

@@ -27,9 +27,9 @@ const IDLE_MAX: Duration = Duration::from_secs(15);
 /// The state of the store's physical compaction.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Backlog {
-    /// The newest compaction.
+    /// The revision of the latest applied compaction.
     pub(super) newest: Option<Revision>,
-    /// The last compaction whose rows are deleted.
+    /// The revision of the latest compaction whose rows have been deleted.
     pub(super) finished: Option<Revision>,
     /// When a step last made progress.
     pub(super) moved: Instant,
@@ -50,11 +50,14 @@ pub(super) struct TransferPause {
 enum State {
     #[default]
     Free,
+    /// Transfers keep the compaction at revision `upto` from deleting rows. `room` is how much the
+    /// store could still grow when the wait began.
     Waiting {
         upto: Option<Revision>,
         since: Instant,
         room: u64,
     },
+    /// Transfers are paused until the compaction at revision `upto` has finished.
     Paused {
         upto: Option<Revision>,
         since: Instant,

@@ -23,7 +23,7 @@ use mainstay_types::Index;
 use super::sync_pacer::SyncPacer;
 use crate::common::disk_space::DiskSpace;
 
-/// One set of writes.
+/// The WAL writes of one `Ready`, or the reset of the WAL after a snapshot.
 #[derive(Default)]
 pub(crate) struct HandOver {
     /// The Raft node's id for these writes. `None` for a mere reset of the WAL.
@@ -74,7 +74,7 @@ struct Queue {
     pacer: SyncPacer,
     /// Whether a `write_queue` job is already queued on the worker.
     scheduled: bool,
-    /// Whether a timer will schedule a job.
+    /// Whether a timer is running that schedules `write_queue` after the pacer's pause.
     has_timer: bool,
     broken: bool,
 }
@@ -120,9 +120,10 @@ impl WalWriter {
         schedule(&self.shared, &self.worker, queue);
     }
 
-    /// Deletes the WAL's entries up to `index`. They must be durable in the store. Those from
-    /// `retained` onwards stay readable, as long as the WAL takes less than half of the space that
-    /// is available to it.
+    /// Trims the WAL up to `index`. Those entries must be durable in the store.
+    ///
+    /// `retained` is the oldest entry that a lagging peer still needs. Segments from there on are
+    /// exempt from deletion, unless the WAL has grown larger than the spare disk space.
     pub(crate) fn trim(&self, index: Index, retained: Option<Index>) {
         if buggify!("wal_trims_later") {
             return;
@@ -135,7 +136,8 @@ impl WalWriter {
                     .free_bytes()
                     .unwrap_or(u64::MAX)
                     .saturating_sub(2 * space.reserve_bytes());
-                let fits = wal.size().1 < spare;
+                let (_, wal_bytes) = wal.size();
+                let fits = wal_bytes < spare;
                 wal.retain(retained.filter(|_| fits));
                 wal.trim(index)
             });
@@ -145,7 +147,8 @@ impl WalWriter {
         });
     }
 
-    /// Reads entries back and reports them. `reading` does the work, so that no sync waits for it.
+    /// Reads entries from the WAL for a lagging peer, and reports them in `WalReport::Read`. The
+    /// I/O runs on the worker `reading`, so that it delays no sync.
     pub(crate) fn read(&self, read: LogRead, reading: Worker) {
         let shared = self.shared.clone();
         self.worker.run(move || {
@@ -160,7 +163,8 @@ impl WalWriter {
         });
     }
 
-    /// Runs a job on the worker. If it fails to write, [`Self::check_files`] stops the member.
+    /// Runs `job` on the WAL's worker. If a write in the job fails, the next [`Self::check_files`]
+    /// notices and stops the member.
     pub(crate) fn run(&self, job: WalJob) {
         let shared = self.shared.clone();
         self.worker.run(move || shared.timed(|| job(&mut lock(&shared.wal))));

@@ -20,7 +20,7 @@ use super::local_member::LocalMember;
 use super::upgrade::UpgradeStatus;
 use crate::common::error::ServeError;
 
-/// The operations for one request of an administrator.
+/// The administrative operations, bound to the caller of one request.
 pub(crate) struct Admin<'a> {
     handle: &'a Handle,
     local: &'a LocalMember,
@@ -75,9 +75,9 @@ impl<'a> Admin<'a> {
     /// When the disk has no space for the copy, a disk error occurs, or the member stops.
     pub(crate) async fn defragment(&self) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        // Operators compact and then defragment to erase a value, so a pending compaction must
-        // finish first. Do not wait if the disk is short of space: the compaction cannot proceed,
-        // and the defragmentation reports the shortage.
+        // Wait for a pending compaction first, because operators compact and then defragment to
+        // erase a value from the disk. Skip the wait if the disk is short of space: the compaction
+        // cannot proceed, and the defragmentation reports the shortage.
         let (local, claim) = (self.local.clone(), self.caller.claim.clone());
         if local.disk_space().is_short() || !local.reader().store().compaction_pending() {
             return local.defragment().await;
@@ -108,7 +108,7 @@ impl<'a> Admin<'a> {
         self.local.driver().transfer_leader(to).await
     }
 
-    /// Adds a member. Returns it, and all members afterwards.
+    /// Adds a member. Returns the new member and the updated member list.
     ///
     /// # Errors
     /// When the change would endanger the quorum, or when it fails.
@@ -129,7 +129,7 @@ impl<'a> Admin<'a> {
         Ok((member, members))
     }
 
-    /// Removes a member. Returns the others.
+    /// Removes a member. Returns the remaining members.
     ///
     /// # Errors
     /// As for [`Admin::member_add`].
@@ -167,8 +167,8 @@ impl<'a> Admin<'a> {
         Ok(self.local.reader().members().members().cloned().collect())
     }
 
-    /// Returns the version of the cluster after checking that it can be lowered to `target`. With
-    /// `start`, also lowers it.
+    /// Checks that the cluster can be downgraded to version `target`. If `start` is set, also
+    /// starts the downgrade. Returns the cluster version from before the call.
     ///
     /// # Errors
     /// When the target is wrong, a downgrade was already started, or no leader responds in time.
@@ -191,7 +191,7 @@ impl<'a> Admin<'a> {
     /// When a member does not respond or does not support that level, or no leader responds in
     /// time.
     pub(crate) async fn finalize_upgrade(&self) -> Result<(FormatLevel, FormatLevel), ServeError> {
-        // Catch up first, so that recently added members are asked too.
+        // Catch up first, so that `UpgradeStatus::ask` also queries recently added members.
         self.local.read_barrier().await?;
         self.handle.auth(self.caller, Auth::permits_admin).await?;
         let status = UpgradeStatus::ask(self.local).await;
@@ -202,7 +202,8 @@ impl<'a> Admin<'a> {
         Ok((status.level, level))
     }
 
-    /// Replaces the cluster's fence if it is the expected one. Returns the fence afterwards.
+    /// Compares and swaps the cluster's fence, the replicated flag that stops all service before a
+    /// return to etcd. Returns the fence that is in effect afterwards.
     ///
     /// # Errors
     /// When the cluster's format level has no fences, or no leader responds in time.

@@ -33,7 +33,7 @@ pub(crate) struct Background {
 }
 
 impl Background {
-    /// Starts the threads.
+    /// Starts one thread per two CPUs for chunks, and one per four CPUs for jobs.
     pub(crate) fn new(runtime: &Runtime) -> Self {
         let pool = |name, cpus_each: usize| {
             let count = (runtime.cpus() / cpus_each).max(1);
@@ -42,7 +42,8 @@ impl Background {
         Self { chunks: pool("chunks", 2), jobs: pool("jobs", 4) }
     }
 
-    /// Runs a few milliseconds of work for a connection. It may be one piece of a longer task.
+    /// Runs a few milliseconds of work, such as one step of a long read, on behalf of the
+    /// connection `of`.
     ///
     /// # Errors
     /// When the member stops, or the work failed.

@@ -11,8 +11,8 @@ use super::compaction_backlog::PAUSE_MAX;
 use super::local_member::LocalMember;
 use crate::common::error::ServeError;
 
-/// A backup that is being sent. A background thread reads the store. If there are several backups,
-/// they alternate on that thread.
+/// A backup that is being sent. Background threads read the store in chunks, interleaved with other
+/// long reads.
 ///
 /// NB: While this value exists, the store keeps rows that compaction would delete. Drop it if the
 /// client is too slow.
@@ -83,18 +83,19 @@ impl BackupStream {
         version.map(|version| version.to_string()).unwrap_or_default()
     }
 
-    /// Returns the length of the file without its hash. The length is known before the first piece.
+    /// Returns the length of the backup file, excluding the trailing hash. It is `None` at first,
+    /// but known by the time `next` returns any bytes.
     pub(crate) fn file_bytes(&self) -> Option<u64> {
         self.backup.task().and_then(Backup::file_bytes)
     }
 }
 
-/// Decides how long the store waits for the client of a backup.
+/// Detects a backup whose client has stopped reading while the backup blocks a compaction.
 pub(crate) struct StallCheck(LocalMember);
 
 impl StallCheck {
-    /// Completes once at least `PAUSE_MAX` has passed and a physical compaction is overdue. Race a
-    /// new call against the sending of each message.
+    /// Completes if the backup must be aborted: `PAUSE_MAX` has passed since this call, and backups
+    /// have blocked a compaction for too long. Race a new call against the sending of each message.
     pub(crate) async fn must_end(&self) {
         loop {
             self.0.runtime().sleep(PAUSE_MAX).await;
@@ -113,6 +114,7 @@ fn is_compaction_overdue(local: &LocalMember) -> bool {
         .is_overdue(&local.reader().store(), local.runtime().now())
 }
 
+/// Converts a backup's failure into the error for the client, and logs it if the store is damaged.
 fn failed(local: &LocalMember, why: &BackupError) -> ServeError {
     if let BackupError::LongName { .. } = why {
         return ServeError::NoBackup(why.to_string());

@@ -5,7 +5,8 @@ use mainstay_types::Origin;
 use super::local_member::LocalMember;
 use crate::common::error::ServeError;
 
-/// A task in progress. Other long work can run between two chunks (`background.rs`).
+/// A long task that runs on background threads one chunk at a time, so that other work can run in
+/// between (`background.rs`).
 pub(crate) struct Chunked<T> {
     local: LocalMember,
     /// The connection of the client.
@@ -20,7 +21,7 @@ impl<T: Send + 'static> Chunked<T> {
         Self { local: local.clone(), of, task: Some(task) }
     }
 
-    /// Does the next chunk, which should take a few milliseconds.
+    /// Runs `chunk` on the task, on a background thread. It should take only a few milliseconds.
     ///
     /// # Errors
     /// When the member stops, or the work failed.
@@ -38,7 +39,7 @@ impl<T: Send + 'static> Chunked<T> {
         Ok(done)
     }
 
-    /// Returns the task between two chunks.
+    /// Returns the task's state, or `None` if a failed or cancelled `next` has lost it.
     pub(super) fn task(&self) -> Option<&T> {
         self.task.as_ref()
     }

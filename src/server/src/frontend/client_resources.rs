@@ -50,15 +50,18 @@ impl ClientResources {
         &self.background
     }
 
-    /// Returns the leases that take no further keys.
+    /// Returns the leases that have so many keys that no more may be attached.
     pub(super) fn full_leases(&self) -> &FullLeases {
         &self.full_leases
     }
 
+    /// Locks the record of the leases that were granted while the memory for leases was nearly
+    /// full.
     pub(super) fn last_leases(&self) -> MutexGuard<'_, LastLeases> {
         self.last_leases.lock().expect("a panic with this lock held ends the process")
     }
 
+    /// Returns the lock that makes clients raise alarms one at a time.
     pub(super) fn raising_alarms(&self) -> &tokio::sync::Mutex<()> {
         &self.raising_alarms
     }

@@ -30,27 +30,27 @@ const CHANGE_RETRY: Duration = Duration::from_millis(100);
 pub enum HashOf {
     /// The keys at this revision, with the current compact revision.
     Revision(i64),
-    /// The keys as the compaction at this revision saw them.
+    /// The hash that belongs to the compaction at this revision.
     Compaction(i64),
 }
 
 /// A peer's response to a request for the hash of its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerHash {
-    /// The hash. `None` means that the member has applied everything that was committed, and its
-    /// store has never reached the revision.
+    /// The hash, or `None` if the peer lacks the requested revision although it has applied
+    /// everything that was committed.
     pub hash: Option<u32>,
     /// The compact revision that the hash belongs to, or −1 if there is none.
     pub compact_revision: i64,
-    /// Whether the hash is independent evidence: the member has not copied its state from a peer
-    /// since all voters last agreed with it.
+    /// Whether the hash counts as independent evidence. It does not if the peer has copied its
+    /// state from another member, until all voters have agreed with that copy.
     pub is_independent: bool,
 }
 
 /// The format levels of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Levels {
-    /// The highest level that it supports.
+    /// The highest level that the member's release supports.
     pub supported: FormatLevel,
     /// The level of its store.
     pub store: FormatLevel,
@@ -58,16 +58,19 @@ pub(crate) struct Levels {
     pub is_converting: bool,
 }
 
-/// A lease, and the channel for its new TTL in seconds, which is 0 if there is no such lease.
+/// A pending renewal: the lease, and a reply channel for its new TTL in seconds. The TTL is 0 if
+/// there is no such lease.
 pub(crate) type Renewal = (LeaseId, oneshot::Sender<Result<i64, ServeError>>);
 
 /// The calls that a member makes to other members.
 pub(crate) trait PeerCalls: Send + Sync {
-    /// Renews a batch of leases at the leader, with one call in a new task. `via` is this member's
-    /// id and its term, which must be read after the last of these renewals arrived.
+    /// Spawns a task that sends `renewals` to the leader in one call.
+    ///
+    /// `via` is this member's id and term. The leader counts it as a confirmation of its
+    /// leadership, so the term must be read after the last of these renewals arrived.
     fn renew_leases(&self, leader: NodeId, via: (NodeId, Term), renewals: Vec<Renewal>);
-    /// Passes [`Hub::push_progress`](mainstay_store::watch::Hub::push_progress) on to all peers, in
-    /// tasks on `runtime`. It may get lost.
+    /// Asks all connected peers to report `revision` as progress to their watchers under the prefix
+    /// `key`. The calls run in tasks on `runtime`, and are best effort.
     fn push_progress(&self, runtime: &Runtime, key: &Bytes, revision: Revision);
 
     /// Asks the leader for the remaining milliseconds of a lease. Returns `None` if there is no
@@ -92,7 +95,7 @@ pub(crate) trait PeerCalls: Send + Sync {
         id: NodeId,
         by: Principal,
     ) -> BoxFuture<'static, Result<(), ServeError>>;
-    /// Returns the peers that this member is connected to, and the start of each connection.
+    /// Returns the connected peers, each with the time when its connection was established.
     fn connected(&self) -> BTreeMap<NodeId, Instant>;
 }
 
@@ -102,7 +105,7 @@ pub(crate) struct ClusterLink {
     context: Arc<MemberContext>,
     peers: Arc<dyn PeerCalls>,
     runtime: Runtime,
-    /// The renewals for the next call to each leader.
+    /// The lease renewals that wait to be forwarded as one batch, keyed by the leader to call.
     renewals: Arc<Mutex<BTreeMap<NodeId, Vec<Renewal>>>>,
 }
 
@@ -116,7 +119,7 @@ impl ClusterLink {
         Self { driver, context, peers, runtime, renewals: Arc::default() }
     }
 
-    /// Returns the peers that this member is connected to, and the start of each connection.
+    /// Returns the connected peers, each with the time when its connection was established.
     pub(crate) fn connected(&self) -> BTreeMap<NodeId, Instant> {
         self.peers.connected()
     }
@@ -154,8 +157,9 @@ impl ClusterLink {
             drop(self.runtime.spawn(Executor::Serve, "forward renewals", async move {
                 let batch =
                     waiting.lock().expect("nobody panics with this lock held").remove(&leader);
-                // The leader counts `via` as confirmation of its term. That is safe, because the
-                // driver publishes a new term before sending any vote or acknowledgement in it.
+                // The leader counts `via` as proof that this member has not moved on to a newer
+                // term. The published status is fresh enough for that: the driver updates it before
+                // sending any vote or acknowledgement in a new term.
                 let via = (context.id, context.status.borrow().term);
                 peers.renew_leases(leader, via, batch.unwrap_or_default());
             }));
@@ -163,8 +167,8 @@ impl ClusterLink {
         Box::pin(async { ttl.await.unwrap_or(Err(ServeError::NoLeader)) })
     }
 
-    /// Renews a lease at this member, which must lead.
-    /// See [`Event::Renew`] for `via`.
+    /// Renews a lease at this member, which must be the leader. If a peer forwarded the renewal,
+    /// `via` is that peer's id and term.
     pub(crate) async fn lease_renew_here(
         &self,
         id: LeaseId,
@@ -294,7 +298,7 @@ impl ClusterLink {
     /// decides about the change again, because members may have left or lost their connections
     /// meanwhile.
     ///
-    /// `by` is the client that asks. Without one, the change is the member's own.
+    /// `by` is the requesting user, or `None` if this member initiates the change itself.
     pub(crate) async fn change_members(
         &self,
         change: &Change,
@@ -338,12 +342,14 @@ impl ClusterLink {
         promoted
     }
 
+    /// Checks that the learner `id` has caught up with this leader's log, and proposes its
+    /// promotion.
     async fn try_promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
         let (matched, commit) = self.driver.progress(id).await?;
         let check = |members: &Membership| {
-            // `matched` is `None` for two kinds of member, and neither may be reported as unknown.
-            // A learner that was just added counts as having no entries, so it is not in sync
-            // (scenario `promoted-too-soon`). The leader itself counts as up to date, and is
+            // Raft has no match index for two kinds of member, so supply one. Otherwise, they would
+            // be reported as unknown. A learner that was just added gets index 0, so it is not in
+            // sync (scenario `promoted-too-soon`). The leader itself gets the commit index, and is
             // rejected later for being a voter.
             let member = members.members().find(|member| member.id == id);
             let absent = member.map(|member| if member.learner { Index(0) } else { commit });

@@ -18,14 +18,15 @@ use mainstay_runtime::Instant;
 use mainstay_store::mvcc::Store;
 use mainstay_types::Revision;
 
-/// How long deletions wait for backups before they are overdue.
+/// How long backups may block the deletion of compacted rows before it counts as overdue.
 const BACKLOG_MAX: Duration = Duration::from_secs(600);
 
-/// How long a client may read nothing while a deletion is overdue. This is also the polling
-/// interval of backups that wait to start.
+/// While the deletion of compacted rows is overdue, a backup is aborted if its client reads nothing
+/// for this long. This is also the polling interval of backups that wait to start.
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// How long new backups wait for an overdue deletion once nothing blocks it any more.
+/// How long new backups are held back after the last one has ended, so that an overdue deletion of
+/// compacted rows can finish.
 const TURN_MAX: Duration = Duration::from_secs(30);
 
 /// Tracks the oldest compaction whose deletion of rows has been blocked by backups.
@@ -35,13 +36,14 @@ pub(crate) struct CompactionBacklog(Mutex<Option<Waiting>>);
 #[derive(Clone, Copy)]
 struct Waiting {
     compaction: Revision,
+    /// When the compaction was first seen to be blocked.
     since: Instant,
     /// When the compaction was last seen to be blocked.
     held_at: Instant,
 }
 
 impl CompactionBacklog {
-    /// Tells whether a deletion is overdue.
+    /// Tells whether the deletion of compacted rows has been blocked for at least `BACKLOG_MAX`.
     pub(super) fn is_overdue(&self, store: &Store, now: Instant) -> bool {
         let held = store.compact_revision().filter(|_| store.compaction_is_held());
         self.update(held, store.finished_compaction(), now)

@@ -38,7 +38,8 @@ pub struct Limits {
     pub features: Vec<(&'static str, &'static str, bool)>,
     /// The quota as configured. The Status method reports this value.
     pub quota_configured: i64,
-    /// The flags whose values `doctor` needs for its commands.
+    /// Flag names and values, exported as a metric. `mainstayctl doctor` uses them in the commands
+    /// that it suggests.
     pub flags: Vec<(&'static str, String)>,
     /// The number of members in `--initial-cluster`.
     pub initial_members: usize,
@@ -48,7 +49,7 @@ pub struct Limits {
     pub request_timeout: Duration,
     /// The shortest lease, in seconds.
     pub lease_ttl_min: i64,
-    /// A read that takes longer is logged.
+    /// A read that takes longer than this is logged as slow.
     pub slow_read: Duration,
     /// The time between progress notices of a watch.
     pub watch_progress_interval: Duration,

@@ -30,7 +30,7 @@ pub(crate) struct DriverLink {
     events: mpsc::UnboundedSender<Event>,
     /// The requests of clients.
     requests: mpsc::UnboundedSender<Event>,
-    /// The renewals of this thread's clients, on their way to `events`.
+    /// The lease renewals of this thread's clients. They are batched and then sent to `events`.
     renewals: mpsc::UnboundedSender<Event>,
     ids: Arc<RequestIds>,
     context: Arc<MemberContext>,
@@ -58,7 +58,8 @@ impl DriverLink {
         }
     }
 
-    /// Returns the link for a serving thread.
+    /// Returns a copy of this link for one serving thread, which batches that thread's requests and
+    /// lease renewals.
     pub(super) fn for_thread(&self, thread: usize, runtime: Runtime) -> Self {
         let [requests, renewals] =
             [&self.requests, &self.events].map(|to| batched(&runtime, to.clone()));
@@ -77,7 +78,8 @@ impl DriverLink {
         call(queue, |reply| Event::Renew { id, arrived, via, reply: self.reply(reply) }).await
     }
 
-    /// Sends an event of the member itself and waits for the reply.
+    /// Sends an event on the driver's priority queue, and waits for the reply. `event` builds it
+    /// from the reply channel.
     pub(super) async fn ask<T>(
         &self,
         event: impl FnOnce(oneshot::Sender<Result<T, ServeError>>) -> Event,
@@ -149,8 +151,8 @@ impl DriverLink {
         self.ask(|reply| Event::Read { reply: self.reply(reply) }).await
     }
 
-    /// Like [`DriverLink::read_barrier`], for a read of a client. In a cluster of one, it usually
-    /// need not ask the driver.
+    /// Like [`DriverLink::read_barrier`], but uses the clients' queue. Returns at once if this is
+    /// the only member and it has applied all committed entries.
     pub(super) async fn read_barrier_for_client(&self) -> Result<(), ServeError> {
         if self.context.status.borrow().barrier_is_open {
             return Ok(());
@@ -178,19 +180,20 @@ impl DriverLink {
         self.ask(|reply| Event::Defragment { reply }).await
     }
 
-    /// Records a finding about this member's data, and stops the member.
+    /// Makes the driver record a fault of the data directory (`finding`) and stop the member, so
+    /// that the next start can repair it.
     pub(crate) fn stop_for(&self, finding: Finding, reason: String) {
         // An error means that the driver has stopped already.
         let _ = self.events.send(Event::Found(finding, reason));
     }
 
-    /// Returns the index up to which a peer's log matches, and the commit index. This member must
-    /// lead.
+    /// Returns Raft's match index for the peer `of`, if it has one, and the commit index. This
+    /// member must be the leader.
     pub(crate) async fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
         self.ask(|reply| Event::Progress { of, reply }).await
     }
 
-    /// Runs short work on the WAL, between two batches.
+    /// Runs a short job on the WAL's worker, between two batches of writes.
     pub(crate) async fn on_wal<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Wal) -> T + Send + 'static,
@@ -215,7 +218,8 @@ fn batched(
     drop(runtime.spawn(Executor::Serve, "batch requests", async move {
         let mut batch = Vec::new();
         while queued.recv_many(&mut batch, BATCH_EVENTS_MAX).await > 0 {
-            // If the driver has ended, the callers learn it from their closed channels.
+            // If the driver has stopped, the batch is dropped. That closes the reply channels,
+            // which tells the callers.
             let _ = driver.send(Event::Batch(std::mem::take(&mut batch)));
         }
     }));

@@ -38,10 +38,10 @@ const COMPACTION_POLL: Duration = Duration::from_millis(10);
 /// reads finish within this time.
 const COMPACTION_HELD_MAX: Duration = Duration::from_secs(1);
 
-/// A running member, as one serving thread uses it.
+/// The interface to the running member. Each serving thread has its own instance.
 ///
-/// NB: Each request clones this pointer. If all threads cloned the same one, they would contend for
-/// its reference count. So each thread has a pointer of its own.
+/// NB: Each request clones the inner `Arc`. If all threads shared one, they would contend for its
+/// reference count.
 #[derive(Clone)]
 pub struct LocalMember(Arc<Parts>);
 
@@ -51,7 +51,7 @@ struct Parts {
     cluster: ClusterLink,
     resources: Arc<ClientResources>,
     runtime: Runtime,
-    /// The thread's watch streams that have something to deliver.
+    /// Queues this thread's watch streams for waking when they have something to deliver.
     streams_due: mpsc::UnboundedSender<Arc<Notify>>,
 }
 
@@ -66,8 +66,7 @@ impl WeakMember {
 }
 
 impl LocalMember {
-    /// Returns the interface for each thread that serves clients. The member's own tasks use the
-    /// first one.
+    /// Builds one `LocalMember` per serving thread. The member's own tasks use the first one.
     pub(crate) fn for_threads(
         runtime: &Runtime,
         context: &Arc<MemberContext>,
@@ -248,6 +247,7 @@ impl LocalMember {
     /// # Errors
     /// When the member stops.
     pub(super) async fn leases(&self, of: Origin) -> Result<Vec<LeaseId>, ServeError> {
+        // Fetch the deadlines from the driver's lease clock, one page of leases at a time.
         let mut deadlines: Vec<(Duration, LeaseId)> = Vec::new();
         loop {
             let after = deadlines.last().map(|(_, id)| *id);

@@ -23,32 +23,35 @@ use crate::common::ServeError;
 /// A transaction with more operations and compares than this is encoded on a background thread.
 const INLINE_OPS_MAX: usize = 128;
 
-/// A command whose size plus cost is at most this needs no charge of its own. Its request's claim
-/// already pays for more, and if the request ends, the driver drops the command at its next tick.
+/// A command needs no charge of its own if its encoded size plus its cost is at most this. Every
+/// request has already paid for more than that. If the request ends first, the driver drops the
+/// command at its next tick.
 const FREE_BYTES: usize = 512;
-/// Reading this many bytes takes about as long as writing one.
+/// Weights reads in a command's cost: reading this many bytes takes about as long as writing one.
 const READ_BYTES_PER_WRITTEN: usize = 8;
 
-/// About how often a lease is measured while it fills up. See [`FullLeases::check`].
+/// Roughly how many times a lease's size is measured as it grows from empty to full. See
+/// [`FullLeases::check`].
 const LEASE_SAMPLES: usize = 64;
 
 /// A lease counts as full for this long before its size is measured again.
 const FULL_LEASE_TIME: Duration = Duration::from_secs(1);
 
-/// The size of the table pool, divided by this, is how many [`LastLeases`] one identity may hold.
-/// That comes to a sixteenth of them.
+/// Each client identity may hold one of the [`LastLeases`] per this many bytes of `Pool::Tables`.
+/// That gives it about a sixteenth of those leases.
 const LAST_LEASE_BYTES: usize = 32 << 10;
 /// How many of the [`LastLeases`] each grant examines, to forget those that have ended.
 const LAST_LEASES_CHECKED: usize = 64;
-/// A lease that does not exist this long after its proposal has ended, or was never granted.
+/// How long a proposed grant may take to be applied. If the lease does not exist after this time,
+/// `LastLeases` assumes that it has ended or was never granted.
 const GRANT_TIME: Duration = Duration::from_secs(5);
 
 /// Checks a command against the memory limits. Returns its encoding, and the charge for applying
 /// it.
 ///
-/// NB: Do not reserve memory for the encoding here: requests that together hold the whole pool
-/// would deadlock. The claim already paid for it with the request's message, and the returned
-/// charge keeps that claim open.
+/// NB: Do not reserve memory for the encoding here: if the waiting requests together held the whole
+/// pool, they would deadlock. The encoding was already charged to the request's claim when its
+/// message arrived, and the returned charge keeps that claim open.
 pub(super) async fn encode(
     local: &LocalMember,
     caller: &Caller,
@@ -57,7 +60,7 @@ pub(super) async fn encode(
     check_tables(local, &caller.claim, &command.op)?;
     let Size { ops, leases } = Size::of(&command.op);
     for (id, added) in leases {
-        // The boxes keep the future of each request small.
+        // Box the rare paths in this function, so that they do not enlarge every write's future.
         Box::pin(local.resources().full_leases().check(local, caller, id, added)).await?;
     }
     let prepare = |command: &Command| (command.encode(), CostWalk::of(&command.op));
@@ -76,9 +79,9 @@ pub(super) async fn encode(
     if data.len() + cost <= FREE_BYTES {
         return Ok((data, Charge::default()));
     }
-    // Applying a large entry uses memory outside the budget, so the charge can be capped. It only
-    // has to limit how many such entries a client has in flight, and to give the driver a weight
-    // for the proposal.
+    // Cap the charge. It need not cover the whole cost, because a large entry is applied with
+    // memory outside the budget. It only limits how many such entries a client has in flight, and
+    // tells the driver how heavy the proposal is.
     let cost = if cost == 0 { 0 } else { cost.min(local.budget().request_bytes_max() / 4) };
     Ok((data, caller.claim.reserve(cost).await?))
 }
@@ -118,6 +121,7 @@ pub(super) async fn afford(
 /// the tables' pool is full. Each table is guaranteed an eighth of the pool, so that a flood of
 /// leases cannot keep users from authenticating.
 pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Result<(), ServeError> {
+    // `kind` is the table's index in `used` below.
     let (kind, name) = match op {
         Op::LeaseGrant { .. } => (0, "leases"),
         Op::Auth(
@@ -141,6 +145,7 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
         claim.note_rejection("too many leases, users, roles or tokens");
         return Err(ServeError::TablesFull(name));
     }
+    // Once the pool is seven eighths full, limit the new leases of each client.
     if let Op::LeaseGrant { id, .. } = op
         && fills(limit - limit / 8)
         && let Some(identity) = claim.identity_name()
@@ -152,10 +157,11 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
     Ok(())
 }
 
-/// The leases that this member has granted from the last eighth of the pool for tables.
+/// The leases that this member has granted while `Pool::Tables` was at least seven eighths full.
 ///
-/// A lease has no owner, so nobody knows who has filled the rest. But each identity gets only a
-/// part of the last eighth. So a flood of grants leaves room for other clients.
+/// Leases have no owner, so they normally cannot be limited per client. For the last eighth of the
+/// pool, this record tracks who requested each lease, and gives each client identity only a share.
+/// So one client's flood of grants leaves room for the others.
 #[derive(Default)]
 pub(super) struct LastLeases {
     /// Each lease with the identity that requested it and the time of its proposal. `admit` rotates
@@ -190,8 +196,8 @@ impl LastLeases {
 
 /// The leases that accept no more keys, each with the time when it was last measured as full.
 ///
-/// One entry deletes all keys of a lease, and nobody can reject an expiry. So a lease must not grow
-/// beyond what one entry may cost.
+/// When a lease expires, a single log entry deletes all its keys, and that entry cannot be
+/// rejected. So a lease must not get more keys than one entry can afford to delete.
 #[derive(Default)]
 pub(super) struct FullLeases(Mutex<BTreeMap<LeaseId, Instant>>);
 
@@ -199,8 +205,9 @@ impl FullLeases {
     /// Rejects a write that attaches keys to a full lease. `added` is the memory that deleting
     /// those keys will need.
     ///
-    /// Measuring a lease scans all its keys. So writes trigger it at random, in proportion to
-    /// `added`: about [`LEASE_SAMPLES`] times while a lease fills up.
+    /// Measuring a lease scans all its keys. So a write triggers a measurement only at random, with
+    /// a probability proportional to `added`. That happens about [`LEASE_SAMPLES`] times while a
+    /// lease fills up.
     async fn check(
         &self,
         local: &LocalMember,
@@ -238,6 +245,7 @@ impl FullLeases {
 /// The size of a command, as far as it is known before it is encoded.
 #[derive(Default)]
 struct Size {
+    /// The number of operations and comparisons in a transaction, including nested ones.
     ops: usize,
     /// For each lease, the memory for deleting the keys that the command attaches to it.
     leases: BTreeMap<LeaseId, usize>,

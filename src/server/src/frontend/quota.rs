@@ -59,6 +59,7 @@ pub(super) async fn check_write(
 ) -> Result<(), ServeError> {
     let disk_space = &context.disk_space;
     let rejected = Err(ServeError::Rejected(Rejection::NoSpace, context.reader.revision()));
+    // With no space left at all, even a delete or an alarm could fail to be written to the WAL.
     if disk_space.is_out() {
         return rejected;
     }

@@ -21,15 +21,15 @@ pub(crate) struct UpgradeStatus {
     pub members: Vec<MemberLevels>,
 }
 
-/// The response of one member.
+/// One member's entry in an `UpgradeStatus`.
 pub(crate) struct MemberLevels {
     /// Its id.
     pub id: NodeId,
-    /// Its name. It is empty before the first start.
+    /// The member's name. It is empty if the member has never started.
     pub name: String,
     /// Its version of Mainstay, if that is known.
     pub release: Option<String>,
-    /// Its levels, or the reason why it has not responded.
+    /// The member's format levels, or the reason why they could not be fetched.
     pub levels: Result<Levels, String>,
 }
 
@@ -47,7 +47,7 @@ impl Levels {
 }
 
 impl UpgradeStatus {
-    /// Asks all members that this member knows.
+    /// Asks all members concurrently for their format levels.
     pub(crate) async fn ask(local: &LocalMember) -> Self {
         let membership = local.reader().members();
         let asked = membership.members().map(|member| async {
@@ -77,7 +77,7 @@ impl UpgradeStatus {
         Ok(target)
     }
 
-    /// Checks that all members have responded and support a level.
+    /// Checks that every member has responded and supports the format level `target`.
     pub(crate) fn check(&self, target: FormatLevel) -> Result<(), ServeError> {
         let obstacle = |member: &MemberLevels| {
             let why = match &member.levels {

@@ -14,7 +14,8 @@ use tokio::sync::{Notify, oneshot};
 use super::handle::{Caller, Handle};
 use crate::common::error::ServeError;
 
-/// If a stream has freed no memory for this long, its client is not reading.
+/// How long a stream that is at its memory limit waits for its client to read. If no memory is
+/// freed in that time, the reservation fails.
 const READ_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The reason for not adding a watcher.
@@ -39,7 +40,9 @@ pub(crate) struct WatchStream {
     caller: Caller,
     id: StreamId,
     auth_state: Mutex<AuthState>,
+    /// Notified when the stream has something to deliver.
     due: Arc<Notify>,
+    /// The pending memory reservation for the next events, if any.
     wait: Mutex<Option<Wait>>,
 }
 
@@ -80,7 +83,7 @@ struct AuthState {
     /// The user, if one has authenticated. It is stored because a token may expire before the
     /// watchers end.
     user: Option<Known>,
-    /// Whether authentication was on, and the auth revision.
+    /// The `Auth::version` at the last check: whether authentication was on, and the auth revision.
     by: (bool, u64),
 }
 
@@ -112,9 +115,11 @@ impl WatchStream {
         hub
     }
 
-    /// Adds a watcher. Also returns the member's revision.
+    /// Adds a watcher. Also returns this member's revision, which the header of an error response
+    /// needs.
     pub(crate) fn register(&self, spec: WatchSpec) -> (Result<Registered, WatchError>, Revision) {
-        // The hub rejects a negative start revision, and that error takes precedence.
+        // Skip the permission check for a negative start revision, so that the client gets the
+        // hub's error about the revision instead.
         let permitted = if spec.start < 0 { Ok(()) } else { self.may_watch(&spec) };
         let mut hub = self.hub_for_request();
         let registered = match permitted {
@@ -183,6 +188,7 @@ impl WatchStream {
     /// dropping the future loses events.
     pub(crate) async fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, ServeError)>) {
         let (mut taken, too_large, unreadable) = self.take_with_memory(bytes_max);
+        // `ended` stays sorted by watcher id, for the binary search below.
         let mut ended = self.recheck_permissions().await;
         if let Some((id, shortage)) = too_large
             && self.cancel(id).is_some()
@@ -200,9 +206,11 @@ impl WatchStream {
         (taken, ended)
     }
 
-    /// Passes any newly reserved memory to the hub, takes deliveries, and starts another
-    /// reservation if the hub needs one. Also returns the watcher, if any, whose next events can
-    /// never fit, and the one that was cancelled because its history is damaged.
+    /// Takes deliveries from the hub. Beforehand, gives the hub the memory of a completed
+    /// reservation. Afterwards, starts a new reservation if the hub needs more.
+    ///
+    /// The second result is a watcher whose next events cannot get memory, which the caller must
+    /// cancel. The third is a watcher that the hub has cancelled because its history is damaged.
     fn take_with_memory(&self, bytes_max: usize) -> (Taken, Option<(i64, Shortage)>, Option<i64>) {
         let mut wait = self.wait.lock().expect("a panic with this lock held ends the process");
         let outcome = wait.as_mut().and_then(|it| Some((it.need, it.granted.try_recv().ok()?)));
@@ -216,6 +224,7 @@ impl WatchStream {
         let taken = hub.take(self.id, bytes_max);
         let unreadable = hub.cancel_unreadable(self.id);
         drop(hub);
+        // A failed reservation matters only if the hub still needs the same memory.
         if let Some((need, shortage)) = refused.filter(|(need, _)| taken.need == Some(*need)) {
             return (taken, Some((need.watch_id, shortage)), unreadable);
         }
@@ -260,6 +269,7 @@ impl WatchStream {
                 None => self.handle.identify(&self.caller, &auth).unwrap_or_default(),
             }
         };
+        // Go through the watchers in batches. `next` is the first watcher id of the next batch.
         let (mut user, mut ended, mut next) = (None, Vec::new(), Some(i64::MIN));
         while let Some(from) = next {
             let ranges;
@@ -285,6 +295,7 @@ impl WatchStream {
 
     /// Triggers the periodic progress reports of the watchers with `progress_notify`.
     pub(crate) async fn progress_tick(&self) {
+        // Go through the watchers in batches, and release the hub's lock in between.
         let mut next = Some(i64::MIN);
         while let Some(from) = next {
             next = self.hub().progress_tick(self.id, from);

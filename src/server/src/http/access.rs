@@ -70,6 +70,7 @@ pub(crate) fn reject_names(routes: Router, local: LocalMember) -> Router {
 }
 
 impl Access {
+    /// Checks the host name of a plaintext request, runs the request, and adds the CORS headers.
     async fn respond(&self, request: Request, next: Next) -> Response {
         let secure =
             request.extensions().get::<Arc<ConnectionInfo>>().is_some_and(|caller| caller.secure);
@@ -95,8 +96,8 @@ impl Access {
         response
     }
 
-    /// Returns the value of the header that allows the page to read the response, or `None` if the
-    /// page may not read it.
+    /// Returns the value for `Access-Control-Allow-Origin`, or `None` if the request's origin is
+    /// not allowed.
     fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if self.origins.contains(ALL) {
             return Some(HeaderValue::from_static(ALL));

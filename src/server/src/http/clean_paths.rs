@@ -12,7 +12,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 
-/// Adds the redirection to all paths.
+/// Adds a layer that redirects a path such as `//health` to its normalised form.
 pub(crate) fn redirect(routes: Router) -> Router {
     routes.layer(from_fn(|request: Request, next: Next| async move {
         let path = request.uri().path();
@@ -27,6 +27,7 @@ pub(crate) fn redirect(routes: Router) -> Router {
     }))
 }
 
+/// Builds a 307 redirect to `to`. For a GET request, the body is an HTML link.
 fn moved(method: &Method, to: String) -> Response {
     let headers = [(header::CONTENT_TYPE, "text/html; charset=utf-8")];
     let location = [(header::LOCATION, to.clone())];

@@ -25,10 +25,11 @@ use serde_json::{Map, Value, json};
 
 use crate::frontend::LocalMember;
 
-/// The longest time that a request may measure threads.
+/// The upper limit for the `seconds` parameter of `/debug/pprof/threads`.
 const SECONDS_MAX: u64 = 60;
 
-/// Builds the routes. `profiles` and `requests` tell whether those pages exist.
+/// Builds the `/debug` routes. `profiles` enables `/debug/pprof/`, and `requests` enables
+/// `/debug/requests`.
 pub(crate) fn routes(local: LocalMember, profiles: bool, requests: bool) -> Router {
     let mut routes = Router::new().route("/debug/vars", any(vars));
     if requests {
@@ -83,6 +84,7 @@ fn raft_status(local: &LocalMember) -> Value {
     })
 }
 
+/// Serves `/debug/requests`: the numbers of running, finished and failed calls per gRPC method.
 async fn calls(State(local): State<LocalMember>) -> Response {
     let mut page = format!("{:<48} {:>10} {:>10} {:>10}\n", "method", "running", "ended", "failed");
     for method in local.metrics().calls.methods() {
@@ -109,6 +111,7 @@ async fn cmdline(State(local): State<LocalMember>) -> Response {
     text(StatusCode::OK, without_secrets(&arguments.unwrap_or_default()).join("\0"))
 }
 
+/// Serves `/debug/pprof/threads`: the CPU time that each thread uses in the next `?seconds=N`.
 async fn threads(State(local): State<LocalMember>, RawQuery(query): RawQuery) -> Response {
     let query = query.unwrap_or_default();
     let given = query.split('&').find_map(|part| part.strip_prefix("seconds="));

@@ -29,8 +29,8 @@ fn values<'q>(query: Option<&'q str>, name: &str) -> Vec<&'q str> {
 async fn read_one_key(local: &LocalMember, serializable: bool) -> Result<(), String> {
     if !serializable {
         local.read_barrier().await.map_err(|e| status::status(&e).message().to_owned())?;
-        // Report these conditions as a failed read, as etcd does when its writes stall. Existing
-        // probes rely on that, and would not ask for an additional check.
+        // Report the following conditions as a failed read, not as checks of their own. In etcd,
+        // stalled writes fail this read too, and existing probes rely on that.
         if local.status().is_stalled {
             return Err("mainstay: writes do not become durable".to_owned());
         }
@@ -152,7 +152,8 @@ async fn run(local: &LocalMember, check: Check) -> Result<(), String> {
     }
 }
 
-/// Runs the checks of a path and counts their results.
+/// Runs the checks in `all`, except those that `query` excludes, and builds the response for `path`
+/// (`/livez` or `/readyz`). Also records each result in the metrics.
 async fn checks(
     local: &LocalMember,
     path: &'static str,

@@ -89,7 +89,8 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
     page.gauge("mainstay_leases", "Leases.", local.reader().with_leases(|leases| leases.len()));
     let timeout = seconds(local.limits().election_timeout);
     page.gauge("mainstay_election_timeout_seconds", "The election timeout.", timeout);
-    // Subtract at least 1, because learning of the first leader does not count as a change.
+    // `old_leaders` counts the changes before the five-minute window. Subtract at least 1, because
+    // learning of the first leader does not count as a change.
     let recent = local.status().leader_changes.saturating_sub(metrics.old_leaders.get().max(1));
     page.gauge(
         "mainstay_leader_changes_recent",
@@ -97,8 +98,8 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
         recent,
     );
     let members = local.reader().members();
-    // Count current and removed members, but only once this member has applied its own addition.
-    // Until then, it knows only part of the membership.
+    // Count all members that the cluster has ever had. Skip this until this member has applied its
+    // own addition, because until then it knows only part of the membership.
     let ever =
         members.member(local.id()).map(|_| members.members().count() + members.removed().count());
     page.gauge(

@@ -46,7 +46,8 @@ pub(crate) fn routes(local: LocalMember) -> Router {
         .with_state(local)
 }
 
-/// Builds the routes of a member that is being repaired or imported. It is alive, and not ready.
+/// Builds the routes of a member that is being repaired or imported. Liveness probes succeed, and
+/// readiness probes fail.
 pub(crate) fn repair_routes(repairs: Arc<Repairs>) -> Router {
     Router::new().fallback(move |uri: Uri| {
         let is_serializable = uri.query().is_some_and(|it| it.contains("serializable=true"));
@@ -78,7 +79,7 @@ async fn not_found() -> Response {
         .into_response()
 }
 
-/// Rejects all methods except GET, like etcd's probes.
+/// Returns a 405 response for any method except GET, like etcd's probes. `None` means proceed.
 fn only_get(method: &Method) -> Option<Response> {
     (method != Method::GET).then(|| {
         (

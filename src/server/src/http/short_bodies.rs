@@ -12,11 +12,11 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use mainstay_budget::Claim;
 
-/// The longest body that counts as short. The client of a longer one may still lose an early
-/// response.
+/// Bodies up to this size are read before the handler runs. With a longer body, the handler may
+/// respond before it has all arrived, and the client may lose that response.
 const SHORT_BYTES: usize = 64 << 10;
 
-/// Lets these routes respond to a request only after its body has arrived, if that is short.
+/// Adds a layer that reads a short request body completely before the handler runs.
 pub(crate) fn read_first(routes: Router) -> Router {
     routes.layer(from_fn(respond))
 }

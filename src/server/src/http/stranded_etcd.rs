@@ -18,11 +18,13 @@ use tracing::info;
 use crate::api::maintenance::SERVER_VERSION;
 use crate::frontend::LocalMember;
 
-/// Responds to etcd's request for a Raft stream.
+/// Handles an etcd member's request for a Raft stream. Responds with 410 Gone, which makes that
+/// etcd exit, if it belongs to this cluster and Mainstay has a quorum. Otherwise, responds with
+/// 404.
 pub(super) async fn stream(State(local): State<LocalMember>, headers: HeaderMap) -> Response {
     let id = |name: &str| u64::from_str_radix(headers.get(name)?.to_str().ok()?, 16).ok();
-    // NB: After --force-new-cluster, a member can lead before it has applied the removal of the
-    // others. So the members are read behind the barrier.
+    // NB: Check the membership only after the read barrier. After `--force-new-cluster`, a member
+    // can lead before it has applied the removal of the others.
     if let Some(from) = id("x-server-from")
         && id("x-etcd-cluster-id") == Some(local.cluster_id().0)
         && local.status().leader.is_some()

@@ -31,13 +31,13 @@ pub(crate) enum Retention {
     Revisions(i64),
 }
 
-/// The longest time between two compactions that keep the history of a duration.
+/// The longest time between two compactions in periodic mode.
 const PERIOD_MAX: Duration = Duration::from_secs(3600);
 
 /// The number of times that the revision is recorded between two compactions.
 const RECORDS: u32 = 10;
 
-/// The time between two compactions that keep a number of revisions.
+/// The time between two compactions in revision mode.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Compacts for as long as the member runs.
@@ -69,13 +69,15 @@ pub(crate) async fn run(mut member: Periodic, retention: Retention) {
 /// Decides when to compact, and at which revision.
 struct Schedule {
     retention: Retention,
-    /// The recorded revisions, oldest first. The oldest one is as old as the retained duration.
+    /// Samples of the store's revision over the retention period, oldest first. The oldest one is
+    /// the target of the next compaction.
     recorded: VecDeque<i64>,
     /// When the last compaction succeeded. Before the first one, this is when the member started.
     last_done: Instant,
-    /// The revision of that compaction.
+    /// The revision of the last successful compaction.
     last_revision: Option<i64>,
-    /// Whether the first compaction was due already.
+    /// Whether the first compaction has been attempted. Only that one waits for the full retention
+    /// period.
     began: bool,
 }
 
@@ -85,7 +87,7 @@ impl Schedule {
         Self { retention, recorded, last_done: now, last_revision: None, began: false }
     }
 
-    /// Returns the time until the next record and the next decision.
+    /// Returns how often to sample the revision and check whether a compaction is due.
     fn interval(&self) -> Duration {
         match self.retention {
             Retention::Period(period) => period.min(PERIOD_MAX) / RECORDS,
@@ -95,7 +97,8 @@ impl Schedule {
         }
     }
 
-    /// Records the present revision.
+    /// In periodic mode, samples the current revision, and drops samples older than the retention
+    /// period.
     fn record(&mut self, revision: i64) {
         let Retention::Period(period) = self.retention else { return };
         let last = self.recorded.back().copied().unwrap_or_default();

@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// The least number of consecutive checks that must find the file mostly free.
 const CHECKS_MIN: u64 = 30;
 
-/// A smaller gain is not worth a copy.
+/// A defragmentation must free more than this to be worthwhile.
 const FREE_BYTES_MIN: u64 = 32 << 20;
 
 /// Defragments the store whenever that is due, for as long as the member runs.

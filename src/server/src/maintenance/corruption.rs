@@ -53,14 +53,14 @@ use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
 /// How long another member may take to hash its keys. It reads all of them.
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The number of times that a round is repeated because of compactions.
+/// The maximum number of attempts to compare hashes. A concurrent compaction spoils an attempt.
 const ROUNDS_MAX: usize = 3;
 
 /// The pause between a corrupt leader's attempts to transfer leadership.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
 
-/// The pause after a comparison is at least this many times as long as the leader needed for its
-/// hash.
+/// The pause after a comparison is at least this multiple of the time spent hashing. That limits
+/// hashing to about 2% of the time.
 const PAUSE_PER_HASH: u32 = 50;
 
 /// How often [`observe`] looks for new connections.
@@ -79,8 +79,8 @@ pub(crate) enum Check {
 }
 
 impl LocalMember {
-    /// Computes a hash for a connection. It does this in chunks, so that other long work can run in
-    /// between.
+    /// Runs a hash job in chunks, so that other long work can run in between. `of` is the
+    /// requester, for fair queueing.
     ///
     /// # Errors
     /// When the member stops, or the store is damaged.
@@ -103,24 +103,24 @@ impl LocalMember {
         }
     }
 
-    /// Returns the log index at which this member's store was copied from another one, unless all
-    /// voters have agreed with it since. Until then, its hash is no independent evidence that the
-    /// source is correct.
+    /// If this member's store is a copy of another one, returns the log index of the copy. Returns
+    /// `None` once the hashes of all voters have matched since then. Until they have, this member's
+    /// hash is no independent evidence that the source is correct.
     pub(super) fn unconfirmed_copy(&self) -> Option<u64> {
         let copied = self.reader().store().storage().loaded()?.index.0;
         Some(copied).filter(|copied| *copied > self.repairs().record().confirmed)
     }
 
-    /// Hashes this member's keys for another member. Returns `None` if this member cannot compute
-    /// that hash any more, or not yet.
+    /// Computes the hash that a peer has requested. Returns `None` if it is unavailable, for
+    /// example after a compaction. If this member has not reached the revision, the result's `hash`
+    /// is `None`.
     ///
     /// # Errors
     /// When the member stops, when there is no leader, or when the store is damaged.
     pub async fn hash_for_peer(&self, of: HashOf) -> Result<Option<PeerHash>, ServeError> {
         let (HashOf::Revision(revision) | HashOf::Compaction(revision)) = of;
         if revision > self.reader().revision().0 {
-            // The other member has applied more of the log. After the barrier, this member has
-            // applied as much.
+            // The peer is ahead of this member, so catch up first.
             self.read_barrier().await?;
         }
         let store = self.reader().store();
@@ -148,7 +148,7 @@ impl LocalMember {
     }
 }
 
-/// Compares the members at this interval for as long as the member runs.
+/// Runs `check` every `interval` while this member is the leader, until the member stops.
 pub(crate) async fn run(runtime: Runtime, local: LocalMember, check: Check, interval: Duration) {
     let mut status = local.watch_status();
     let weak = local.downgrade();
@@ -188,8 +188,8 @@ pub(crate) async fn run(runtime: Runtime, local: LocalMember, check: Check, inte
 /// Publishes whether all voters have the same keys, or `None` while that is not known. A member
 /// that reconnects may have come back with other data, so it causes a new comparison.
 pub(crate) async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdict>)) {
-    // The connections at the last verdict, the expiry of that verdict, and the earliest time for
-    // the next hash.
+    // `compared` has the connections at the last verdict, and `ends` is when that verdict expires.
+    // `hash_at` is the earliest time for the next hash.
     let start = member.runtime().now();
     let (mut compared, mut ends, mut hash_at) = (None, start, start);
     while let Some(local) = member.after(POLL_INTERVAL).await {
@@ -222,13 +222,13 @@ pub(crate) async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdic
     }
 }
 
-/// Returns the time until the next comparison. It limits the share of CPU and disk time, however
-/// large the store is.
+/// Returns the pause before the next comparison: `interval`, or longer if the last hash took long
+/// (`hashing`). That bounds the share of CPU and disk time, however large the store is.
 pub(super) fn pause(interval: Duration, hashing: Duration) -> Duration {
     interval.max(hashing.saturating_mul(PAUSE_PER_HASH))
 }
 
-/// Gives leadership away whenever this member leads although an alarm names it.
+/// Transfers leadership whenever this member leads while it has a CORRUPT alarm.
 pub(crate) async fn step_aside(runtime: Runtime, local: LocalMember) {
     let mut status = local.watch_status();
     let weak = local.downgrade();
@@ -256,7 +256,7 @@ pub(crate) async fn step_aside(runtime: Runtime, local: LocalMember) {
     }
 }
 
-/// Returns a connected voter that no alarm names.
+/// Returns another connected voter that has no CORRUPT alarm.
 fn transferee(local: &LocalMember) -> Option<NodeId> {
     let (members, connected) = (local.reader().members(), local.cluster().connected());
     members
@@ -265,15 +265,15 @@ fn transferee(local: &LocalMember) -> Option<NodeId> {
         .find(|id| !local.reader().is_corrupt(*id))
 }
 
-/// The responses of the other members to one request.
+/// The hashes collected for one comparison, including this member's own.
 pub(crate) struct Responses {
     /// The hashes that can be compared. `None` stands for a store that never reached the revision.
     hashes: BTreeMap<NodeId, Option<u32>>,
     /// The number of members that should have responded.
     asked: usize,
     voters: Vec<NodeId>,
-    /// The peers whose hashes are independent evidence: they run this member's release, and their
-    /// stores are not unconfirmed copies.
+    /// The peers whose hashes count as independent evidence. They run the same release as this
+    /// member, and their stores are not unverified copies (see `unconfirmed_copy`).
     witnesses: Vec<NodeId>,
 }
 
@@ -282,7 +282,8 @@ impl Responses {
         Verdict::of(&self.hashes, &self.voters)
     }
 
-    /// Tells whether a majority of independent voters contradicts this member, whose id is `own`.
+    /// Tells whether a majority of the voters proves the hash of this member (`own`) wrong. Only
+    /// the hashes of `witnesses` count against it.
     pub(crate) fn refute(&self, own: NodeId) -> bool {
         let mut hashes = self.hashes.clone();
         hashes.retain(|id, _| *id == own || self.witnesses.contains(id));
@@ -293,13 +294,14 @@ impl Responses {
         self.voters.iter().all(|id| self.hashes.contains_key(id))
     }
 
+    /// Tells whether every peer that was asked has supplied a hash. The `+ 1` is this member's own.
     fn are_complete(&self) -> bool {
         self.hashes.len() == self.asked + 1
     }
 }
 
-/// Asks the other members for a hash, each within `limit`. `own` is the hash of this member.
-/// Members that the alarm names are known to be wrong, so they are left out.
+/// Asks all peers for the hash `of`, with the timeout `limit`. `own` is this member's hash. Skips
+/// peers with a CORRUPT alarm, because they are known to be wrong.
 pub(crate) async fn ask(
     local: &LocalMember,
     of: HashOf,
@@ -356,8 +358,9 @@ async fn compare_keys(local: &LocalMember, hashing: &mut Duration) -> Result<(),
     Ok(())
 }
 
-/// Gets the hashes of all members at the newest revision, unless compactions prevent it. Adds the
-/// time for this member's hashes to `hashing`.
+/// Collects the hashes of all members at the newest revision, and returns them with this member's
+/// own result. Returns `None` if concurrent compactions spoil every attempt. Adds the time spent
+/// hashing locally to `hashing`.
 pub(super) async fn hash_keys(
     local: &LocalMember,
     hashing: &mut Duration,
@@ -394,8 +397,8 @@ pub(super) async fn hash_keys(
     Ok(None)
 }
 
-/// Compares the hashes of the compactions after `verified`, newest first. A complete agreement
-/// about one compaction includes the older ones.
+/// Compares the hashes of the compactions after revision `verified`, newest first. Once all members
+/// agree on one, advances `verified` to it and skips the older ones.
 async fn compare_compactions(local: &LocalMember, verified: &mut i64) -> Result<(), ServeError> {
     let mut checked = 0;
     for own in local.reader().store().compaction_hashes() {
@@ -421,7 +424,8 @@ async fn compare_compactions(local: &LocalMember, verified: &mut i64) -> Result<
     Ok(())
 }
 
-/// Raises the alarm for the members with wrong keys. Returns whether there are none.
+/// Raises the CORRUPT alarm for each member that differs from the majority. Without a majority,
+/// raises it for member 0, as etcd does. Returns `true` if all hashes are equal.
 async fn act(local: &LocalMember, responses: &Responses, own: HashKv) -> Result<bool, ServeError> {
     let wrong = match responses.verdict() {
         Verdict::Equal => return Ok(true),

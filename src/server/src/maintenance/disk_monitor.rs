@@ -112,8 +112,8 @@ impl Watched {
         is_larger
     }
 
-    /// Raises or clears alarms, depending on the free space. Returns `None` once the member is
-    /// gone.
+    /// Raises or clears NOSPACE alarms after a check of the disk. `has_changed` tells whether
+    /// `is_short` has just changed, which is logged. Returns `None` once the member is gone.
     async fn act(&self, disk_space: &DiskSpace, has_changed: bool) -> Option<()> {
         let local = self.member.upgrade()?;
         let own = local.id();
@@ -164,15 +164,16 @@ impl Watched {
     }
 }
 
-/// Raises or clears an alarm. A failure does not matter, because the next check tries again.
+/// Raises or clears the NOSPACE alarm of `member`, and returns whether that succeeded. After a
+/// failure, the next check tries again.
 async fn set(local: &LocalMember, action: AlarmAction, member: u64) -> bool {
     local.propose(Op::Alarm { action, member, alarm: NOSPACE }).await.is_ok()
 }
 
-/// Tells whether the cluster needs this member for its quorum. The result becomes true as soon as
-/// connections break. It becomes false only after the others have been connected for a while. So a
-/// short interruption does not change it back and forth. `was` tells whether the member is
-/// rejecting writes now.
+/// Tells whether the other reachable voters lack a quorum without this member.
+///
+/// `was` is true if this member already rejects writes. Peers then count only after they have been
+/// connected for a while, so that the result does not flap.
 fn needed(local: &LocalMember, was: bool) -> bool {
     let (members, reachable) = (local.reader().members(), local.cluster().reachable());
     if !members.voters().any(|id| id == local.id()) {

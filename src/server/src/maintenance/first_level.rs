@@ -34,8 +34,9 @@ pub(crate) async fn run(mut member: Periodic) {
     }
 }
 
-/// Raises the cluster to the level of this member's store, if that is higher. A member that has
-/// `lost` its data does not count, because it rejoins only with a release that has the level.
+/// Raises a new cluster to the format level of this member's store, if all members support it.
+/// `lost` is a member that has lost its data. It is not checked, because it can only rejoin with a
+/// release that supports the level.
 pub(crate) async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result<(), ServeError> {
     let Some(level) = due(local) else { return Ok(()) };
     // Catch up first, because a lagging member may not know all members.
@@ -49,8 +50,9 @@ pub(crate) async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result
     Ok(())
 }
 
-/// Tells whether the cluster is below `level` although most stores have it, which marks a new
-/// cluster. A single such store may belong to an initial member that joined an older cluster late.
+/// Tells whether the cluster is new: it is below `level`, although most members' stores have that
+/// level. One such store is not enough, because it may belong to an initial member that joined an
+/// older cluster late.
 fn is_new(status: &UpgradeStatus, level: FormatLevel) -> bool {
     let ahead =
         status.members.iter().filter(|it| it.levels.as_ref().is_ok_and(|it| it.store >= level));

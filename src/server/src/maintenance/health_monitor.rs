@@ -30,8 +30,8 @@ pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A batch of the store is slow if it takes longer. No request waits for it, but the changes
-/// collect in memory meanwhile.
+/// A flush of the store that takes longer than this is logged as slow. No request waits for a
+/// flush, but changes pile up in memory meanwhile.
 const STORE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A problem that a check has found.
@@ -164,7 +164,7 @@ fn names(local: &LocalMember, ids: &[NodeId]) -> String {
 struct Known(BTreeMap<&'static str, Lasting>);
 
 struct Lasting {
-    /// The beginning by the wall clock.
+    /// When the problem began, by the wall clock.
     since: Duration,
     first_found: Instant,
     last_found: Instant,

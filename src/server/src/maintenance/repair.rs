@@ -36,8 +36,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(600);
 /// The shortest pause between two comparisons of the keys that a repair causes.
 const COMPARE_AFTER: Duration = Duration::from_secs(10);
 
-/// Queries the peers that expect a different member or data directory at this address, and stops
-/// this member if they are right. `is_new` tells whether this process has created the member.
+/// Detects that the cluster has replaced this data directory, and then stops the member. It queries
+/// each peer whose handshake expected a different member or directory at this address. `is_new`
+/// tells whether this process has just created the member.
 pub(crate) async fn check_identity(mut member: Periodic, store_id: u64, is_new: bool) {
     while let Some(local) = member.after(INTERVAL / 2).await {
         let (local, repairs) = (&local, local.repairs());
@@ -53,7 +54,9 @@ pub(crate) async fn check_identity(mut member: Periodic, store_id: u64, is_new: 
     }
 }
 
-/// Returns what a peer's view of its cluster proves about this member.
+/// Decides from a peer's description of its cluster whether this member's data directory
+/// (`store_id`) is obsolete. Returns the fault to record, or `None` if the member may go on.
+/// `is_new` tells whether this process has just created the member.
 fn judge(
     local: &LocalMember,
     store_id: u64,
@@ -94,8 +97,9 @@ fn judge(
     let is_unproven = members.members().count() == 1 && (is_new || !has_writes);
     let is_same_cluster = peer.cluster_id == local.cluster_id().0
         && (rival.id == own.id.0 || peer.is_subject_removed);
-    // A member that has never had a quorum has not published its store id, and serves nothing. If
-    // it has writes, it was restored, so let it wait for the other restored members.
+    // A member publishes its store id once it has a quorum, so without one it has never served. If
+    // it has writes nevertheless, they come from a restore. Such a member is not stopped, so that
+    // it can wait for the other restored members.
     let has_served = members.store_of(own.id).is_some();
     let is_rejected = peer.leader_id != 0 && if has_served { is_same_cluster } else { !has_writes };
     (is_unproven || is_rejected).then_some(Finding::Superseded)
@@ -178,8 +182,9 @@ async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
     None
 }
 
-/// Compares this member's keys with its peers' while the CORRUPT alarm names it, or while its store
-/// is an unconfirmed copy. Stops the member for a rebuild if the alarm proves right.
+/// Compares this member's keys with its peers' in two cases. If it has a CORRUPT alarm and the
+/// peers confirm the difference, stops it for a rebuild. If its store is an unverified copy and all
+/// voters agree, records the copy as confirmed.
 pub(crate) async fn watch_divergence(mut member: Periodic) {
     let (mut next, mut was_named, mut backoff) = (INTERVAL, false, COMPARE_AFTER);
     while let Some(local) = member.after(std::mem::replace(&mut next, INTERVAL)).await {
@@ -263,8 +268,8 @@ pub(crate) async fn promote_rejoined(mut member: Periodic) {
     }
 }
 
-/// Deletes the data from before the last repair when a disk gets too full for a defragmentation.
-/// Start this only after the member has caught up.
+/// Deletes the files that the last repair has quarantined, once the disk gets too full for a
+/// defragmentation. Start this task only after the member has caught up.
 pub(crate) async fn release_quarantine(mut member: Periodic) {
     let worker = member.runtime().worker("quarantine");
     while let Some(local) = member.after(2 * INTERVAL).await {

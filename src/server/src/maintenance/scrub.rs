@@ -34,17 +34,18 @@ const BLOCK_BYTES: usize = 4096;
 /// The progress is saved after this many bytes.
 const SAVE_BYTES: u64 = 16 << 20;
 
-/// The number of reads that must agree on a finding, and the time between them.
+/// How many reads must show the same damage before it counts. A single read may race with a write.
 const CONFIRMING_READS: usize = 3;
 const REREAD_PAUSE: Duration = Duration::from_millis(500);
 
-/// A pause is this many times as long as the step before it. The verification after a start is
-/// faster, because the member may serve from a stale page until it ends.
+/// After each step, the scrubber pauses for this multiple of the step's duration.
 const PAUSE_FACTOR: u32 = 99;
+/// The smaller factor for the verification after a start. That one is urgent, because the member
+/// may serve from a stale page until it finishes.
 const PAUSE_FACTOR_AFTER_START: u32 = 4;
 
-/// The minimum pause after each read of a daily scrub. A volume that is limited to 500 IOPS is fast
-/// until it is throttled, so the duration of a read does not show its cost.
+/// The minimum pause per disk read, at a scrub interval of one day. A pause based on the read's
+/// duration is not enough: a volume limited to 500 IOPS responds quickly until it is throttled.
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
 /// The longest pause. One stalled read must not delay the scrub for hours.
@@ -142,15 +143,16 @@ impl Scrubber {
         Some(())
     }
 
-    /// Verifies a WAL segment, and returns its damage, if any. Errors are ignored if the segment
-    /// was trimmed meanwhile.
+    /// Verifies a WAL segment. Returns `Some(Some(damage))` if it is corrupt, `Some(None)` if no
+    /// damage was found, and `None` if the member stops. Errors are ignored if the segment was
+    /// trimmed meanwhile.
     async fn read_segment(&mut self, number: u64) -> Option<Option<WalError>> {
         let Some(mut job) = self.on_wal(move |wal| wal.scrub_job(number)).await? else {
             return Some(None);
         };
         loop {
             let step;
-            // A step reads as much as four chunks of the store.
+            // A step reads four times `CHUNK_BYTES`, so it counts as four reads.
             (step, job) = self.paced(PAUSE_FACTOR, 4, move || (job.step(), job)).await?;
             match step {
                 Ok(false) => continue,
@@ -249,6 +251,8 @@ impl Scrubber {
             }
         }
         let storage = self.storage()?;
+        // A successful defragmentation moves the store. If it is still at `path`, the damage
+        // remains.
         if path.starts_with(storage.dir()) {
             storage.report_damage(Damage::new(damage));
         }
@@ -287,7 +291,8 @@ impl Scrubber {
         Some(())
     }
 
-    /// Runs a step that needs about `reads` operations of the disk, and pauses after it.
+    /// Runs `step` on the worker, and then pauses for about `pause_factor` times its duration.
+    /// `reads` estimates the step's disk operations, and sets the minimum pause.
     async fn paced<T: Send + 'static>(
         &mut self,
         pause_factor: u32,
@@ -335,7 +340,8 @@ impl Scrubber {
     }
 }
 
-/// Limits the pause after a step. An interval of less than a day asks for a faster scrub.
+/// Clamps the `wanted` pause after a step that made `reads` disk reads. Both bounds shrink for a
+/// short scrub `interval`, so that the scrub runs faster.
 fn pause(wanted: Duration, reads: u32, interval: Duration) -> Duration {
     let least = (READ_PAUSE * reads).mul_f64(interval.min(DAY).div_duration_f64(DAY));
     wanted.max(least).min(PAUSE_MAX).min(interval / 100)
@@ -377,7 +383,7 @@ fn compare(disk: &dyn Disk, path: &Path, offset: u64) -> io::Result<Vec<Flaw>> {
 struct Progress {
     /// When the last scrub ended, or when the member first ran.
     ended: u64,
-    /// The end of the last scrub that could read everything, or 0.
+    /// When the last scrub that could read everything ended, or 0 if there was none.
     completed: u64,
     /// The part of the store's file that the current scrub has compared.
     offset: u64,

@@ -31,7 +31,8 @@ pub(super) fn use_default_host(config: &mut Config, runtime: &Runtime) {
     }
 }
 
-/// Looks up the addresses that [`Config::check_bootstrap`] needs.
+/// Resolves the addresses that [`Config::check_bootstrap`] needs. Maps each `host:port` to its
+/// `ip:port`, or to an error message.
 pub(super) async fn look_up(
     config: &Config,
     runtime: &Runtime,

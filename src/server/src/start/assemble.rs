@@ -29,12 +29,12 @@ use crate::frontend::{ClientResources, DriverLink, Limits, LocalMember, MemberCo
 use crate::transport::grpc::Silence;
 use crate::transport::{Hello, Inbox, Transport};
 
-/// The number of random bits appended to the boot number. Every entry carries that number, so more
-/// bits would make the log larger.
+/// The number of random bits appended to the boot number, which distinguishes the request ids of
+/// different starts. Every log entry carries that number, so more bits would make the log larger.
 const BOOT_RANDOM_BITS: u32 = 24;
 
-/// A synced watcher that falls behind has at least this long to catch up before a compaction
-/// cancels it, and at most twice as long.
+/// How long compacted history is kept for a synced watcher that has fallen behind. The watcher has
+/// between one and two of these periods to catch up before it is cancelled.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
 
 /// The parts that [`assemble`] makes, except the driver.
@@ -110,6 +110,7 @@ pub(super) fn assemble(
     start_catching_up(runtime, &hub, &reader, unsynced);
     start_expiring_guards(runtime, &hub);
     let (status, published) = latest::channel(NodeStatus::new(machine.applied()));
+    // Find out whether this member's NOSPACE alarm is on, counting entries not yet applied.
     let ahead = restored.entries.iter().filter(|entry| entry.index > restored.applied);
     let alarm =
         disk_space::is_alarm_raised(id, &reader.alarms(), ahead.map(|entry| &entry.payload));
@@ -146,6 +147,7 @@ pub(super) fn assemble(
             catchup_entries: config.snapshot_catchup_entries,
             trim_every: config.snapshot_count,
 
+            // An estimate of how much of the store's file fits into the kernel's page cache.
             cache_bytes: runtime.memory().usable().saturating_sub(budget.bytes() / 3 * 2) / 2,
             quota_bytes: config.quota_backend_bytes,
             priority_requests: config.feature_gates.enabled(Feature::PriorityRequest),
@@ -193,7 +195,8 @@ pub(super) fn assemble(
     Ok((member, driver))
 }
 
-/// Returns the size of the memory budget that the configuration or the machine allows.
+/// Returns the size of the memory budget: the configured value, or a default based on the machine's
+/// memory.
 pub(super) fn budget_bytes(config: &Config, runtime: &Runtime) -> usize {
     config.memory_budget_bytes.unwrap_or_else(|| Budget::default_bytes(runtime.memory()))
 }
@@ -277,7 +280,8 @@ fn read_history(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revisio
             Ok(batch.finish(next).compacted_at(compact))
         }
         Err(Rejection::Compacted(revision)) => Err(revision),
-        // The store is damaged. Return a batch that makes no progress, which cancels the watcher.
+        // The store is damaged. Return an empty batch that ends at `from` again. The hub cancels a
+        // watcher whose batch makes no progress.
         Err(_) => Ok(CatchUpBatch::new(Vec::new(), from)),
     }
 }

@@ -17,7 +17,7 @@ use mainstay_runtime::Runtime;
 
 use super::StartError;
 
-/// TLS for each side.
+/// The TLS settings for the client ports, the peer ports and outgoing calls. `None` means no TLS.
 pub(super) struct Certificates {
     pub(super) client: Option<Arc<ServerTls>>,
     pub(super) peer: Option<Arc<ServerTls>>,
@@ -111,8 +111,8 @@ impl Certificates {
     }
 }
 
-/// Returns whose certificates are accepted. As in etcd, this holds for connections in both
-/// directions.
+/// Returns the restrictions on the other side's certificate. As in etcd, they apply to both
+/// incoming and outgoing connections.
 fn allowed(settings: &TlsSettings) -> Allowed {
     Allowed {
         crl_file: settings.crl_file.clone(),
@@ -133,10 +133,14 @@ fn protocol(settings: &TlsSettings) -> Protocol {
     }
 }
 
+/// The paths of a certificate and of its private key.
 type Files = (PathBuf, PathBuf);
 
 /// Loads the TLS settings for listening at `urls`, or returns `None` if none of them uses TLS. Also
-/// returns the certificate and key files. A self-signed pair is generated in `fixtures`.
+/// returns the certificate and key files.
+///
+/// With auto-TLS, a self-signed pair is generated in the directory `fixtures`, dated by the current
+/// time `wall`. With `check_address`, a client's certificate must match the client's address.
 fn server_tls(
     settings: &TlsSettings,
     urls: &[Url],

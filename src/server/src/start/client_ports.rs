@@ -99,7 +99,8 @@ impl ClientPort {
         options.http2.keepalive_timeout = config.grpc_keepalive_timeout;
         options.protocols = match (self.traffic, &self.security) {
             (Traffic::Grpc, _) => Protocols::Http2,
-            // With TLS, HTTP clients may choose HTTP/2.
+            // Restrict an HTTP-only port to HTTP/1 only if it has no TLS. With TLS, clients may
+            // negotiate HTTP/2.
             (Traffic::Http, Security::Plain) => Protocols::Http1,
             (Traffic::Http | Traffic::Both, _) => Protocols::Both,
         };

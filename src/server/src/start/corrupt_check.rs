@@ -17,11 +17,11 @@ use super::{StartError, hex};
 use crate::frontend::{HashOf, LocalMember};
 use crate::maintenance::{corruption, repair};
 
-/// How long a peer may take. The value is etcd's.
+/// How long to wait for a peer's hash. The value is etcd's.
 const PEER_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Compares this member's keys with those of its peers. It never returns if the member stops for a
-/// rebuild.
+/// Compares the hash of this member's keys with those of its peers. If they prove this member wrong
+/// and a rebuild is safe, the member stops for that rebuild, and this function never returns.
 ///
 /// # Errors
 /// If the keys differ, no majority agrees with this member, and a rebuild is not known to be safe.
@@ -53,6 +53,7 @@ pub(super) async fn corrupt_check(local: &LocalMember) -> Result<(), StartError>
                 );
             }
         }
+        // The member is now stopping for a rebuild. The caller sees that, and drops this future.
         _ if repair::leave_if_refuted(local, &responses) => std::future::pending().await,
         _ => {
             return Err(StartError::Bootstrap(format!(

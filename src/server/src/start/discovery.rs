@@ -36,8 +36,8 @@ struct Entry {
     created: i64,
 }
 
-/// Writes this member to the registry, and waits for the others. `own` has the form
-/// `name=url,name=url`. Returns the sorted peer URLs of each member.
+/// Registers this member with the discovery service, and waits for the other members. `own` lists
+/// this member's peer URLs as `name=url,name=url`. Returns the sorted peer URLs of each member.
 pub(super) async fn join(
     runtime: &Runtime,
     discovery: &Discovery,
@@ -143,8 +143,8 @@ impl Registry {
         self.repeated("cluster status check", read).await
     }
 
-    /// Waits for a change of the members after a revision. If the watch fails, it returns after a
-    /// pause.
+    /// Waits until the registered members change after `revision`. If the watch fails, returns
+    /// after a pause, so that the caller falls back to polling.
     async fn changed(&self, revision: i64) {
         let mut watcher = self.client.watch(WatchSpec {
             key: self.members_key.clone().into(),
@@ -184,6 +184,7 @@ impl Registry {
         }
     }
 
+    /// Returns the request timeout. A configured value of zero means no timeout.
     fn limit(&self) -> Option<Duration> {
         Some(self.limit).filter(|limit| !limit.is_zero())
     }
@@ -239,13 +240,14 @@ fn end_of(prefix: &str) -> Vec<u8> {
     end
 }
 
+/// Parses the expected cluster size from the result of reading the `_config/size` key.
 fn size_of(entries: &[Entry]) -> Result<usize, String> {
     let [entry, ..] = entries else { return Err("discovery: size key not found".to_owned()) };
     let size = entry.value.parse().ok().filter(|size| *size > 0);
     size.ok_or_else(|| "discovery: size key is bad".to_owned())
 }
 
-/// Sorts the members by their age, and leaves out values that describe no member.
+/// Drops entries that are not of the form `name=url`, and sorts the rest in order of registration.
 fn members_of(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries.retain(|entry| {
         let valid = entry.value.contains('=');

@@ -51,8 +51,8 @@ pub(super) async fn check_not_running(
         let is_same = (found.cluster_id, found.member_id) == (membership.cluster_id().0, own.0);
         let has_same_store = match found.members.iter().find(|member| member.id == own.0) {
             Some(member) if member.store_id != 0 => member.store_id == store_id,
-            // The other process has not published a store id. This directory can be a copy of its
-            // directory only if none is published here either.
+            // The other process has not published a store id yet. If this directory's membership
+            // has one, the directory cannot be a copy of that process's.
             _ => membership.store_of(own).is_none(),
         };
         (is_same && has_same_store).then_some(url)

@@ -27,7 +27,7 @@ use crate::transport::{IMPORT_HEADER, STORE_HEADER};
 /// The size limit for the first message of a peer's stream, which carries its `Hello`.
 const HELLO_BYTES_MAX: usize = 16 << 10;
 
-/// A listening socket, and the server that uses it for the time being.
+/// A listening socket, and the temporary server that uses it while the member starts.
 pub(super) struct Port {
     socket: Socket,
     options: Options,
@@ -40,7 +40,8 @@ impl Port {
         Self { socket, options, early: None }
     }
 
-    /// Rejects the calls of peers. `store_id` is the id that a new data directory would get.
+    /// Starts a temporary server that rejects all peer calls. Its responses carry `store_id`, the
+    /// id that a new data directory would get, so that the leader can verify a rejoin request.
     pub(super) fn reject_peers(
         &mut self,
         runtime: &Runtime,
@@ -56,7 +57,7 @@ impl Port {
             Some(serve(runtime, Box::new(self.socket.clone()), self.options.clone(), service));
     }
 
-    /// Answers probes, unless the port does so already.
+    /// Starts a temporary server for health probes, unless the port already has one.
     pub(super) fn answer_probes(&mut self, runtime: &Runtime, repairs: &Arc<Repairs>) {
         self.early.get_or_insert_with(|| {
             let mut options = self.options.clone();
@@ -66,7 +67,7 @@ impl Port {
         });
     }
 
-    /// Closes the early connections, and returns the socket and its options for the real server.
+    /// Stops the temporary server, and returns the socket and its options for the real server.
     pub(super) async fn hand_over(self) -> (Box<dyn Listener>, Options) {
         if let Some(early) = self.early {
             early.shutdown(Duration::ZERO).await;
@@ -95,7 +96,7 @@ async fn reject(call: Request, repairs: Arc<Repairs>, store_id: u64) -> Response
     status.into_http()
 }
 
-/// A listener that stays open when one of its servers ends.
+/// A shared listener, so that the port stays bound when the real server replaces the temporary one.
 #[derive(Clone)]
 struct Socket {
     address: Address,

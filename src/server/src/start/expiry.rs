@@ -71,7 +71,7 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) 
     }));
 }
 
-/// The certificates behind one flag.
+/// The monitored certificates of one flag, such as `--cert-file`.
 struct Checked {
     flag: &'static str,
     source: Source,
@@ -79,6 +79,8 @@ struct Checked {
 }
 
 impl Checked {
+    /// Rereads the certificates, and exports their validity period as metrics. Warns if they are
+    /// unreadable, not valid now, or about to expire.
     fn check(&self, runtime: &Runtime, metrics: &Metrics) {
         let read = match &self.source {
             Source::Files(cert, key) => Validity::of_pair(&Platform::of(runtime), cert, key),

@@ -32,12 +32,13 @@ use crate::transport::grpc::describe;
 /// The pause between two polls of the peers. A call from a peer shortens it.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Once a majority is ready, how long to wait for each further peer, which might report that this
-/// data directory is outdated.
+/// Once a majority is ready, how long to wait for each further peer's response. Such a peer might
+/// still report that this data directory is outdated.
 const OBJECTION_TIME: Duration = Duration::from_millis(200);
 
-/// How often the log repeats the progress, and why the member waits.
+/// How often the progress of the conversion is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the reason for waiting is logged.
 const WAIT_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Recovery<'_> {
@@ -47,9 +48,11 @@ impl Recovery<'_> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
         match takeover::progress(disk, paths)? {
             Progress::Done => return Ok(takeover::keep_etcd_out(disk, paths)?),
+            // An earlier start was interrupted after it had locked etcd out.
             Progress::BarrierStands => takeover::finish(disk, paths)?,
             Progress::Pending => {
                 let (import, mut store_id) = (self.convert().await?, Some(self.store_id));
+                // The first "random" number becomes the store id, which was chosen in advance.
                 let random = || store_id.take().unwrap_or_else(|| self.runtime.random_u64());
                 import.prepare(self.log_options, random)?;
                 if !self.config.force_new_cluster {
@@ -102,7 +105,8 @@ impl Recovery<'_> {
     async fn wait_for_majority(&mut self, member: &EtcdMember) {
         let (log, mut callers) = (LogLimit::new(self.runtime, WAIT_INTERVAL), BTreeSet::new());
         self.show_import(ImportStage::Waiting(self.badge(member, member.id)));
-        // A silent peer must not delay the next round, so the rounds overlap.
+        // Let the rounds of polling overlap, so that an unresponsive peer does not delay the next
+        // one.
         let (mut rounds, mut last) = (FuturesUnordered::new(), None);
         loop {
             callers.extend(self.repairs.take_callers());
@@ -125,13 +129,16 @@ impl Recovery<'_> {
         }
     }
 
-    /// Returns the value of [`IMPORT_HEADER`] that a waiting member of this cluster sends.
+    /// Returns the [`IMPORT_HEADER`] value that member `id` sends once it has converted its data
+    /// and waits for a majority. It names the cluster and the format level, so both must match
+    /// ours.
     fn badge(&self, own: &EtcdMember, id: NodeId) -> String {
         let (cluster, level) = (own.membership.cluster_id(), self.config.supported_level());
         format!("member {:x} of cluster {:x} at format level {level}", id.0, cluster.0)
     }
 
-    /// Finds out whether a majority runs Mainstay. The error says why the member has to wait.
+    /// Polls the peers once. Returns `Ok` if a majority of the voters runs Mainstay, and otherwise
+    /// the reason to keep waiting. `callers` are the URLs of peers that have called this member.
     async fn ask_voters(&self, own: &EtcdMember, callers: BTreeSet<String>) -> Result<(), String> {
         let (members, tls) = (&own.membership, self.repairs.tls.as_ref());
         let others = members.members().filter(|it| it.id != own.id);
@@ -173,6 +180,8 @@ impl Recovery<'_> {
                     );
                 }
                 Some((Ok(_), url)) => drop(missing.insert(format!("{url}: another cluster"))),
+                // A peer that is itself waiting for a majority rejects the call, but identifies
+                // itself in a header. It counts as ready.
                 Some((Err(status), url)) => {
                     let badge =
                         status.metadata().get(IMPORT_HEADER).and_then(|it| it.to_str().ok());

@@ -82,13 +82,14 @@ mod tests;
 mod tokens;
 mod traces;
 
-/// The time that running requests get to end when the member stops.
+/// How long running requests get to finish when the member stops.
 const DRAIN: Duration = Duration::from_secs(2);
 
 /// How long the remaining requests get to deliver their errors after the driver has stopped.
 const LAST_RESPONSES: Duration = Duration::from_millis(200);
 
-/// The number of file descriptors that clients cannot use. It is the same as in etcd.
+/// The file descriptors reserved for peer connections and files, out of reach of clients. The
+/// number is etcd's.
 const DESCRIPTORS_RESERVED: usize = 150;
 
 /// The reasons why a member could not start.
@@ -105,8 +106,8 @@ pub enum StartError {
         /// The reason.
         error: String,
     },
-    /// The discovery service does not let this member into the new cluster. The log says so
-    /// already.
+    /// The discovery service did not admit this member to the new cluster. This error is already
+    /// logged.
     #[error("failed to join discovery cluster ({0})")]
     Discovery(String),
     /// The certificates cannot be used.
@@ -124,7 +125,8 @@ pub enum StartError {
     /// The data of etcd cannot be imported.
     #[error(transparent)]
     Import(#[from] ImportError),
-    /// The start has failed on a directory of etcd. The text says which server can use it now.
+    /// The start failed on a data directory that came from etcd. The fields are the cause, and
+    /// advice on whether etcd or Mainstay can use the directory now.
     #[error("{0}. {1}")]
     OnEtcdData(Box<Self>, &'static str),
     /// The directory is blank, and a cluster knows that this member has run before.
@@ -134,10 +136,12 @@ pub enum StartError {
          directories"
     )]
     Known(u64),
-    /// A recorded finding or an operator's request forbids using part of the data directory.
+    /// Part of the data directory must not be used, because of a recorded fault or an operator's
+    /// request. The fields say which part, and why.
     #[error("{1}")]
     Recorded(Loss, String),
-    /// The directory has writes that its cluster lacks.
+    /// The data directory has writes that the running cluster lacks, so their histories have
+    /// forked.
     #[error("{0}. {CHOOSE_HISTORY}")]
     Forked(String),
     /// A part of the data directory is lost or damaged.
@@ -185,7 +189,8 @@ impl StartError {
         }
     }
 
-    /// Returns the error for an old directory of a member that has rejoined since.
+    /// Returns the error for an outdated data directory, whose member has since rejoined with a new
+    /// one.
     fn replaced() -> Self {
         let text = "this member has rejoined with another data directory, so this one is outdated";
         Self::Recorded(Loss::Promises, text.to_owned())
@@ -258,6 +263,7 @@ impl Server {
         Box::pin(self.end())
     }
 
+    /// Implements `stop`.
     async fn end(mut self) {
         let MemberName { name, data_dir, peer_urls, client_urls } = self.name;
         info!(
@@ -281,8 +287,8 @@ impl Server {
             // An error means that the driver has stopped by itself.
             let _ = is_done.await;
         }
-        // Tools wait for this log line of etcd's version monitor. In Mainstay, that work belongs to
-        // the driver, which has just stopped.
+        // etcd logs this line when its version monitor stops, and some tools wait for it. Here, the
+        // driver does that monitor's work, and has just stopped.
         info!("server has stopped; stopping cluster version's monitor");
         for serving in self.clients {
             serving.shutdown(LAST_RESPONSES).await;
@@ -327,6 +333,8 @@ pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Serv
     Box::pin(async move {
         let before = progress();
         assemble_server(config, runtime).await.map_err(|error| {
+            // If the directory was still being imported from etcd, tell the operator which server
+            // can use it now.
             let advice = match (before, progress()) {
                 (None | Some(Progress::Done), _) | (_, None) => return error,
                 _ if matches!(error, StartError::Stopped(StopReason::Repair(_))) => return error,
@@ -411,8 +419,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let recovery =
         Recovery::new(&config, &runtime, &repairs, new_store_id, probed).map_err(add_remedy)?;
     let (booted, origin) = boot(recovery, &tls).await.map_err(add_remedy)?;
-    // Forget the peers that called during the start, when every call was rejected. From now on, a
-    // recorded caller indicates a dispute about this member's identity.
+    // Rejected calls from peers are recorded. So far, every call was rejected, so discard those
+    // records. From now on, a record means that a peer disagrees about this member's identity.
     repairs.take_callers();
     info!("bootstrap successfully");
     info!(current_rev = booted.machine.reader().revision().0, "kvstore restored");
@@ -450,6 +458,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     }
     let mut pages = http::routes(local.clone());
     if config.enable_status_page {
+        // Do not reveal keys on a plaintext metrics port if clients need a certificate to read
+        // them.
         let is_open = config.listen_metrics_urls.iter().any(|url| !url.is_tls());
         let hides_keys = is_open && tls.clients_need_certificates();
         pages = pages.merge(http::status::routes(&local, hides_keys));
@@ -487,7 +497,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         } => checked?,
     }
     drop(runtime.spawn(Executor::Serve, "first-level", first_level::run(Periodic::new(&local))));
-    // Quarantined files may exist if this member was ever repaired, or uses `--join`.
+    // Start the task that deletes quarantined files. They can exist only if this member uses
+    // `--join` or was ever repaired (`times[0]` is the time of the last repair).
     if repairs.record().times[0] != 0 || config.join {
         let task = repair::release_quarantine(Periodic::new(&local));
         drop(runtime.spawn(Executor::Serve, "quarantine", task));
@@ -600,7 +611,8 @@ fn connection_limits(descriptors: usize) -> (Arc<Connections>, Arc<Connections>)
     (Connections::at_most(descriptors - reserved), Connections::at_most(reserved * 2 / 3))
 }
 
-/// Starts the tasks that decide about repairs.
+/// Starts the tasks that detect when this member needs a repair, and the one that promotes rejoined
+/// learners.
 fn start_repair_tasks(local: &LocalMember, store_id: u64, origin: Origin) {
     let (runtime, member) = (local.runtime(), || Periodic::new(local));
     let identity = repair::check_identity(member(), store_id, origin == Origin::New);
@@ -726,7 +738,8 @@ enum Origin {
     Restarted,
 }
 
-/// Reads the member from the disk, and checks that it may run.
+/// Opens the data directory, creating or repairing it if necessary, and applies
+/// `--force-new-cluster`. Fails if the member was removed or is already running elsewhere.
 async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Origin), StartError> {
     let Recovery { config, runtime, repairs, .. } = recovery;
     let (disk, paths) = (&*runtime.disk(), &repairs.paths);
@@ -745,14 +758,16 @@ async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Ori
         let mut removed = before.voters().filter(|id| after.is_removed(*id));
         let abandoned = std::array::from_fn(|_| removed.next().map_or(0, |id| id.0));
         if abandoned[0] != 0 {
-            // Record the removed voters, so that no repair copies from their cluster. A failure is
-            // already logged, and must not prevent the start.
+            // Record some of the removed voters. Their cluster may still be running, and a later
+            // repair must not copy from it. A write error is already logged, and must not prevent
+            // the start.
             let _ = repairs.update(|record| record.abandoned = abandoned).await;
         }
     }
     let membership = booted.machine.reader().members();
-    // A removed member still starts if only one voter remains, because that voter may need it to
-    // learn that the removal is committed. The driver then stops this member.
+    // A removed member normally must not start. The exception is when only one voter remains: that
+    // voter may not know yet that the removal is committed, and then still needs this member for a
+    // quorum. The driver stops this member afterwards.
     let is_needed = membership.voters().count() == 1 && !config.force_new_cluster;
     if membership.is_removed(booted.id) && !is_needed {
         return Err(StartError::Removed(booted.id.0));

@@ -60,8 +60,8 @@ const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a bootstrapping member checks whether another cluster is still running.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the members of another cluster must be silent before a bootstrapping member goes on.
-/// One of them may just restart.
+/// How long another cluster must be unreachable before this member bootstraps a new one. A shorter
+/// silence could be just a restart.
 const SILENCE: Duration = Duration::from_secs(30);
 
 /// How often the log repeats why a bootstrapping member waits.
@@ -71,20 +71,23 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug)]
 struct PeerView {
     url: String,
-    /// Whether the member is one of etcd.
+    /// Whether the peer runs etcd instead of Mainstay.
     is_etcd: bool,
     cluster_id: ClusterId,
     applied_index: u64,
     cluster_level: FormatLevel,
     store_level: FormatLevel,
     members: Vec<Member>,
-    /// The members that have published a store id.
+    /// The members that have published a store id, which proves that they have had a data
+    /// directory.
     bound: Vec<NodeId>,
     token_hash: u64,
 }
 
 impl PeerView {
-    /// Returns the member of Mainstay that has run under this name and at these URLs.
+    /// Returns the id of a member with this `name` and these peer `urls` that has already run in
+    /// the peer's cluster. A member without data uses this to detect that it has lost its
+    /// directory. Always returns `None` if the peer runs etcd.
     fn predecessor(&self, name: &str, urls: &[String]) -> Option<NodeId> {
         let id = datadir::find_self(&self.members, urls)?;
         let member = self.members.iter().find(|member| member.id == id)?;
@@ -110,7 +113,8 @@ pub(super) async fn new_member(start: &mut Recovery<'_>) -> Result<NewMember, St
     found
 }
 
-/// Does the work of `new_member`, following the rules in the module docs.
+/// Asks the peers about their cluster. Then derives this member's identity from the flags
+/// (`--initial-cluster-state=new`), or finds it in the peers' member list (`existing`).
 async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
     let (config, runtime) = (start.config, start.runtime);
     let resolved = look_up(config, runtime).await;
@@ -163,11 +167,12 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             start.named.extend(named.iter().flat_map(|(_, urls)| urls.clone()));
             let ids = &initial_members.voters;
             let check = |found: &PeerView| {
-                // Treat the running cluster as this member's own, unless a new token shows that the
-                // operator wants a new one. Ids alone cannot decide that, because a restored
-                // cluster's ids do not derive from the token in its flags. A sole initial member
-                // always assumes its own cluster: it would be a quorum by itself, so a wrong guess
-                // would split the cluster.
+                // Decide whether the running cluster is the one that the flags describe. Assume so
+                // unless a new token shows that the operator wants a new cluster. Comparing ids is
+                // not enough, because a restored cluster's ids do not derive from its token.
+                //
+                // If the flags list only one member, always assume so. That member would be a
+                // quorum by itself, so bootstrapping by mistake would split the cluster.
                 let is_same = found.cluster_id == cluster_id
                     || token == DEFAULT_TOKEN
                     || found.token_hash == token_hash(token)
@@ -179,6 +184,8 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
                 }
             };
             let running = wait_for_end(start, check).await?;
+            // The directory shows signs of an earlier member. So bootstrap only if a running peer
+            // lists this member, in which case `check` has verified that it never started.
             if is_known
                 && running
                     .as_ref()
@@ -235,6 +242,7 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
     }
 }
 
+/// Returns the error for a member that has run before but has no data, and so must rejoin.
 fn known(id: NodeId) -> StartError {
     StartError::Known(id.0)
 }
@@ -257,9 +265,11 @@ fn mixed(url: &str) -> StartError {
     ))
 }
 
-/// Waits until no other cluster runs at the initial members' URLs. `check` returns a reason to wait
-/// if a peer belongs to such a cluster. Returns the response of a peer that passes `check`, or
-/// `None` if no peer responds.
+/// Polls the peers until it is safe to bootstrap. `check` returns `Some(reason)` for a peer of
+/// another cluster, which must stop first.
+///
+/// Returns the response of a peer that passes `check`. Returns `None` if no peer responds and no
+/// other cluster has been seen for `SILENCE`.
 async fn wait_for_end(
     start: &mut Recovery<'_>,
     check: impl Fn(&PeerView) -> Result<Option<String>, StartError>,
@@ -287,8 +297,11 @@ async fn wait_for_end(
     }
 }
 
-/// Checks that a bootstrapping member does not bootstrap a second cluster beside a running one.
-/// `ids` are those of all initial members. Returns a reason if the bootstrapping member must wait.
+/// Checks the peer's response `found`, so that this member does not bootstrap a second cluster
+/// beside a running one. `ids` and `cluster_id` describe the cluster that it would bootstrap.
+///
+/// Returns `Ok(None)` to proceed, or `Ok(Some(reason))` to wait until the peer's cluster has
+/// stopped.
 fn may_bootstrap(
     own: NodeId,
     ids: &BTreeSet<NodeId>,
@@ -304,8 +317,8 @@ fn may_bootstrap(
         return Err(started(own));
     }
     if found.cluster_id != cluster_id {
-        // Publishing client URLs needs a quorum, so the peer's cluster has never served. Ignore the
-        // peer, which may just have wrong flags.
+        // No member of the peer's cluster has published client URLs, so that cluster has never
+        // served. Ignore the peer, which may just have wrong flags.
         if found.members.iter().all(|member| member.client_urls.is_empty()) {
             return Ok(None);
         }
@@ -327,7 +340,7 @@ fn may_bootstrap(
     }
 }
 
-/// Checks that the members of the cluster are those of the command line.
+/// Checks that the running cluster's `members` match `--initial-cluster`, by their peer URLs.
 fn check_members_match(config: &Config, members: &[Member]) -> Result<(), String> {
     if members.len() != config.initial_cluster.len() {
         return Err("error validating peerURLs: member count is unequal".to_owned());
@@ -343,14 +356,12 @@ fn check_members_match(config: &Config, members: &[Member]) -> Result<(), String
     Ok(())
 }
 
-/// Asks the other members for the list of members, and returns the newest one. It asks
-/// all of them at the same time, so members that do not respond delay the start only once.
+/// Asks all known peers concurrently for their view of the cluster, and returns the view with the
+/// highest applied index.
 ///
-/// A member that lags may not know yet that this member was added. It may even name another member
-/// at the same URL, which was removed since. So the list of the member with the most applied
-/// entries counts. etcd uses the first list that it gets.
-///
-/// Members of etcd do not tell their position, so their lists count only if there is no other one.
+/// etcd uses the first response instead. But a lagging peer may not know yet that this member was
+/// added, or may still list a removed member at the same URL. Peers that run etcd report no applied
+/// index, so their views are used only if no Mainstay peer responds.
 ///
 /// Unreachable peers are logged only if `joins` is set. During a bootstrap, it is normal for peers
 /// not to be running yet.
@@ -373,7 +384,8 @@ async fn ask_others(start: &mut Recovery<'_>, joins: bool) -> Option<PeerView> {
     newest
 }
 
-/// Asks the member at a URL for the members of its cluster.
+/// Asks the peer at `url` about its cluster, first with Mainstay's gRPC call and then with etcd's
+/// HTTP endpoint. If both fail and `joins` is set, logs a warning.
 async fn ask(
     runtime: &Runtime,
     tls: Option<&Arc<ClientTls>>,

@@ -56,20 +56,22 @@ pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64)
     // Before it serves, this member must apply everything that a quorum has committed.
     while let Err(error) = local.read_barrier().await {
         if error == ServeError::Stopped {
+            // Never return: the caller sees that the member has stopped, and drops this future.
             return std::future::pending().await;
         }
     }
 }
 
-/// How long the first attempt waits for a response. Each further attempt waits twice as long.
+/// The timeout of the first attempt in `until_applied`. It doubles with each further attempt.
 const FIRST_LIMIT: Duration = Duration::from_millis(500);
 
 /// How many attempts use a short timeout. Later ones wait for the proposal's normal deadline.
 const SHORT_ATTEMPTS: u32 = 3;
 
-/// Proposes a command until it is applied. Never returns if the member stops. If the cluster
-/// already has the published values (`is_known`), gives up on a full disk, so that this member can
-/// still serve reads.
+/// Proposes a command until it is applied. Never returns if the member stops.
+///
+/// `is_known` says that the cluster already has the command's values. In that case, a full disk
+/// ends the attempts, so that this member can still start and serve reads.
 ///
 /// The first attempts time out early. A starting member may receive its own entry inside a
 /// snapshot, in which case the proposal gets no response, and waiting for the full deadline would

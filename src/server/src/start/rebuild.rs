@@ -35,7 +35,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Copied = Result<Storage, Box<dyn std::error::Error + Send + Sync>>;
 
-/// A copy that is arriving.
+/// A partly received copy of a peer's state, kept across reconnections.
 #[derive(Default)]
 struct Partial {
     /// The transfer id that the sender assigned. Releases up to 0.2.0 send none, and cannot resume.
@@ -44,7 +44,8 @@ struct Partial {
 }
 
 impl Partial {
-    /// Returns the id and the number of parts, if the copy can be continued.
+    /// Returns where to resume: the transfer id and the number of parts received. Returns `None` if
+    /// the copy cannot be resumed.
     fn position(&self) -> Option<(u64, u64)> {
         self.id.zip(self.incoming.as_ref().map(Incoming::taken))
     }
@@ -57,11 +58,12 @@ impl Partial {
 }
 
 impl Recovery<'_> {
-    /// Makes one attempt to rebuild.
+    /// Makes one attempt to replace the store with a peer's copy, or failing that, with one built
+    /// from this member's own rows. `reason` is saved in the repair record.
     pub(super) async fn rebuild(&mut self, reason: &str) -> Result<(), Obstacle> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
-        // A rebuild needs an intact WAL and store id. If either is unreadable, the error never
-        // causes another rebuild.
+        // A rebuild needs an intact WAL and store id, so read them first. Their errors never count
+        // as a lost store, so they cannot make the caller loop on rebuilds.
         let store_id = read_store_id(disk, paths)?;
         let identity = self.identity()?;
         let storage = match self.copy_from_peers(&identity, store_id).await {
@@ -104,7 +106,9 @@ impl Recovery<'_> {
         copied.inspect_err(|error| warn!(%error, "the index was not rebuilt")).ok()
     }
 
-    /// Asks each peer once for a copy, until one sends it.
+    /// Asks each peer in turn for a copy of its state, and returns the first usable one. Fails at
+    /// once if a peer shows that this member was removed or replaced, or that their histories have
+    /// forked.
     async fn copy_from_peers(
         &mut self,
         identity: &Identity,
@@ -115,11 +119,13 @@ impl Recovery<'_> {
         peers.retain(|(_, peer)| peer.cluster_id == identity.cluster_id.0);
         let mut interrupted = Label::find(disk, &paths.stores);
         let source = interrupted.as_ref().map(|(_, label)| label.envelope.from.0);
+        // Try the sender of an interrupted copy first (`false` sorts first), so that it can resume.
         peers.sort_by_key(|(_, peer)| Some(peer.member_id) != source);
         let mut obstacle = "no other member responds".to_owned();
         for (url, peer) in peers {
-            // Check both the member id (from the WAL) and the store id for a past rejoin. The WAL
-            // and the store may be on two volumes, of which only one is outdated.
+            // Detect files that are left over from before a rejoin. Check both the member id (from
+            // the WAL) and the store id, because the WAL and the store may be on two volumes, of
+            // which only one is outdated.
             let is_replaced = peer.replaced.iter().any(|it| it.id == identity.id.0);
             let is_own = |it: &PeerMember| it.store_id == store_id;
             if peer.replaced.iter().any(is_own) || (is_replaced && peer.members.iter().any(is_own))
@@ -217,6 +223,7 @@ impl Recovery<'_> {
         let response = timeout(runtime, BEGIN_TIMEOUT, client.copy_state(request)).await?;
         let (headers, mut parts, _) = response.map_err(text)?.into_parts();
         let id = number_in(&headers, TRANSFER_HEADER);
+        // A different id means that the peer has started a new copy, so abandon the partial one.
         if std::mem::replace(&mut partial.id, id) != id {
             partial.close().await;
         }

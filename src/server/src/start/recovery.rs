@@ -40,21 +40,21 @@ use crate::transport::grpc::{REDIAL, describe};
 /// The default of `--initial-advertise-peer-urls`.
 const DEFAULT_URL: &str = "http://localhost:2380";
 
-/// The pause between two attempts.
+/// The pause between two attempts of a repair.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The most attempts of a repair before the member tries its own data again.
+/// The maximum number of repair attempts in a row, before the member retries opening its own data.
 const ATTEMPTS_MAX: u32 = 64;
 
 /// How many times `is_known_again` asks the peers, which may still be starting themselves.
 const APPEALS: u32 = 4;
 /// The limit on peer URLs learned during a start. Anybody who reaches the peer port can add some.
 const HEARD_MAX: usize = 128;
-/// How long a start verifies a store that may be usable. A supervisor would kill a longer start
-/// again and again, so the scrubber does the rest while the member serves.
+/// The time limit for verifying a store that may still be usable. A supervisor would repeatedly
+/// kill a start that took much longer. The scrubber verifies the rest while the member serves.
 const VERIFY_TIME: Duration = Duration::from_secs(5);
 
-/// The state of a start until the data directory is imported, created or repaired, and opened.
+/// The state of a starting member while it imports, creates, repairs or opens its data directory.
 pub(super) struct Recovery<'a> {
     pub(super) config: &'a Config,
     pub(super) runtime: &'a Runtime,
@@ -66,10 +66,11 @@ pub(super) struct Recovery<'a> {
     pub(super) named: BTreeSet<String>,
     /// The URLs of the peers that have called, or that another peer has listed.
     heard: BTreeSet<String>,
-    /// What a rebuild has read from the WAL.
+    /// Caches the result of `Recovery::identity`, which has to read the WAL.
     pub(super) identity: Option<rebuild::Identity>,
     pub(super) has_tried_own_rows: bool,
     began: Instant,
+    /// The client and metrics ports, which answer health probes during a repair or an import.
     probe_ports: Vec<&'a mut Port>,
     lock: Arc<Lock>,
     origin: Origin,
@@ -81,7 +82,7 @@ pub(super) enum Obstacle {
     Temporary(String),
     /// Only an operator can help.
     Permanent(String),
-    /// The repair has met another problem of the directory.
+    /// The repair has revealed a different problem, which replaces the original error.
     Other(StartError),
 }
 
@@ -98,7 +99,7 @@ impl From<BootError> for Obstacle {
 }
 
 impl<'a> Recovery<'a> {
-    /// Locks the data directory.
+    /// Locks the data directory, and loads its repair record.
     pub(super) fn new(
         config: &'a Config,
         runtime: &'a Runtime,
@@ -143,7 +144,8 @@ impl<'a> Recovery<'a> {
             self.show(unfinished);
         }
         if let Some(Finding::Damaged | Finding::Unusable) = finding {
-            // If no peer can help, the member tries its own store below.
+            // Try once to rebuild the store. If that fails, the loop below tries to open it as it
+            // is.
             if let Err(error) = self.repair(StartError::Recorded(Loss::Store, reason), 1).await {
                 warn!(%error, "the store was not rebuilt");
             }
@@ -157,8 +159,9 @@ impl<'a> Recovery<'a> {
                     warn!(%error, "reading the data directory once more");
                     self.runtime.sleep(PAUSE / 10).await;
                 }
-                // A blank directory is cheap to reopen, so do that after every repair attempt. In
-                // the other cases, reopening reads all data, so back off exponentially.
+                // The second argument is the number of repair attempts before `open` is retried.
+                // Opening a blank directory (`Known`) is cheap, so retry after each attempt. In the
+                // other cases, opening reads all data, so back off exponentially.
                 Err(error @ StartError::Known(_)) => self.repair(error, 1).await?,
                 Err(error) => self.repair(error, attempts.max(1)).await?,
             }
@@ -171,8 +174,8 @@ impl<'a> Recovery<'a> {
         Ok((booted, self.origin))
     }
 
-    /// Clears a finding that an operator has resolved, by providing data or with
-    /// `--force-new-cluster`. Also creates the file of the repair record if it is missing.
+    /// Clears a recorded fault (finding) that an operator has resolved, by restoring the data or
+    /// with `--force-new-cluster`. Also creates the repair record's file if it is missing.
     async fn review_record(&self) {
         let (disk, paths) = (self.runtime.disk(), &self.repairs.paths);
         if !datadir::exists(&*disk, paths) {
@@ -185,6 +188,8 @@ impl<'a> Recovery<'a> {
             );
         }
         if self.repairs.finding().is_some() || !disk.exists(&repair::path(paths)) {
+            // `Blank` is obsolete, because the directory now has data. The findings above
+            // `Unusable` are conflicts with the old cluster, which `--force-new-cluster` leaves.
             let is_settled = |finding: &mut Finding| {
                 *finding == Finding::Blank
                     || (self.config.force_new_cluster && *finding > Finding::Unusable)
@@ -199,8 +204,9 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Tells whether a peer lists this directory's store id after all. When the peers disowned it,
-    /// they may have been running on the wrong data directories themselves.
+    /// Tells whether some peer now lists this directory's store id. That overturns
+    /// `Finding::Disowned`: the peers that rejected this directory may have been running on the
+    /// wrong data themselves.
     async fn is_known_again(&mut self) -> bool {
         let own = datadir::read_store_id(&*self.runtime.disk(), &self.repairs.paths).ok();
         for _ in 0..APPEALS {
@@ -213,7 +219,8 @@ impl<'a> Recovery<'a> {
         false
     }
 
-    /// Reads the member from the disk, and creates it first if there is none.
+    /// Opens the data directory, and first creates a member in it if it is blank. Fails if a
+    /// recorded fault forbids using the data. The caller then attempts a repair.
     async fn open(&mut self) -> Result<Booted, StartError> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
         let Record { finding, reason, .. } = self.repairs.record();
@@ -248,7 +255,8 @@ impl<'a> Recovery<'a> {
         if let Some(damage) = &booted.skipped_damage {
             let now = self.runtime.wall().as_secs();
             self.identity = None;
-            // Ignore write errors: this only counts the repair, which is already logged.
+            // Count the skipped WAL damage as a repair. It is already logged, so ignore write
+            // errors.
             let _ = self.repairs.update(|record| record.count(Repair::WalSkip, damage, now)).await;
         }
         booted.machine.support_only(self.config.supported_level()).map_err(BootError::from)?;
@@ -264,8 +272,11 @@ impl<'a> Recovery<'a> {
         Ok(booted)
     }
 
-    /// Verifies the store after a finding. Fails if the store is unusable. Otherwise clears the
-    /// finding, unless time runs out or the verification confirms `Finding::Damaged`.
+    /// Verifies the store because a fault (finding) is recorded for it. Fails if the store is
+    /// unusable.
+    ///
+    /// The finding stays if the verification times out or confirms `Finding::Damaged`. Otherwise,
+    /// it is cleared.
     async fn verify(&mut self, reader: Reader) -> Result<(), StartError> {
         info!(reason = self.repairs.record().reason, "verifying the store");
         self.show(None);
@@ -273,6 +284,7 @@ impl<'a> Recovery<'a> {
         let (finding, deadline) = (self.repairs.finding(), self.runtime.now() + VERIFY_TIME);
         let damage = loop {
             match verification.step() {
+                // `false` means not finished. A store recorded as `Unusable` gets no time limit.
                 Ok(false) if finding < Some(Finding::Unusable) && self.runtime.now() > deadline => {
                     return Ok(());
                 }
@@ -295,16 +307,18 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Tries to repair the loss that an error reports. `Ok` means that the caller should open the
-    /// directory again.
+    /// Makes up to `attempts` attempts to repair the data loss that `error` reports. `Ok` means
+    /// that the caller should try to open the directory again, not that the repair has succeeded.
     async fn repair(&mut self, mut error: StartError, mut attempts: u32) -> Result<(), StartError> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
         let is_joining = self.config.join && !has_store(disk, paths);
         while attempts > 0 {
             let Some(loss) = error.loss() else { return Err(error) };
+            // A member that may have lost votes or acknowledged entries needs a new id.
             let repair = if loss == Loss::Promises { Repair::Rejoin } else { Repair::Rebuild };
             let (reason, is_requested) = (error.to_string(), rebuild::is_requested(disk, paths));
             let forced = self.config.force_new_cluster.then_some("--force-new-cluster is set");
+            // A rebuild that an operator has requested overrides any reason to refuse.
             let refusal = self
                 .repairs
                 .refusal()
@@ -360,10 +374,11 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Creates a member in a directory that has none.
+    /// Writes the initial files of `member` into a blank data directory.
     pub(super) fn create(&mut self, member: &NewMember) -> Result<(), BootError> {
         let (runtime, mut store_id) = (self.runtime, Some(self.store_id));
         info!(data_dir = %self.config.data_dir.display(), "Initialize and start etcd server");
+        // The first "random" number becomes the store id, which was chosen in advance.
         let random = || store_id.take().unwrap_or_else(|| runtime.random_u64());
         let crash_point = |name| runtime.crash_point(name);
         datadir::create(
@@ -380,7 +395,8 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Deletes the quarantine of an earlier repair, if the member has served since.
+    /// Frees disk space by deleting the files that an earlier repair has quarantined. Does nothing
+    /// unless the member has served clients since that repair.
     pub(super) fn make_room(&self) -> std::io::Result<()> {
         if self.repairs.record().unfinished.is_none() {
             repair::release(&*self.runtime.disk(), &self.repairs.paths, u64::MAX)?;
@@ -388,7 +404,8 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Records that the directory is usable again.
+    /// Records that `repair` has made the directory usable again. The repair counts as unfinished
+    /// until the member has caught up (`finish`).
     pub(super) async fn repaired(&self, repair: Repair, reason: &str) -> std::io::Result<()> {
         let now = self.runtime.wall().as_secs();
         let change = |record: &mut Record| {
@@ -400,7 +417,8 @@ impl<'a> Recovery<'a> {
         rebuild::end_request(&*self.runtime.disk(), &self.repairs.paths)
     }
 
-    /// Returns the URLs of all peers that this start has heard of.
+    /// Returns the URLs of all known peers: from the flags, from discovery, from incoming calls,
+    /// and from the member lists of other peers.
     pub(super) fn peer_urls(&mut self) -> Vec<String> {
         if self.heard.len() > HEARD_MAX {
             // Forgetting all URLs is safe, because real peers keep calling.
@@ -411,14 +429,17 @@ impl<'a> Recovery<'a> {
         self.named.union(&self.heard).filter(|url| !own.contains(url)).cloned().collect()
     }
 
-    /// Returns this member's peer URLs. `--initial-cluster` may spell them with other host names.
+    /// Returns this member's peer URLs as `--initial-cluster` spells them, which may differ from
+    /// the advertised ones. Falls back to the advertised URLs if that entry is missing or the
+    /// default.
     pub(super) fn own_urls(&self) -> Vec<String> {
         let listed = self.config.initial_self().map(texts).filter(|urls| *urls != [DEFAULT_URL]);
         listed.unwrap_or_else(|| texts(&self.config.initial_advertise_peer_urls))
     }
 
-    /// Waits until a new peer calls, or until every running peer has had time to redial. Nobody
-    /// dials the default URL from another machine, so a member with that URL does not wait.
+    /// Waits for a call from a peer that is not known yet, in order to learn its URL. Gives up once
+    /// every running peer has had time to redial. A member with the default URL does not wait,
+    /// because no other machine dials `localhost`.
     pub(super) async fn listen(&mut self) {
         let (known, until) = (self.peer_urls().len(), self.began + 2 * REDIAL.1);
         while self.own_urls() != [DEFAULT_URL]
@@ -429,8 +450,9 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Asks all peers about their cluster and about `subject`. Returns the responses with their
-    /// URLs, beginning with the leader and then the most advanced member.
+    /// Asks all known peers about their cluster, and whether the member `subject` was removed.
+    /// Returns each response with the peer's URL: the leader first, then by descending applied
+    /// index.
     pub(super) async fn survey(
         &mut self,
         subject: Option<NodeId>,
@@ -456,8 +478,9 @@ impl<'a> Recovery<'a> {
     }
 }
 
-/// Completes the repair of a member that has caught up. A member that rejoins serves no clients
-/// before it votes again, because a learner would reject their requests.
+/// Marks a repair as finished once the member has caught up, and clears its CORRUPT alarm. After a
+/// rejoin, first waits until the member is promoted, because a learner would reject client
+/// requests.
 pub(super) async fn finish(local: &LocalMember) {
     let Some(repair) = local.repairs().record().unfinished else {
         return remove_unfinished_stores(local).await;

@@ -24,18 +24,23 @@ use super::recovery::{Obstacle, Recovery};
 use super::{StartError, hex};
 use crate::transport::grpc::client_at;
 
-/// How long the leader may take to call back and to commit the entry.
+/// The timeout of a `Rejoin` call. In that time, the leader calls this member back to verify its
+/// address, and commits the replacement.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Recovery<'_> {
-    /// Makes one attempt to rejoin.
+    /// Makes one attempt to rejoin: asks the leader for a new member id, quarantines the old files,
+    /// and creates an empty member. `reason` is saved in the repair record.
     pub(super) async fn rejoin(&mut self, reason: &str) -> Result<(), Obstacle> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        // If the old directory may hold data of value, send its store id. The leader then rejects
+        // the rejoin if it does not know that directory.
         let has_value =
             !matches!(self.repairs.finding(), Some(Finding::Blank | Finding::Superseded));
         let old_store_id = datadir::read_store_id(disk, paths).ok().filter(|_| has_value);
-        // Without a store id, read the WAL's owner so that it can be checked below. A wrong
-        // --wal-dir may point to the WAL of another member, which may even be running.
+        // If there is no store id to identify the directory, read from the WAL whose it is, and
+        // check that below. A wrong `--wal-dir` may point to the WAL of another member, which may
+        // even be running.
         let is_unnamed =
             old_store_id.is_none() && self.repairs.finding() != Some(Finding::Superseded);
         let owner = if is_unnamed { self.identity().ok() } else { None };
@@ -53,8 +58,8 @@ impl Recovery<'_> {
         }
         level::check("cluster", level, self.config.supported_level())
             .map_err(|error| Obstacle::Permanent(error.to_string()))?;
-        // Fall back to the advertised URLs, because --initial-cluster may be outdated after `member
-        // update`.
+        // Find this member in the leader's list. Try the advertised URLs too, because
+        // `--initial-cluster` may be outdated after `member update`.
         let find = |urls: Vec<String>| {
             leader.members.iter().find(|it| urls.iter().any(|url| it.peer_urls.contains(url)))
         };
@@ -77,8 +82,8 @@ impl Recovery<'_> {
         {
             return Err(Obstacle::Permanent("the log belongs to another member".to_owned()));
         }
-        // Test that the disk is writable first. Otherwise, each start would use up a member id and
-        // then fail.
+        // Rewrite the record unchanged to test that the disk is writable. Otherwise, each start
+        // would use up a member id and then fail.
         self.repairs.update(|_| ()).await?;
         let request = RejoinRequest {
             cluster_id: leader.cluster_id,
@@ -120,10 +125,11 @@ impl Recovery<'_> {
         Ok(self.repaired(Repair::Rejoin, reason).await?)
     }
 
-    /// Gives up the directory of a removed member if an operator has added its URLs again.
+    /// Checks whether the member `id` was removed, and an operator has since added a new member
+    /// with the same URLs. If so, marks this data directory as obsolete.
     ///
     /// # Errors
-    /// The loss that makes the member rejoin.
+    /// In that case, returns an error that makes the caller rejoin as the new member.
     pub(super) async fn check_not_added_again(&mut self, id: NodeId) -> Result<(), StartError> {
         let (peers, urls) = (self.survey(Some(id)).await.unwrap_or_default(), self.own_urls());
         let is_vacant = |it: &PeerMember| it.store_id == 0 && it.peer_urls == urls;

@@ -18,7 +18,8 @@ pub(super) fn add(error: StartError, config: &Config, has_store: bool) -> StartE
     }
 }
 
-/// Returns the operator's instructions for recovering from `loss`, with and without a quorum.
+/// Returns the operator's instructions for recovering from `loss`. They cover both cases: the other
+/// members have a quorum, or they do not.
 pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
     // Drop any trailing slash, so that appending ".new" gives a sibling directory.
     let data_dir: PathBuf = config.data_dir.components().collect();

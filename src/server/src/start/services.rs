@@ -25,8 +25,7 @@ use crate::frontend::{Handle, LocalMember};
 use crate::http;
 use crate::transport::grpc::PEER_MESSAGE_BYTES_MAX;
 
-/// The number of bytes by which a client's message may exceed the largest command. It is the same
-/// as in etcd.
+/// How far a client's gRPC message may exceed `--max-request-bytes`. The number is etcd's.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// Clients may compress their requests with gzip, as with etcd. Members do not.
@@ -45,7 +44,8 @@ const CLIENT_SERVICES: [&str; 10] = [
     "mainstay.admin.Upgrade",
 ];
 
-/// Sets the options that all generated servers for clients have in common. They share no trait.
+/// Sets the common options on a generated gRPC server. This is a macro because those servers share
+/// no trait.
 macro_rules! for_clients {
     ($server:expr, $message_bytes_max:expr) => {
         $server
@@ -58,7 +58,7 @@ macro_rules! for_clients {
 /// The gRPC services for clients.
 pub(super) type ClientGrpc = Grpc<FastPath<KvService>>;
 
-/// Returns the part that the services for clients share.
+/// Creates the `Api`, which implements all gRPC services for clients.
 pub(super) fn client_api(config: &Config, local: &LocalMember) -> Api {
     Api::new(Handle::new(local.clone()), config.client_tls.client_cert_auth)
 }

@@ -17,8 +17,9 @@ use tracing::{info, warn};
 
 use super::addresses::{LOOKUP_TIMEOUT, address_of};
 
-/// Fills in the initial cluster. Returns the domain if the certificates of the other members must
-/// be valid for it, and not for the names of their hosts.
+/// Fills in `config.initial_cluster` from the SRV records. Returns `Some(domain)` if the peers'
+/// certificates must be verified against the SRV domain instead of their host names. That is the
+/// case for TLS without a trusted CA file.
 pub(super) async fn find_members(
     config: &mut Config,
     runtime: &Runtime,
@@ -65,8 +66,9 @@ pub(super) async fn find_members(
 /// The names and the sorted peer URLs of the members.
 type Members = BTreeMap<String, Vec<Url>>;
 
-/// Adds the hosts of one service. `own` has the advertised URLs of this member with their
-/// addresses.
+/// Adds the `hosts` of one SRV lookup to `members`. `own` maps this member's resolved addresses to
+/// its advertised URLs. A host at one of those addresses is named `own_name`, and the others are
+/// numbered from 0.
 fn add(
     members: &mut Members,
     hosts: &[(Url, SocketAddr)],

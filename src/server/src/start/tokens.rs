@@ -15,11 +15,12 @@ use crate::common::TokenKind;
 /// The time to live of a signed token if its options do not set one.
 const SIGNED_TTL: Duration = Duration::from_secs(300);
 
-/// The time to live of an unused simple token if the configuration says 0.
+/// How long a simple token may stay unused before it expires, if `--auth-token-ttl` is 0.
 const SIMPLE_TTL: Duration = Duration::from_secs(300);
 
 const KNOWN: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
+/// Interprets `--auth-token`. For JWTs, this also loads the keys.
 pub(super) fn token_kind(config: &Config, runtime: &Runtime) -> Result<TokenKind, StartError> {
     let options = match &config.auth_token {
         AuthToken::Simple => {

@@ -128,12 +128,13 @@ async fn send(
     }
 }
 
-/// The kind of a span for a call that this server handled.
+/// OpenTelemetry's `SPAN_KIND_SERVER`.
 const KIND_SERVER: i32 = 2;
 
-/// The status of a call that failed because of the server.
+/// OpenTelemetry's `STATUS_CODE_ERROR`.
 const STATUS_ERROR: i32 = 2;
 
+/// Converts a span to its OTLP message. Only codes that indicate a server fault mark it as failed.
 fn message(span: Span) -> otlp::Span {
     let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
     let is_failure = matches!(

@@ -36,11 +36,11 @@ use mainstay_types::{ClusterId, FormatLevel, NodeId};
 /// sender cannot delete compacted rows during a transfer.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(300);
 
-/// How long both sides keep an interrupted snapshot.
+/// How long the sender and the receiver wait for an interrupted snapshot transfer to resume.
 pub(crate) const RESUME_WITHIN: Duration = Duration::from_secs(60);
 
-/// How long a sender waits for a receiver that can continue after a restart. The kubelet delays a
-/// restart by up to five minutes.
+/// Replaces `RESUME_WITHIN` if the snapshot's receiver can resume after a restart. It is longer,
+/// because the kubelet delays a restart by up to five minutes.
 pub(crate) const RESTART_WITHIN: Duration = Duration::from_secs(600);
 
 /// How often a member that receives bulk data sends a keepalive. The sender cannot rely on its own
@@ -50,7 +50,7 @@ pub(crate) const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
 /// The header with the id of a snapshot's transfer.
 pub(crate) const TRANSFER_HEADER: &str = "mainstay-transfer";
 
-/// The header with the number of parts that the receiver of an interrupted copy has.
+/// The header that tells how many chunks of an interrupted state copy the receiver already has.
 pub(crate) const PARTS_HEADER: &str = "mainstay-parts";
 
 /// The header by which the receiver of a snapshot says that it can continue after a restart.
@@ -65,7 +65,8 @@ pub(crate) fn number_in(headers: &tonic::metadata::MetadataMap, name: &str) -> O
 /// that a rejoining member is about to create.
 pub(crate) const STORE_HEADER: &str = "mainstay-store";
 
-/// The header by which a member says that it has converted the data of etcd, and waits.
+/// The header by which a member reports that it has converted etcd's data, and is waiting for a
+/// majority to do the same.
 pub(crate) const IMPORT_HEADER: &str = "mainstay-import";
 
 /// The address of a peer.
@@ -82,8 +83,8 @@ pub(crate) struct Hello {
     pub cluster_id: ClusterId,
     /// The id of the sender.
     pub member_id: NodeId,
-    /// The member that the sender wants to reach. In the template of a hello, it is the sender's
-    /// own id.
+    /// The member that the sender wants to reach. The `Hello` passed to `Transport::new` has no
+    /// receiver yet, and holds the sender's own id here.
     pub to: NodeId,
     /// The store id that the sender expects the receiver to have, if it knows one.
     pub to_store_id: Option<u64>,
@@ -142,7 +143,7 @@ pub(crate) trait Inbox: Send + Sync + 'static {
 /// The message with which a removed member is rejected.
 pub(crate) const REMOVED: &str = "removed member";
 
-/// The message with which a member is rejected whose id belongs to another data directory, or was
-/// replaced. Release 0.2.0 sends the same words.
+/// The rejection message for a member whose id now belongs to another data directory, or was
+/// replaced. The receiver matches on this text, and release 0.2.0 sends it too.
 pub(crate) const OTHER_STORE: &str =
     "the member lost its data directory and must be replaced: remove it, then add it anew";

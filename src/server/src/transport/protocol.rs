@@ -20,7 +20,8 @@ pub(super) fn version_min(cluster: FormatLevel) -> String {
     if cluster == FormatLevel::FIRST { "3.7.0".to_owned() } else { version(cluster) }
 }
 
-/// Returns the level that the sender of a hello knows its cluster to have.
+/// Returns the cluster's format level according to the sender of `hello`. It is the patch number of
+/// `min_version`.
 pub(super) fn cluster_level(hello: &PeerHello) -> FormatLevel {
     FormatLevel::new(
         hello.min_version.strip_prefix("3.7.").and_then(|level| level.parse().ok()).unwrap_or(0),

@@ -20,11 +20,11 @@ const BATCH_BYTES: usize = 256 << 10;
 /// The memory of a message or an entry beside its payload.
 const OVERHEAD_BYTES: usize = 64;
 
-/// A message up to this size is small.
+/// Messages up to this size are still accepted by a full queue, until it reaches twice its limit.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// The most bytes in flight on a connection. They fill a link of 1 Gbit/s with a round trip of 130
-/// ms.
+/// The maximum bytes in flight on a connection. That is enough to saturate 1 Gbit/s at a round-trip
+/// time of 130 ms.
 pub(super) const WINDOW_BYTES_MAX: usize = 16 << 20;
 
 /// One of the two connections to a peer.
@@ -66,7 +66,8 @@ impl Queues {
         Arc::new(Self { budget, bytes: AtomicUsize::new(0) })
     }
 
-    /// Returns how many bytes may be in flight to one peer. They fit into its queue.
+    /// Returns how many bytes may be in flight to one peer. It is small enough to fit the peer's
+    /// bulk queue.
     pub(super) fn window_bytes(&self) -> usize {
         (self.budget.limit(Pool::Peers) / 4).min(WINDOW_BYTES_MAX)
     }
@@ -153,7 +154,8 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    /// Waits for a message, and returns it with those that follow. Cancel-safe.
+    /// Waits for a message, and batches it with further queued ones, up to `BATCH_BYTES`. Returns
+    /// `None` when the queue is closed. Cancel-safe.
     pub(super) async fn batch(&mut self) -> Option<Vec<Envelope>> {
         let (first, held) = match self.next.take() {
             Some(next) => next,
@@ -177,6 +179,7 @@ impl Receiver {
     }
 }
 
+/// Estimates the memory that a queued message uses.
 fn bytes(message: &Message) -> usize {
     let of = |payload: &Payload| {
         OVERHEAD_BYTES + usize::try_from(payload.bytes()).expect("it is in memory")

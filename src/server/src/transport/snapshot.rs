@@ -27,8 +27,8 @@ use super::{
 /// The pause before the sender dials again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Sends the parts of a snapshot, and its message. `reading` reads the store. Returns when the peer
-/// has staged everything.
+/// Streams a snapshot to a peer, together with the `InstallSnapshot` message in `envelope`. The
+/// store is read on the worker `reading`. Returns once the peer has the whole snapshot on disk.
 ///
 /// # Errors
 /// If the peer rejects the snapshot, or the transfer stalls.
@@ -63,10 +63,11 @@ struct Outgoing<'a> {
     /// The random id by which the receiver recognises this transfer.
     id: u64,
     envelope: Envelope,
-    /// Only the jobs of `reading` lock it.
+    /// Produces the snapshot's chunks. Only jobs on `reading` lock it.
     sender: Arc<Mutex<Sender>>,
     reading: Worker,
-    /// Notified when a part has left or arrived, and while the receiver may be restarting.
+    /// Resets the stall timeout. Notified when a chunk is sent or acknowledged, and while the
+    /// receiver may be restarting.
     moved: Notify,
     /// Whether the receiver can continue after a restart.
     has_checkpoints: AtomicBool,
@@ -100,8 +101,9 @@ impl Outgoing<'_> {
         }
     }
 
-    /// Sends parts until the connection breaks. `arrived` is the number of parts that the receiver
-    /// has reported, if any.
+    /// Dials the peer, and sends the chunks that it lacks until it has all of them or the
+    /// connection breaks. Keeps `arrived` at the number of chunks that the peer has acknowledged.
+    /// It is `None` before the peer's first report.
     async fn attempt(&self, arrived: &mut Option<u64>) -> Result<(), Status> {
         let mut client = self.transport.dial_again(self.envelope.to)?;
         let (parts, stream) = mpsc::channel(1);

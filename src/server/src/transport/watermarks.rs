@@ -18,7 +18,7 @@ use super::grpc::lock;
 /// committed on each.
 #[derive(Default)]
 pub(crate) struct Watermarks {
-    /// The end of this member's WAL at its start.
+    /// The last index in this member's WAL at startup.
     restored: AtomicU64,
     own: AtomicU64,
     /// The highest watermark of each peer, by its member id and its store id.
@@ -26,7 +26,7 @@ pub(crate) struct Watermarks {
 }
 
 impl Watermarks {
-    /// Sets the end of the WAL at the start. Call it before any peer is connected.
+    /// Sets the last index that the WAL had at startup. Call it before any peer is connected.
     pub(crate) fn restore(&self, last: Index) {
         self.restored.store(last.0, Ordering::SeqCst);
     }

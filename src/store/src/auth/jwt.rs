@@ -44,7 +44,7 @@ pub enum JwtError {
     /// The public key does not belong to the private key.
     #[error("auth: public and private keys don't match")]
     KeyMismatch,
-    /// A user authenticates, but this member only has a public key.
+    /// A token must be signed, but this member only has the public key.
     #[error("auth: token signing attempted with verify-only key")]
     VerifyOnly,
 }
@@ -55,8 +55,8 @@ enum Method {
     Hmac256,
     Hmac384,
     Hmac512,
-    /// A key pair. The number is the length of one half of an ECDSA signature, or 0 for other
-    /// signatures.
+    /// A public-key method. For ECDSA, the number is the byte length of each of the signature's
+    /// integers `r` and `s`. It is 0 for other schemes.
     Pair(Scheme, usize),
 }
 
@@ -148,7 +148,8 @@ impl Jwt {
         }
     }
 
-    /// Makes a token for a user. `wall` is the time since the Unix epoch.
+    /// Issues a token for `who`. `credential` is the fingerprint of the user's current password, so
+    /// a password change invalidates the token. `wall` is the time since the Unix epoch.
     ///
     /// # Errors
     /// If there is only a public key.
@@ -169,17 +170,18 @@ impl Jwt {
         Ok(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
-    /// Returns the auth revision at which a member issued a token. This does not verify the token.
-    /// Returns `None` for tokens that other programs have signed.
+    /// Returns the auth revision at which a token was issued, without verifying the token. Returns
+    /// `None` if Mainstay did not issue it, which shows in a missing `credential` claim.
     pub fn issued_at(token: &[u8]) -> Option<u64> {
         let claims = BASE64.decode(token.split(|byte| *byte == b'.').nth(1)?).ok()?;
         let claims: Claims = serde_json::from_slice(&claims).ok()?;
         claims.credential.map(|_| claims.revision())
     }
 
-    /// Returns the identity in a token, and the [`Auth::credential`](super::Auth::credential) that
-    /// it is bound to. Tokens that other programs have signed are bound to none. Returns `None` if
-    /// the token is not valid or has expired.
+    /// Verifies a token at the wall time `wall`, and returns `None` if it is invalid or expired.
+    /// Otherwise, returns its identity and its password fingerprint
+    /// ([`Auth::credential`](super::Auth::credential)). Tokens that other programs have signed have
+    /// no fingerprint.
     pub fn verify(&self, token: &str, wall: Duration) -> Option<(Identity, Option<u32>)> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
@@ -197,6 +199,7 @@ impl Jwt {
         is_valid.then_some((who, claims.credential))
     }
 
+    /// Signs `message`. An ECDSA signature (`half > 0`) is converted to JWT's fixed-length form.
     fn signature(&self, message: &[u8]) -> Result<Vec<u8>, JwtError> {
         let (scheme, half) = match (self.method, &self.key) {
             (Method::Pair(scheme, half), _) => (scheme, half),

@@ -18,8 +18,9 @@ pub struct Known {
 }
 
 impl Auth {
-    /// Checks that the user may read a range, and keeps the user for later checks. Returns `None`
-    /// if no user has authenticated, because authentication is off.
+    /// Checks that `who` may read `range`, and returns a record of the user for rechecks during a
+    /// long call. Returns `None` if there is no such user, which is only possible with
+    /// authentication off.
     ///
     /// # Errors
     /// As [`Auth::permits_read`].
@@ -32,14 +33,16 @@ impl Auth {
         }))
     }
 
-    /// Tells whether a known user has got a new password, or has been replaced by a new user. Each
-    /// hash has its own salt, so setting the same password again counts too.
+    /// Tells whether the user's password has changed since `known` was recorded, or the user was
+    /// deleted and recreated. Each hash has its own salt, so setting the same password again counts
+    /// too.
     pub fn has_new_password(&self, known: &Known) -> bool {
         self.user(&known.who.user).is_some_and(|user| user.password != known.password)
     }
 
-    /// Returns the identity of a known user at the current auth revision. After a new password, the
-    /// identity stays the old one, which gives no access to keys.
+    /// Returns the identity of `known`, updated to the current auth revision. If the password has
+    /// changed, it returns the outdated identity instead, so key checks fail with
+    /// `AuthOldRevision`.
     pub fn renewed(&self, known: &Known) -> Identity {
         if self.has_new_password(known) {
             known.who.clone()

@@ -59,13 +59,13 @@ pub use permits::LeaseKeys;
 pub use table::{Auth, Change};
 pub use tokens::{Epoch, TOKEN_LETTERS, Tokens, token_index};
 
-/// The sender of a request, as the serving member recognised it. The default means that no user has
-/// authenticated.
+/// The sender of a request, as identified by the member that received it. The default value means
+/// that no user has authenticated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// The user's name. It is empty if no user has authenticated.
     pub user: String,
-    /// The auth revision at which the user was recognised. It is 0 if no user has authenticated.
+    /// The auth revision at which the user was identified. It is 0 if no user has authenticated.
     pub revision: u64,
 }
 

@@ -135,8 +135,8 @@ fn span(range: &KeyRange) -> (Bytes, RangeEnd) {
     }
 }
 
-/// Tells whether there is no key between the end of one range and the start of the next one. The
-/// next range must not start before the first one.
+/// Tells whether a range that ends at `end` overlaps or touches the next range, which begins at
+/// `start`. The ranges must be sorted by their starts.
 fn reaches(end: &RangeEnd, start: &Bytes) -> bool {
     match end {
         RangeEnd::Open => true,

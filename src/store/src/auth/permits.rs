@@ -17,11 +17,11 @@ use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Rejection
 /// Returns the first key of a lease at or after the given key. A lease that does not exist has no
 /// keys.
 ///
-/// A lease can have millions of keys. So a check reads only one key for each permission of the
-/// user.
+/// It is a seek rather than a list, because a lease can have millions of keys. A check then needs
+/// only one seek for each range that the user may access.
 pub type LeaseKeys<'f> = &'f dyn Fn(LeaseId, &[u8]) -> Option<Bytes>;
 
-/// Chooses the keys that the user may read, or those that the user may write.
+/// Selects either the readable or the writable ranges of a user's permissions.
 type Pick = fn(&Permissions) -> &Ranges;
 
 type Permitted = Result<(), Rejection>;
@@ -32,7 +32,7 @@ impl Auth {
         Principal { credential: self.credential(&user), user }
     }
 
-    /// Returns the [`Principal::credential`] that a user has now.
+    /// Returns the fingerprint of the user's current password. See [`Principal::credential`].
     pub fn credential(&self, user: &str) -> u32 {
         self.user(user).map_or(0, |user| crc32c::crc32c(&user.password.0))
     }
@@ -49,7 +49,7 @@ impl Auth {
         Ok(Identity { user: principal.user.clone(), revision: self.revision() })
     }
 
-    /// Rejects a request if the user's password has changed since `credential` was taken.
+    /// Rejects a request if `credential` is not the fingerprint of the user's current password.
     fn permits_credential(&self, user: &str, credential: u32) -> Permitted {
         let is_current = !self.is_enabled() || self.credential(user) == credential;
         if is_current { Ok(()) } else { Err(Rejection::AuthOldRevision) }
@@ -103,7 +103,8 @@ impl Auth {
         }
     }
 
-    /// Returns the keys that the user may read or write. Returns `None` if all keys are permitted.
+    /// Returns the ranges that `who` may read or write, depending on `pick`. `None` means that all
+    /// keys are permitted, because authentication is off or the user has the `root` role.
     fn permitted(&self, who: &Identity, pick: Pick) -> Result<Option<&Ranges>, Rejection> {
         if !self.is_enabled() {
             return Ok(None);
@@ -207,6 +208,7 @@ impl Auth {
         self.permits_lease_keys(who, lease, lease_keys, |permissions| &permissions.read)
     }
 
+    /// Checks that all keys of `lease` are within the user's ranges that `pick` selects.
     fn permits_lease_keys(
         &self,
         who: &Identity,
@@ -231,8 +233,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Checks that a user has authenticated, for the commands that [`Auth::permits_op`] accepts
-    /// without a user.
+    /// Requires an authenticated user for compactions and alarms. [`Auth::permits_op`] alone would
+    /// accept them without a user, on the assumption that a member proposed them.
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`].
@@ -262,7 +264,8 @@ impl Auth {
         self.permits_admin(who).or_else(|rejection| if has { Ok(()) } else { Err(rejection) })
     }
 
-    /// Checks the command of a client when it is applied.
+    /// Authorises a client's command when its entry is applied. `credential` is the fingerprint of
+    /// the password that the user had when the command was proposed.
     ///
     /// # Errors
     /// As [`Auth::permits_op`] and [`Auth::verify`].
@@ -281,7 +284,8 @@ impl Auth {
         }
     }
 
-    /// Checks a command whose entry does not say whether a client or a member proposed it.
+    /// Checks that `who` may execute `op`. This is the only check for old log entries, which do not
+    /// record whether a client or a member proposed them. `permits_client` adds stricter rules.
     ///
     /// NB: These rules decide the outcomes of entries in old logs, so they must not change.
     ///

@@ -44,7 +44,7 @@ pub struct User {
     pub(super) epoch: Epoch,
 }
 
-/// The effect of an entry on tokens and watches.
+/// An effect of an auth entry that this member's token table and watchers must learn of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// A user got a simple token.
@@ -53,7 +53,8 @@ pub enum Change {
         user: String,
         /// The whole token.
         token: Secret,
-        /// The token is valid while the user has this epoch.
+        /// The user's token generation at login. The token is revoked when a new one begins, for
+        /// example on a password change.
         epoch: Epoch,
     },
     /// The permissions of some users may have changed.
@@ -67,7 +68,9 @@ pub struct Auth {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Vec<Permission>>,
+    /// A cache of each role's merged permissions.
     by_role: BTreeMap<String, Permissions>,
+    /// A cache of each user's permissions, combined over the user's roles.
     by_user: BTreeMap<String, Permissions>,
 }
 
@@ -124,6 +127,7 @@ impl Auth {
         Ok(auth)
     }
 
+    /// Loads one stored row. Returns `None` if it is malformed or unknown.
     fn load_row(&mut self, table: Table, key: &Bytes, value: &Bytes) -> Option<()> {
         match table {
             Table::Auth if key == ROW_ENABLED => {
@@ -166,7 +170,8 @@ impl Auth {
         self.revision
     }
 
-    /// Returns a value that changes with every change of permissions.
+    /// Returns `(is_enabled, auth revision)`, for detecting changes of permissions. The revision
+    /// alone is not enough, because enabling authentication does not increase it.
     pub fn version(&self) -> (bool, u64) {
         (self.enabled, self.revision)
     }
@@ -186,7 +191,7 @@ impl Auth {
         self.roles.keys()
     }
 
-    /// Returns the permissions of a role.
+    /// Returns the permissions of a role. For `root`, that is always full access to all keys.
     pub fn role(&self, name: &str) -> Option<Vec<Permission>> {
         let stored = self.roles.get(name)?;
         let all = Permission { access: Access::ReadWrite, range: KeyRange::all() };
@@ -198,7 +203,8 @@ impl Auth {
         self.by_user.get(user)
     }
 
-    /// Applies the entry at `index`. After an authentication, the changes include the new token.
+    /// Applies the auth command of the entry at `index`. It appends the rows to store to `writes`,
+    /// and the effects on tokens and watches to `changes`.
     ///
     /// # Errors
     /// If the command is rejected. Then the table has not changed.
@@ -209,6 +215,7 @@ impl Auth {
         writes: &mut Vec<Write>,
         changes: &mut Vec<Change>,
     ) -> Result<(), Rejection> {
+        // `affected` lists the users whose stored row and cached permissions must be updated.
         let affected = match op {
             AuthOp::Enable => return self.enable(writes, changes),
             AuthOp::Authenticate { user, token } => {
@@ -232,8 +239,8 @@ impl Auth {
             }
             AuthOp::UserChangePassword { user, password } => {
                 let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
-                // A user who was created without a password never gets one. The API rejects the
-                // attempt.
+                // A user who was created with `no_password` never gets one, so ignore the new
+                // password. The API rejects such a request anyway.
                 if !known.no_password {
                     known.password = password.clone();
                 }
@@ -340,7 +347,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Applies an authentication, which changes no user.
+    /// Issues a simple token to the user `name`, and reports it in `changes`. `token` is its random
+    /// part, and `index` is that of the entry. The proposer has already checked the password.
     ///
     /// # Errors
     /// If authentication is off, or if the user cannot have a token.
@@ -363,10 +371,10 @@ impl Auth {
         Ok(())
     }
 
-    /// Protects the `root` user and role while authentication is on. `needed` says whether the
-    /// change would remove one of them, or revoke that role from that user.
-    fn keep_root(&self, needed: bool) -> Result<(), Rejection> {
-        if self.enabled && needed { Err(Rejection::InvalidAuthManagement) } else { Ok(()) }
+    /// Protects `root` while authentication is on. `removes_root` says whether the change would
+    /// delete the `root` user or role, or revoke that role from that user.
+    fn keep_root(&self, removes_root: bool) -> Result<(), Rejection> {
+        if self.enabled && removes_root { Err(Rejection::InvalidAuthManagement) } else { Ok(()) }
     }
 
     fn add_user(
@@ -416,7 +424,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Computes a user's permissions again.
+    /// Recomputes the cached permissions of the user `name`, or drops them if the user is gone.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {
             self.by_user.remove(name);
@@ -427,7 +435,8 @@ impl Auth {
         self.by_user.insert(name.to_owned(), permissions);
     }
 
-    /// Merges the permissions of a role again. Its users must be refreshed afterwards.
+    /// Recomputes the cached permissions of the role `name`. The caller must then call `refresh`
+    /// for the role's users.
     fn refresh_role(&mut self, name: &str) {
         match self.roles.get(name) {
             Some(role) => self.by_role.insert(name.to_owned(), Permissions::of_role(role)),
@@ -449,6 +458,7 @@ impl Auth {
         Write { table: Table::Auth, key: Bytes::from_static(ROW_ENABLED), value }
     }
 
+    /// Returns the write that stores the user `name`, or deletes its row if the user is gone.
     fn user_row(&self, name: &str) -> Write {
         let key = Bytes::copy_from_slice(name.as_bytes());
         let stored = self.users.get(name).map(|user| authpb::User {
@@ -461,6 +471,7 @@ impl Auth {
         Write { table: Table::AuthUsers, key, value }
     }
 
+    /// Returns the write that stores the role `name`, or deletes its row if the role is gone.
     fn role_row(&self, name: &str) -> Write {
         let key = Bytes::copy_from_slice(name.as_bytes());
         let stored = self.roles.get(name).map(|permissions| authpb::Role {

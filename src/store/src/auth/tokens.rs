@@ -88,7 +88,7 @@ impl Owner {
 }
 
 impl Tokens {
-    /// Makes an empty table.
+    /// Creates an empty table. A token expires if it is not used for `ttl`.
     pub fn new(ttl: Duration) -> Self {
         Self { ttl, users: BTreeMap::new(), swept: Duration::ZERO, bytes: 0 }
     }
@@ -103,7 +103,8 @@ impl Tokens {
         }
     }
 
-    /// Returns the user of a token that is valid in `auth`, and starts its time to live again.
+    /// Returns the user of `token`, and restarts the token's TTL. Returns `None` if the token is
+    /// unknown, has expired, or is revoked according to `auth`.
     pub fn user(&mut self, token: &[u8], auth: &Auth, now: Duration) -> Option<String> {
         self.sweep(now);
         let owner = self.users.get_mut(token).filter(|owner| now < owner.until)?;

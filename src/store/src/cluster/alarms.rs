@@ -14,12 +14,12 @@ use bytes::Bytes;
 
 use crate::storage::{Table, Write};
 
-/// One alarm. Its number is 1 for NOSPACE, 2 for CORRUPT, or any other number.
+/// An alarm of one type for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alarm {
-    /// The number of the alarm.
+    /// The alarm type: 1 for NOSPACE, 2 for CORRUPT. Unknown types are kept too.
     pub kind: i32,
-    /// The member that raised it. It may be any number, even if there is no such member.
+    /// The id of the member that the alarm is about. It is not checked against the membership.
     pub member: u64,
 }
 
@@ -28,13 +28,14 @@ pub const NOSPACE: i32 = 1;
 /// The number of the alarm for members with different data.
 pub const CORRUPT: i32 = 2;
 
-/// The value in the row of an automatic alarm. Other alarms have an empty value.
+/// The row value of an automatic alarm, which its member has raised and may clear by itself. Other
+/// alarms have an empty value.
 const AUTOMATIC: &[u8] = b"automatic";
 
 /// All active alarms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms {
-    /// Each alarm, and whether it is automatic.
+    /// The active alarms. The value is `true` if the alarm's member may clear it by itself.
     on: BTreeMap<Alarm, bool>,
 }
 
@@ -69,7 +70,8 @@ impl Alarms {
         self.on.keys().filter(|alarm| kind == 0 || alarm.kind == kind).copied().collect()
     }
 
-    /// Raises an alarm and returns it, even if it was already active. Returns `None` for kind 0.
+    /// Raises an alarm that its member may not clear by itself, even if it was automatic before.
+    /// Returns the alarm, whether or not it was already active, or `None` for kind 0 (no alarm).
     pub fn activate(&mut self, alarm: Alarm, writes: &mut Vec<Write>) -> Option<Alarm> {
         if alarm.kind == 0 {
             return None;
@@ -80,7 +82,8 @@ impl Alarms {
         Some(alarm)
     }
 
-    /// Like [`Alarms::activate`], but the alarm is automatic unless a client has raised it before.
+    /// Like [`Alarms::activate`], but the member may later clear the alarm by itself. An alarm that
+    /// a client has already raised is left as it is.
     pub fn activate_automatic(&mut self, alarm: Alarm, writes: &mut Vec<Write>) -> Option<Alarm> {
         if alarm.kind == 0 {
             return None;

@@ -29,7 +29,7 @@ pub enum ChangeKind {
     AddLearner,
     /// Removes a member.
     Remove,
-    /// Removes this member, and adds a learner.
+    /// Removes the given member, and adds a learner in its place.
     Replace(NodeId),
     /// Changes nothing in the Raft configuration.
     Update,
@@ -42,8 +42,8 @@ pub enum Change {
     Add {
         /// The record of the member.
         member: Member,
-        /// The maximum number of learners according to the flags of the proposer, if the entry
-        /// contains it.
+        /// The proposer's `--max-learners`. The entry carries it, so that all members apply the
+        /// same limit. `None` means the default.
         learners_max: Option<u32>,
     },
     /// Promotes a learner to a voter.
@@ -59,7 +59,8 @@ pub enum Change {
         new: NodeId,
         /// The id of the learner's data directory.
         store_id: u64,
-        /// Whether the leader promotes the learner even if the old member had no vote.
+        /// Whether the leader promotes the learner automatically even if `old` was not a voter. A
+        /// voter's replacement is always promoted.
         promote: bool,
     },
     /// Replaces the peer URLs of a member.
@@ -88,6 +89,7 @@ pub enum ChangeError {
     NoId,
 }
 
+/// The JSON context of a membership entry: the member's record, and the options of the change.
 #[derive(Default, Serialize, Deserialize)]
 struct Context {
     #[serde(flatten)]
@@ -121,7 +123,7 @@ impl Change {
         }
     }
 
-    /// Returns the context for the entry.
+    /// Encodes the change as the JSON context of its Raft entry. A removal has an empty context.
     pub fn context(&self) -> Bytes {
         let json = match self {
             Self::Add { member, learners_max } => to_go_json(&Context {

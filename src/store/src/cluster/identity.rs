@@ -12,14 +12,14 @@ pub fn bootstrap_member_id(peer_urls: &[String], token: &str) -> NodeId {
     member_id(peer_urls, token)
 }
 
-/// Returns a number with which members compare their `--initial-cluster-token`.
+/// Hashes `--initial-cluster-token`, so that members can check that they use the same token.
 pub fn token_hash(token: &str) -> u64 {
     member_id(&[], token).0
 }
 
-/// Returns the id of a member that is added to a running cluster. It also depends on the current
-/// time in seconds since the Unix epoch. So the same addresses get a new id each second, because
-/// the id of a removed member can never be used again.
+/// Returns the id for a member that is added to a running cluster. The current time is hashed along
+/// with the URLs, so a member that is removed and added again gets a new id. That is needed because
+/// removed ids can never be reused.
 pub fn added_member_id(peer_urls: &[String], unix_seconds: u64) -> NodeId {
     member_id(peer_urls, &unix_seconds.to_string())
 }

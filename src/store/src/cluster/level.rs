@@ -24,7 +24,7 @@ use mainstay_types::FormatLevel;
 
 use crate::storage::{Storage, StorageOptions};
 
-/// The first level with a packed store.
+/// The first format level at which the store packs its rows into compressed blocks.
 pub const PACKED: FormatLevel = FormatLevel::new(2);
 
 /// The first level at which a member that has lost its WAL rejoins without an operator.
@@ -58,12 +58,12 @@ pub fn store_options(level: FormatLevel) -> StorageOptions {
     StorageOptions { is_packed: level >= PACKED, ..StorageOptions::default() }
 }
 
-/// Returns the lowest level that has the format of this store.
+/// Returns the lowest format level that can read `storage`.
 pub fn of_store(storage: &Storage) -> FormatLevel {
     if storage.is_packed() { PACKED } else { FormatLevel::FIRST }
 }
 
-/// Tells whether a store still has data of a lower level.
+/// Tells whether a store is still converting its data from an older format.
 pub fn is_converting(storage: &Storage) -> bool {
     storage.is_converting()
 }

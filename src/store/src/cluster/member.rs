@@ -14,7 +14,7 @@ pub struct Member {
     /// Its id.
     #[serde(serialize_with = "write_id", deserialize_with = "read_id")]
     pub id: NodeId,
-    /// The URLs for its peers.
+    /// The URLs at which other members reach it.
     #[serde(rename = "peerURLs", deserialize_with = "null_is_empty")]
     pub peer_urls: Vec<String>,
     /// Whether it is a learner. A learner does not vote and does not count for a quorum.
@@ -61,8 +61,8 @@ impl Member {
     }
 }
 
-/// Returns the first field of a JSON object that is neither in the record of a member nor among
-/// `others`.
+/// Returns the first field of the object `json` that is neither a field of `Member` nor in
+/// `others`. Returns `None` if there is no such field, or if `json` is not an object.
 pub(super) fn unknown_field(json: &[u8], others: &[&str]) -> Option<String> {
     const FIELDS: [&str; 5] = ["id", "peerURLs", "isLearner", "name", "clientURLs"];
     let object: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(json).ok()?;
@@ -70,8 +70,8 @@ pub(super) fn unknown_field(json: &[u8], others: &[&str]) -> Option<String> {
     object.into_iter().map(|(name, _)| name).find(|name| !is_known(name))
 }
 
-/// Writes JSON and escapes the characters that only Go's encoder escapes. They only occur within
-/// strings, so they can be replaced in the finished string.
+/// Serialises `value` like Go's JSON encoder, which escapes a few more characters than serde. Those
+/// only occur inside JSON strings, so it is safe to replace them in the finished text.
 pub(super) fn to_go_json(value: &impl Serialize) -> String {
     let text = serde_json::to_string(value).expect("plain records always serialise");
     let mut escaped = String::with_capacity(text.len());
@@ -102,7 +102,7 @@ fn read_id<'de, D: serde::Deserializer<'de>>(from: D) -> Result<NodeId, D::Error
     u64::deserialize(from).map(NodeId)
 }
 
-/// Go writes a missing list as `null`.
+/// Deserialises a list that may be `null`, which is how Go writes a nil slice.
 pub(super) fn null_is_empty<'de, D: serde::Deserializer<'de>>(
     from: D,
 ) -> Result<Vec<String>, D::Error> {

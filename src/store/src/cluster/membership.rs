@@ -34,7 +34,7 @@ const ROW_STORE: &[u8] = b"store/";
 const ROW_REJOINING: &[u8] = b"rejoining/";
 const VALUE_REMOVED: &[u8] = b"removed";
 
-/// The members of the cluster and the data that the cluster has agreed on.
+/// The replicated cluster metadata: members, removed ids, cluster id, version and format level.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     cluster_id: ClusterId,
@@ -46,8 +46,9 @@ pub struct Membership {
     /// The cluster's format level. Level 1 is the default, and is not stored.
     level: FormatLevel,
     fence: Option<Fence>,
-    /// The id of the data directory of each member. The votes of the member are in this directory.
-    /// A replaced member keeps its row, so that its directory is recognised if it comes back.
+    /// The random id of each member's data directory. It reveals a member that returns with another
+    /// directory, and so has forgotten its votes. A replaced member stays in this map, so that its
+    /// old directory is recognised if it comes back.
     stores: BTreeMap<NodeId, u64>,
     /// The learners that have replaced voters or joined with `--join`. The leader promotes them.
     rejoining: BTreeSet<NodeId>,
@@ -105,6 +106,7 @@ impl Membership {
         Ok(membership)
     }
 
+    /// Loads one stored row. Returns `None` if it is malformed or unknown.
     fn load_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Option<()> {
         match table {
             Table::Members if unknown_field(value, &[]).is_none() => {
@@ -268,7 +270,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Makes a change. If it is not allowed, returns an error and changes nothing.
+    /// Applies `change`, and appends the rows to store to `writes`. After an error, nothing has
+    /// changed.
     pub fn apply(
         &mut self,
         change: &Change,
@@ -364,7 +367,8 @@ impl Membership {
         writes.push(Write { table: Table::Cluster, key: Bytes::from_static(ROW_FENCE), value });
     }
 
-    /// Returns the version of etcd that backups are made for.
+    /// Returns the etcd version to record in backups. During a migration back to etcd, it is the
+    /// target version from the fence. Otherwise, it is the cluster version.
     pub fn backup_version(&self) -> Option<Version> {
         self.fence.map(|fence| Version::new(3, fence.etcd_minor.into(), 0)).or(self.version)
     }
@@ -453,6 +457,7 @@ impl Membership {
         }
     }
 
+    /// Fails if a member other than `id` already has one of the peer `urls`.
     fn check_urls(&self, id: NodeId, urls: &[String]) -> Result<(), MembershipError> {
         let others = self.members().filter(|member| member.id != id);
         let taken = others.flat_map(|member| &member.peer_urls).any(|url| urls.contains(url));
@@ -467,6 +472,7 @@ impl Membership {
         self.members.remove(&id).expect("the change was validated")
     }
 
+    /// Removes `id` from the learners that the leader promotes automatically.
     fn end_rejoin(&mut self, id: NodeId, writes: &mut Vec<Write>) {
         if self.rejoining.remove(&id) {
             writes.push(Write::delete(Table::Cluster, rejoining_row(id)));
@@ -477,6 +483,7 @@ impl Membership {
         self.members.get_mut(&id).expect("the change was validated")
     }
 
+    /// Appends the write that stores the current record of the member `id`.
     fn write(&self, id: NodeId, writes: &mut Vec<Write>) {
         let value = self.members.get(&id).map(|member| Bytes::from(member.to_json()));
         writes.push(Write { table: Table::Members, key: hex(id), value });
@@ -487,9 +494,9 @@ impl Membership {
 /// each member. All members compute the same changes from the same flags. Also returns the id of
 /// the cluster.
 ///
-/// `members` contains names and peer URLs, and `token` is the token of the cluster. An error names
-/// a member whose id would be 0, or whose id is equal to that of another member, because all their
-/// addresses are equal.
+/// `members` has each member's name and peer URLs, and `token` is `--initial-cluster-token`. The
+/// error is the name of a member whose id would be 0 or a duplicate. Members with the same URLs get
+/// the same id.
 pub fn bootstrap(
     members: &[(String, Vec<String>)],
     token: &str,

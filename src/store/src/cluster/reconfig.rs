@@ -35,9 +35,9 @@ pub enum UnsafeChange {
 pub struct Reachable {
     /// This member. It counts as connected to itself.
     pub own: NodeId,
-    /// The members to which it has been connected for at least five seconds without interruption.
+    /// The peers that have been connected for at least five seconds without interruption.
     pub settled: BTreeSet<NodeId>,
-    /// The members to which it is connected.
+    /// The peers that are connected now.
     pub connected: BTreeSet<NodeId>,
 }
 
@@ -63,6 +63,7 @@ pub fn may_add(
             return Err(UnsafeChange::NotEnoughStarted);
         }
     }
+    // The connected voters must still be a quorum if the cluster grows by one voter.
     if voters > 1 && reachable.settled_voters(membership) < quorum(voters + 1) {
         return Err(UnsafeChange::Unhealthy);
     }
@@ -86,6 +87,7 @@ pub fn may_remove(
     if id != reachable.own && !reachable.connected.contains(&id) {
         return Ok(());
     }
+    // Without this member, the connected voters must be a quorum of the smaller cluster.
     let (voters, _) = count(membership, None);
     let left = reachable.settled_voters(membership).saturating_sub(1);
     if left < 1 + voters.saturating_sub(1) / 2 {
@@ -94,9 +96,9 @@ pub fn may_remove(
     Ok(())
 }
 
-/// Checks on the leader whether a learner may be promoted. `matched` is the last index at which the
-/// logs of both are known to be equal, or `None` if the leader does not replicate to such a member.
-/// `last` is the last index of the leader's log.
+/// Checks on the leader whether a learner may be promoted. `matched` is the learner's match index,
+/// or `None` if the leader does not replicate to it. `last` is the index to catch up with, for
+/// which the server passes its commit index. `strict` is `--strict-reconfig-check`.
 pub fn may_promote(
     membership: &Membership,
     matched: Option<Index>,

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 /// A version such as `3.7.0`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// The number for incompatible changes.
+    /// The major version.
     pub major: u64,
-    /// The number on which a cluster agrees.
+    /// The minor version.
     pub minor: u64,
-    /// The number for bug fixes. It is 0 in the version of a cluster.
+    /// The patch version. It is always 0 in a cluster version.
     pub patch: u64,
 }
 

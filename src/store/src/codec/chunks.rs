@@ -14,7 +14,8 @@ use super::messages::{CodecError, decode, encode};
 use crate::machine::snapshot::{Chunk, Header, TableRow, Trailer};
 use crate::storage::Table;
 
-/// Encodes a part. Only the header contains the `envelope`.
+/// Encodes a chunk of a snapshot. `envelope` is the `InstallSnapshot` message, which only the
+/// header chunk includes.
 pub fn encode_chunk(chunk: Chunk, envelope: &Envelope) -> wire::SnapshotChunk {
     let part = match chunk {
         Chunk::Header(header) => Part::Header(wire::SnapshotHeader {
@@ -55,7 +56,8 @@ pub fn copy_envelope(header: &Header, from: NodeId, to: NodeId) -> Envelope {
     Envelope { from, to, term: position.term, message }
 }
 
-/// Decodes a part. The header also contains a message.
+/// Decodes a chunk of a snapshot. For the header chunk, it also returns the `InstallSnapshot`
+/// message.
 ///
 /// # Errors
 /// If [`encode_chunk`] cannot have made it.

@@ -65,8 +65,8 @@ pub fn decode_payload(kind: i32, data: Bytes) -> Result<Payload, CodecError> {
     }
 }
 
-/// The type of [`ConfChangeItem::Replace`], which etcd does not have. `node_id` holds the old
-/// member, and `id` the new learner.
+/// The `ConfChange` type for [`ConfChangeItem::Replace`], which etcd does not have. In such a
+/// message, `node_id` holds the old member, and `id` the new learner.
 const REPLACE: i32 = 100;
 
 fn encode_change(change: &ConfChange) -> (i32, Bytes) {
@@ -85,8 +85,8 @@ fn encode_change(change: &ConfChange) -> (i32, Bytes) {
     (CONF_CHANGE, Bytes::from(message.encode_to_vec()))
 }
 
-/// Decodes the change to Raft's configuration. Returns `None` for a member update, which makes
-/// none.
+/// Decodes the change to Raft's configuration. Returns `None` for a member update, which leaves the
+/// voters and learners unchanged.
 fn item(change: &raftpb::ConfChange) -> Result<Option<ConfChangeItem>, CodecError> {
     use raftpb::ConfChangeType as Type;
     let (kind, id) = (change.r#type.unwrap_or(0), NodeId(change.node_id.unwrap_or(0)));

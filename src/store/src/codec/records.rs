@@ -23,7 +23,7 @@ pub fn stored(state: HardState) -> wal::HardState {
     wal::HardState { term: state.term, vote: state.vote, commit: state.commit }
 }
 
-/// Converts the log's hard state to the core's.
+/// Converts the hard state that the WAL stores to Raft's type.
 pub fn restored(state: wal::HardState) -> HardState {
     HardState { term: state.term, vote: state.vote, commit: state.commit }
 }

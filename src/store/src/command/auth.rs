@@ -119,7 +119,7 @@ impl Access {
         matches!(self, Self::Write | Self::ReadWrite)
     }
 
-    /// Reads etcd's number.
+    /// Converts from the value of etcd's protobuf enum.
     pub fn from_number(number: i32) -> Self {
         match number {
             0 => Self::Read,
@@ -129,7 +129,7 @@ impl Access {
         }
     }
 
-    /// Returns etcd's number.
+    /// Converts to the value of etcd's protobuf enum.
     pub fn number(self) -> i32 {
         match self {
             Self::Read => 0,

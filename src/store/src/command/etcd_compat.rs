@@ -28,8 +28,8 @@ const WITHOUT_EFFECT: [&str; 8] = [
     "downgrade_version_test",
 ];
 
-/// The shortest TTL that etcd grants with its default settings. etcd logs the TTL of the request,
-/// and raises it when it applies the entry.
+/// The shortest TTL that etcd grants with its default settings. etcd logs the requested TTL, and
+/// raises it to this minimum only when it applies the entry. So the import must raise it too.
 const LEASE_SECONDS_MIN: i64 = 2;
 
 /// A request of etcd's v2 API.
@@ -53,8 +53,8 @@ struct OldAttributes {
     client_urls: Option<Vec<String>>,
 }
 
-/// Converts a request from etcd's log to the form of our log. Returns no bytes if the request has
-/// no effect.
+/// Converts the payload of an entry in etcd's log to a payload for our log. The result is empty if
+/// the request has no effect.
 ///
 /// # Errors
 /// If this program cannot apply the request as etcd does.

@@ -13,7 +13,8 @@ use super::{KeyValue, OpOutcome, RangeOutcome, Rejection};
 
 /// A range that is being read.
 pub trait LongRange: Send + Sync {
-    /// Reads for a few milliseconds. A chunk may have no keys although others follow.
+    /// Reads for a few milliseconds, and returns the keys found. An empty chunk does not mean that
+    /// the range has ended; only `RangeChunk::End` does.
     ///
     /// # Errors
     /// [`Rejection::Damaged`].
@@ -67,9 +68,9 @@ impl RangeOutcome {
     }
 }
 
-/// A deferred read of keys that only the response to a write or a transaction needs. They are
-/// already determined when the entry is applied, and nothing in the log depends on them. So only
-/// the member that responds to the client reads them, afterwards.
+/// A deferred read of the key-value pairs in the response to a write or a transaction. The result
+/// is fixed when the entry is applied, but the replicated state does not depend on it. So only the
+/// member with the waiting client performs the read, after the entry is applied.
 #[derive(Clone)]
 pub struct Later {
     range: Arc<dyn LongRange>,
@@ -84,7 +85,7 @@ pub enum LaterOf {
     Range,
     /// The previous state of a key that was written.
     Put,
-    /// The previous states of this many deleted keys.
+    /// The previous states of deleted keys. The number says how many keys were deleted.
     DeleteRange(u64),
 }
 

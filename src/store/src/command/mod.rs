@@ -53,9 +53,9 @@ pub use range::{KeyRange, RangeEnd};
 pub struct RequestId {
     /// The member that proposed. It is 0 in entries that etcd or an early release wrote.
     pub member: NodeId,
-    /// Distinguishes the restarts of that member.
+    /// The member's boot number, which differs for each of its starts.
     pub boot: u64,
-    /// Counts the proposals since that start.
+    /// The number of the proposal since the member started.
     pub sequence: u64,
 }
 
@@ -95,12 +95,14 @@ pub struct Command {
 }
 
 impl Command {
-    /// Makes a command that a member proposes for its own purposes.
+    /// Creates a command that a member proposes by itself, such as a lease expiry. It needs no
+    /// permission.
     pub fn own(id: RequestId, op: Op) -> Self {
         Self { sender: Sender::Member, ..Self::unmarked(id, op) }
     }
 
-    /// Makes a command without a user, in the form that etcd writes.
+    /// Creates a command without a user that, like etcd's entries, does not record whether a client
+    /// or a member proposed it.
     pub fn unmarked(id: RequestId, op: Op) -> Self {
         Self { id, sender: Sender::Unmarked, user: String::new(), auth_revision: 0, op }
     }
@@ -112,11 +114,12 @@ pub enum Sender {
     /// The entry does not record its proposer, because etcd or an earlier release wrote it. It is
     /// authorised by the old rules, so that its outcome stays the same.
     Unmarked,
-    /// A member, for its own purposes.
+    /// A member itself, not on behalf of a client. Its commands need no permission.
     Member,
     /// A client, with or without a user.
     Client {
-        /// Identifies the password that the user had when the serving member checked the request.
+        /// The fingerprint of the user's password when the request was checked. The command is
+        /// rejected if the password has changed by the time it is applied.
         credential: u32,
     },
 }
@@ -147,12 +150,12 @@ pub enum Op {
     },
     /// Ends a lease at the request of a client.
     LeaseRevoke {
-        /// Which one.
+        /// The lease to revoke.
         id: LeaseId,
     },
-    /// Ends leases because their time is over according to the leader of `term`. It takes effect
-    /// only in an entry of that term and only for leases that have not been granted anew since. So
-    /// a leader that was paused or replaced cannot end leases.
+    /// Revokes leases that the leader of `term` considers expired. It takes effect only in an entry
+    /// of that same term, and skips leases that were granted anew in the meantime. So a paused or
+    /// deposed leader cannot revoke leases.
     LeaseExpire {
         /// The proposer's term.
         term: Term,
@@ -164,8 +167,8 @@ pub enum Op {
     LeaseCheckpoint {
         /// The proposer's term.
         term: Term,
-        /// The lease clock in milliseconds. It runs only while there is a leader. 0 means no
-        /// change.
+        /// The reading of the lease clock in milliseconds, or 0 to leave it unchanged. That clock
+        /// measures lease deadlines, and runs only while there is a leader.
         time_millis: u64,
         /// The leases.
         leases: Vec<LeaseRemaining>,
@@ -174,7 +177,7 @@ pub enum Op {
     Alarm {
         /// What to do.
         action: AlarmAction,
-        /// The member of the alarm. In a listing, 0 means all members.
+        /// The member that the alarm is about. A listing ignores it.
         member: u64,
         /// The number of the alarm (1 NOSPACE, 2 CORRUPT). Unknown numbers are stored too.
         alarm: i32,
@@ -198,21 +201,22 @@ pub enum Op {
         /// The URLs for clients.
         client_urls: Vec<String>,
     },
-    /// Connects the id of a member with its data directory. So the others notice if the member
-    /// comes back with an empty directory.
+    /// Binds a member's id to its data directory, so that the others notice if the member comes
+    /// back with an empty one.
     MemberStoreSet {
         /// Which member.
         member: NodeId,
-        /// The id of the data directory. It is a random number from the creation of the directory.
+        /// The random id that the data directory got when it was created.
         store_id: u64,
     },
     /// After an import from etcd, chooses the member whose state all others adopt. Only the first
     /// such entry takes effect.
     StateOffer {
-        /// The member that has this state.
+        /// The member whose state is adopted.
         member: NodeId,
     },
-    /// An imported member asks the leader for the state that the cluster uses.
+    /// After an import from etcd, asks the leader for a snapshot of the state that the cluster has
+    /// adopted.
     StateWanted {
         /// The member that asks.
         member: NodeId,
@@ -259,7 +263,7 @@ pub enum AlarmAction {
     ActivateAutomatic,
     /// Clears an alarm.
     Deactivate,
-    /// An unknown number. `api` rejects it before it is proposed. If a log contains one, it has no
+    /// An unknown enum value. `api` rejects it before it is proposed. In a log entry, it has no
     /// effect.
     Unknown(i32),
 }
@@ -295,8 +299,8 @@ pub struct DeleteRange {
 pub struct Range {
     /// Which keys.
     pub range: KeyRange,
-    /// The revision to read, or 0 or less for the newest one. Negative revisions have another
-    /// meaning in transactions.
+    /// The revision to read, or 0 or less for the newest one. In a transaction, a negative revision
+    /// is first checked against the compact revision, and may be rejected as compacted.
     pub revision: i64,
     /// The maximum number of keys, or 0 or less for all.
     pub limit: i64,
@@ -337,7 +341,7 @@ impl Range {
 /// The direction of a sorted reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum SortOrder {
-    /// The order of the keys. With another sort target, it means ascending.
+    /// No explicit order. The reply is in ascending order of the sort target.
     #[default]
     None,
     /// Smallest first.
@@ -419,11 +423,11 @@ pub struct Compare {
     pub result: CompareResult,
     /// The property of the key.
     pub target: CompareTarget,
-    /// The right-hand side. If its kind does not match the property, it counts as zero or empty.
+    /// The value to compare with. If its kind does not match `target`, it counts as zero or empty.
     pub operand: Operand,
 }
 
-/// A relation.
+/// The operator of a compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CompareResult {
     /// Equal.
@@ -434,7 +438,7 @@ pub enum CompareResult {
     Less,
     /// Not equal.
     NotEqual,
-    /// An unknown number. It is always true.
+    /// An unknown enum value. The comparison is then always true.
     Unknown(i32),
 }
 
@@ -451,7 +455,7 @@ pub enum CompareTarget {
     Value,
     /// The lease.
     Lease,
-    /// An unknown number. Both sides count as equal.
+    /// An unknown enum value. The key's property and the operand then count as equal.
     Unknown(i32),
 }
 

@@ -32,7 +32,7 @@ pub struct KeyValue {
 }
 
 impl KeyValue {
-    /// The cost of a key in a response apart from its name and value, in bytes.
+    /// The bytes that each key-value pair costs in a response, in addition to its key and value.
     pub const OVERHEAD_BYTES: usize = 128;
 
     /// Estimates the memory for these keys in a response, and the work of encoding them, in bytes.
@@ -189,7 +189,7 @@ pub enum OpOutcome {
 }
 
 impl TxnOutcome {
-    /// Tells whether there are deferred ranges.
+    /// Tells whether any response still has keys to be read (`OpOutcome::Later`).
     pub fn has_later(&self) -> bool {
         self.responses.iter().any(|response| match response {
             OpOutcome::Later(_) => true,
@@ -198,7 +198,7 @@ impl TxnOutcome {
         })
     }
 
-    /// Reads the deferred ranges.
+    /// Performs all deferred reads, so that every response contains its keys.
     ///
     /// # Errors
     /// [`Rejection::Damaged`].
@@ -266,7 +266,7 @@ pub enum Outcome {
     },
     /// The result of an alarm command.
     Alarm {
-        /// The alarms that were listed, raised or cleared. Each has its member and its number.
+        /// The alarms that were listed, raised or cleared, as `(member id, alarm type)`.
         alarms: Vec<(u64, i32)>,
         /// The revision of the store.
         revision: Revision,
@@ -329,7 +329,7 @@ impl Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("rejected: {self:?}")]
 pub enum Rejection {
-    /// The revision was compacted. This is the compact revision.
+    /// The requested revision was compacted. The value is the store's compact revision.
     Compacted(Revision),
     /// The revision is in the future.
     FutureRevision,

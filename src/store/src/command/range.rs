@@ -107,7 +107,7 @@ impl KeyRange {
         }
         match (self, other) {
             (_, Self::One(key)) => self.contains(key),
-            // The span `[k, k+"\0")` contains exactly one key, so it is equal to that key.
+            // A single key `k` covers only one span: `[k, k+"\0")`, which contains nothing but `k`.
             (Self::One(key), Self::Span { start, end: RangeEnd::Before(end) }) => {
                 key == start && end.strip_prefix(key.as_ref()) == Some(&[0][..])
             }

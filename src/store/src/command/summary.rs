@@ -42,8 +42,8 @@ impl Txn {
         self.summary_up_to(&mut left)
     }
 
-    /// Describes up to `left` operations, because a transaction and those inside it may have
-    /// thousands.
+    /// Describes at most `left` operations, and subtracts them from `left`. Nested transactions
+    /// share this limit, because together they may have thousands of operations.
     fn summary_up_to(&self, left: &mut usize) -> String {
         let mut ops = |ops: &[TxnOp]| -> String {
             let mut text = String::new();

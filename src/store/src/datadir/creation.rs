@@ -39,8 +39,8 @@ pub const OLD_MEMBER: &str = "member.old.";
 const VOLUME_NAMES: [&str; 6] =
     ["lost+found", ".snap", ".snapshot", ".snapshots", ".trashcan", ".zfs"];
 
-/// Tells whether there is nothing in a directory but what belongs to its file system, and names
-/// that `expected` accepts.
+/// Tells whether `dir` is missing or effectively empty. It ignores the file system's own entries,
+/// such as `lost+found`, and the names that `expected` accepts.
 pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -> bool {
     let known = |name: &String| VOLUME_NAMES.contains(&name.as_str()) || expected(name);
     !disk.exists(dir) || disk.list(dir).is_ok_and(|names| names.iter().all(known))
@@ -79,7 +79,7 @@ pub fn restore<E: From<BootError>>(
         .and_then(|()| remove_store(disk, paths))
         .map_err(E::from)
         .and_then(|()| create_with(disk, paths, new_member, log_options, random, crash_point, fill))
-        // From now on, a start without the right `--wal-dir` is rejected.
+        // Record that the log exists, so that a start with the wrong `--wal-dir` is rejected.
         .and_then(|()| Ok(mark_log(disk, paths)?))
         .and_then(|()| Ok(markers::place(disk, paths)?));
     restored.inspect_err(|_| {
@@ -98,7 +98,8 @@ fn remove_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> 
 
 /// Removes all that a restore has made. The caller must hold the lock.
 ///
-/// NB: The store id goes last, because its mark prevents a start.
+/// NB: The `store-id` file is removed last, because it marks the restore as unfinished and so
+/// prevents a start on the leftovers.
 pub fn remove_unrestored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     for name in disk.list(&paths.log).map_err(io(&paths.log))? {
         if !VOLUME_NAMES.contains(&name.as_str()) {
@@ -153,8 +154,9 @@ fn create_with<E: From<BootError>>(
     Ok(())
 }
 
-/// Refuses to create a member in a directory that had one. Otherwise, a forgotten flag would delete
-/// the old member's store and votes. The same holds for a directory with a part of a backup.
+/// Checks that a new member may be created in a directory without a log. It fails if the directory
+/// has had a member, because a forgotten `--wal-dir` would otherwise delete that member's store and
+/// votes. It also fails after an unfinished restore.
 pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let data_dir = paths.member.parent().unwrap_or(&paths.member).to_path_buf();
     if disk.exists(&paths.log) {

@@ -93,8 +93,8 @@ pub enum BootError {
          `mainstayutl snapshot restore` again", .0.display()
     )]
     Unrestored(PathBuf),
-    /// The member has not received the keys since its import from etcd, so it cannot start a new
-    /// cluster.
+    /// The member was imported from etcd and still waits for a peer's copy of the keys, so it
+    /// cannot start a new cluster.
     #[error(
         "this member has not received the keys since its import from etcd. Use a member that left \
          etcd later"

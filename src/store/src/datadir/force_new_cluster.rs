@@ -46,8 +46,8 @@ pub fn stand_alone(booted: &mut Booted) -> Result<(), BootError> {
     let promotes = member.learner.then_some(Change::Promote(own));
     let others = members.members().filter(|other| other.id != own);
     let changes = promotes.into_iter().chain(others.map(|other| Change::Remove(other.id)));
-    // An imported member may still be waiting to adopt another member's state. No other member
-    // remains, so offer its own.
+    // After an import from etcd, all members adopt the state that one of them offers. If this
+    // member still waits for that offer, it must make the offer itself, as no other remains.
     let offer = imported.map(|member| {
         let (id, op) = (RequestId::anonymous(0), Op::StateOffer { member });
         let command = Command::own(id, op);

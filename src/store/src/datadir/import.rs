@@ -64,7 +64,8 @@ pub struct Options {
     pub quota_bytes: Option<u64>,
     /// Whether the operator agrees to discard the keys of the v2 API.
     pub drops_v2_keys: bool,
-    /// A setting that turns on a part of the v2 API. Only etcd 3.5 honours it.
+    /// The name of a configured setting that enables a part of the v2 API, if there is one. Only
+    /// etcd 3.5 honours such settings.
     pub v2_setting: Option<String>,
 }
 
@@ -83,7 +84,8 @@ pub struct Import {
     image: Image,
     member: EtcdMember,
     conversion: Conversion,
-    /// The member's log and etcd's lock. `None` in a rehearsal, where etcd is still running.
+    /// The stopped member's Raft state, and the lock on etcd's database. `None` in a rehearsal (a
+    /// trial import), where etcd is still running.
     stopped: Option<(EtcdState, Lock)>,
 }
 
@@ -113,7 +115,7 @@ impl Import {
     }
 
     /// Begins a rehearsal (a trial import) with a backup of the running member. `nonce` is a random
-    /// number.
+    /// number that identifies this backup as the source of the conversion.
     pub fn rehearse(
         disk: &dyn Disk,
         paths: &DataDirPaths,
@@ -158,7 +160,7 @@ impl Import {
         &self.member
     }
 
-    /// Returns the progress.
+    /// Returns the progress of the conversion.
     pub fn pass(&self) -> &Pass {
         self.conversion.pass()
     }
@@ -227,8 +229,9 @@ impl Import {
         takeover::prepare(&*self.workspace.disk, &self.paths, state, log, random)
     }
 
-    /// Locks etcd out for ever, after [`Import::prepare`]. The directory then has a member of
-    /// Mainstay. After an error, [`takeover::progress`] tells who can use it.
+    /// Completes the import after [`Import::prepare`]. From then on, the directory belongs to
+    /// Mainstay, and etcd can never start on it. After an error, [`takeover::progress`] tells
+    /// whether etcd still can.
     pub fn lock_out(self, crash_point: impl Fn(&'static str)) -> Result<(), BootError> {
         let (state, _lock) = self.stopped.expect("a rehearsal takes nothing over");
         let fill = |dir: &Path| Ok(self.conversion.finish(state.applied, dir)?);
@@ -240,7 +243,7 @@ impl Import {
 /// enough space for etcd or Mainstay to run.
 pub fn check_space(disk: &dyn Disk, paths: &DataDirPaths, bytes: u64) -> Result<(), ImportError> {
     for (dir, bytes) in [(&paths.member, bytes), (&paths.log, 0)] {
-        // This is enough for two segments of a log and some batches of a store.
+        // The reserve is enough for two WAL segments and a few commits of the store.
         let reserve = (disk.size_bytes(dir).map_err(io(dir))? / 8 + (24 << 20)).min(192 << 20);
         let (free, needed) = (disk.free_bytes(dir).map_err(io(dir))?, bytes + reserve);
         if free < needed {
@@ -293,7 +296,7 @@ fn has_v2_keys(disk: &dyn Disk, path: PathBuf) -> Result<bool, BootError> {
 }
 
 /// Reads the member from etcd's database and log. If the database's membership is unreliable, it is
-/// reconciled with the log's.
+/// reconciled with the log's. `is_live` says that etcd is still writing the log.
 fn read(
     disk: &dyn Disk,
     image: &Image,
@@ -332,9 +335,8 @@ fn state(wal: &EtcdWal, applied: LogPosition) -> Result<EtcdState, ImportError> 
         let text = format!("the database ends at {applied}, before the snapshot {}", wal.snapshot);
         return Err(ImportError::Unclean(text));
     }
-    // etcd applies entries while it still writes them. After a crash, the database can be ahead of
-    // the log, which then has no further entries. So `begin` may be missing, and only a mismatch is
-    // an error.
+    // `wal.begin` is the log's entry at the applied index. It may be missing after a crash, because
+    // etcd applies entries while it still writes them. So only a mismatch is an error.
     if let Some(position) = wal.begin.filter(|position| *position != applied) {
         let text = format!("the log has entry {position} where the database has {applied}");
         return Err(ImportError::Unclean(text));

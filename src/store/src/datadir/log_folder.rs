@@ -26,8 +26,8 @@ const BARRIER: &str = "0000000000000000.raft";
 /// Returns the folder in `member` that has the log, or should have it.
 pub(super) fn find(disk: &dyn Disk, member: &Path) -> PathBuf {
     let (old, new) = (member.join(OLD), member.join(NEW));
-    // NB: Choose the new folder only after a successful lookup. If an I/O error chose it, the log
-    // would seem lost.
+    // NB: Treat a failed lookup as "not found". If an I/O error could select the new folder, a log
+    // in the old one would seem lost.
     let is_found = |path: &Path| disk.file_id(path).is_ok();
     if is_found(&new) || is_found(&old.join(BARRIER)) { new } else { old }
 }

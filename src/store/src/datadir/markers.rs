@@ -25,8 +25,9 @@ pub(super) fn has_etcd_database(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     disk.exists(&path) && disk.list(&path).is_err()
 }
 
-/// Creates the directories `member/snap/db` and `member/wal` if they are missing. After an import,
-/// etcd's database stays as `db.before-import`.
+/// Creates the directories `member/snap/db` and `member/wal` if they are missing. The first keeps
+/// etcd from starting here, and installers look for both. After an import, etcd's database is kept
+/// as `db.before-import`.
 pub(super) fn place(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let (path, wal) = (database(paths), paths.member.join("wal"));
     let (snap, readme) = (paths.member.join("snap"), path.join("README"));

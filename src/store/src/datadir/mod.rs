@@ -103,9 +103,10 @@ use crate::wal::{self, Wal, WalBatch, WalOptions};
 pub struct DataDirPaths {
     /// The directory for everything except a log in `--wal-dir`.
     pub member: PathBuf,
-    /// The log. NB: A running member may rename it ([`log_folder`]), so each start needs new paths.
+    /// The WAL directory. NB: A running member may rename it ([`log_folder`]), so compute the paths
+    /// anew for each start.
     pub log: PathBuf,
-    /// The generations of the store.
+    /// The parent of the store's LMDB directories (its *generations*).
     pub stores: PathBuf,
 }
 
@@ -170,14 +171,14 @@ pub fn take(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
     })
 }
 
-/// Tells whether the disk holds a member.
+/// Tells whether the data directory holds a member, which is so once its WAL has a segment.
 pub fn exists(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     disk.list(&paths.log).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
 }
 
-/// Reads a member from its disk. `seed` is fresh randomness for the core (see [`Restored::seed`]).
-/// With `auto_repair`, it skips damage in the log if the store has already applied the affected
-/// entries.
+/// Reads a member from its disk. `seed` is fresh randomness for the Raft node (see
+/// [`Restored::seed`]). With `auto_repair`, it skips damage in the log if the store has already
+/// applied the affected entries.
 pub fn boot(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -196,8 +197,8 @@ pub fn boot(
             log");
     }
     let dir = generations::current(disk, &paths.stores).map_err(io(&paths.stores))?;
-    // NB: This option applies only to the store that is opened here. A store that arrives later in
-    // a snapshot is synced in any case, until the next start.
+    // NB: `unsynced` applies only to the store that is opened here. A store that arrives later in a
+    // snapshot always syncs its commits, until the next start.
     let options = StorageOptions { unsynced: log_options.unsynced, ..StorageOptions::default() };
     let storage = Storage::open(&dir, options)?;
     info!(path = %dir.display(), "opened backend db");
@@ -262,12 +263,12 @@ pub fn boot(
     })
 }
 
-/// An empty file in `member/`. It says that the member was created at [`level::SELF_HEALING`],
-/// which the format of its store does not show.
+/// An empty marker file in `member/`. It records that the member was created at the format level
+/// [`level::SELF_HEALING`], which cannot be inferred from the store's format.
 const FIRST_LEVEL: &str = "level-3";
 
-/// Returns the format level recorded at this member's creation. Only `SELF_HEALING` is recorded,
-/// because the store's format shows the lower levels.
+/// Returns `SELF_HEALING` if this member was created at that format level, and otherwise the lowest
+/// level. The levels in between are not recorded, because the store's format shows them.
 pub fn first_level(disk: &dyn Disk, paths: &DataDirPaths) -> FormatLevel {
     let is_marked = disk.exists(&paths.member.join(FIRST_LEVEL));
     if is_marked { level::SELF_HEALING } else { FormatLevel::FIRST }
@@ -310,7 +311,7 @@ const RESTORE_MARK: &Mark = b"bak\n";
 
 const MARK_OFFSET: u64 = 17;
 
-/// The offset of the checksum.
+/// The offset of the checksum in the `store-id` file.
 const SUM_OFFSET: usize = 21;
 
 /// Returns the content of the `store-id` file: the id, a mark, and a checksum of the id. The
@@ -330,8 +331,9 @@ pub(super) fn write_store_id(
 ) -> Result<(), BootError> {
     let path = store_id_path(paths);
     let write = || {
-        // NB: Overwrite in place, without truncating. An interrupted attempt may have left a store,
-        // and `read_mark` takes a store beside an empty file for a member that has lost its log.
+        // NB: Overwrite in place, because a crash after truncating would leave an empty file. If an
+        // earlier attempt has left a store too, `read_mark` would then conclude that a member has
+        // lost its log.
         let how = if disk.exists(&path) { OpenMode::Write } else { OpenMode::Create };
         let file = disk.open(&path, how)?;
         file.write_at(store_id_text(id, mark).as_bytes(), 0)?;
@@ -341,7 +343,7 @@ pub(super) fn write_store_id(
     write().map_err(io(&path))
 }
 
-/// Reads the state tag in the `store-id` file as it is.
+/// Reads the state tag in the `store-id` file without validating it. A missing file yields zeros.
 fn stored_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
     let (path, mut mark) = (store_id_path(paths), Mark::default());
     if disk.exists(&path) {
@@ -408,7 +410,9 @@ pub fn find_self(members: &[Member], own_urls: &[String]) -> Option<NodeId> {
     members.iter().find(|member| sorted(&member.peer_urls) == own).map(|member| member.id)
 }
 
-/// Refuses to start a member on the directory of another one. The module docs explain the rule.
+/// Refuses to start a member on the directory of another one. `own` is the id in the directory, and
+/// `name` and `peer_urls` come from the flags. It fails if both differ from those stored for `own`,
+/// and the URLs belong to another member. The module docs explain why.
 pub fn check_owner(
     paths: &DataDirPaths,
     membership: &Membership,

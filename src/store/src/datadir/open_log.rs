@@ -10,7 +10,8 @@ use crate::machine::{Machine, MachineOptions};
 use crate::storage::{Storage, StorageOptions, generations};
 use crate::wal::{Recovered, Suffix, Wal, WalError, WalOptions};
 
-/// Returns the log, its content, and a description of the damage that was skipped.
+/// Opens the log. With `skips_damage`, it drops a damaged part whose entries the store has already
+/// applied. Returns the log, its content, and a description of any skipped damage.
 pub(super) fn open_log(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -36,7 +37,8 @@ pub(super) fn open_log(
     Err(damage)
 }
 
-/// Returns the last entry in the store, if the store opens and belongs to the cluster.
+/// Returns the store's applied position, or `None` if the store does not open or belongs to another
+/// cluster.
 fn applied(disk: &dyn Disk, paths: &DataDirPaths, cluster_id: ClusterId) -> Option<LogPosition> {
     let dir = generations::peek(disk, &paths.stores).ok()??;
     let storage = Storage::open(&dir, StorageOptions::default()).ok()?;

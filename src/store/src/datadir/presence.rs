@@ -12,13 +12,14 @@ use mainstay_runtime::{Disk, DiskFile, FileId, OpenMode};
 use super::{BootError, STORE_ID, io};
 use crate::storage::generations;
 
-/// The files that the last check has found.
+/// Detects that a running member's files were deleted or replaced, by comparing their ids with
+/// those from the previous check.
 pub struct Presence {
     disk: Arc<dyn Disk>,
     stores: PathBuf,
     seen: Vec<(PathBuf, FileId)>,
-    /// Held open, because some file systems keep a file's id stable only while it is open. LMDB
-    /// does the same for the store's file.
+    /// The `store-id` file. It is held open, because some file systems keep a file's id stable only
+    /// while it is open. LMDB holds the store's file open.
     store_id: Option<Box<dyn DiskFile>>,
 }
 
@@ -33,9 +34,9 @@ impl Presence {
     pub fn check(&mut self) -> Result<(), BootError> {
         let disk = &*self.disk;
         let Ok(current) = generations::peek(disk, &self.stores) else {
-            // `CURRENT` is unreadable, which does not prove a loss, so check the files seen last
-            // time. A missing file may be due to a generation switch, so report it only if
-            // `CURRENT` is still unreadable.
+            // The `CURRENT` file, which names the store's directory, is unreadable. That does not
+            // prove a loss, so check the files seen last time. One may be gone because the member
+            // has switched to a new store, so report it only if `CURRENT` is still unreadable.
             let lost =
                 self.seen.iter().try_for_each(|(path, id)| id.check(disk, path).map_err(io(path)));
             return lost

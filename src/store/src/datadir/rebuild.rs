@@ -90,8 +90,9 @@ pub fn identity(
     Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base: base.index, committed })
 }
 
-/// Opens the member's own store if its index is unreadable. A copy computes a new index from the
-/// rows, so the member can be its own source.
+/// Returns the member's own state as the source for a rebuild, if its key index is unreadable. The
+/// rebuild computes a new index from the rows, so it needs no peer then. Returns `None` if the
+/// index is readable or the store does not open.
 pub fn own_source(disk: &dyn Disk, paths: &DataDirPaths, cluster_id: ClusterId) -> Option<Machine> {
     let dir = generations::peek(disk, &paths.stores).ok()??;
     let storage = Storage::open(&dir, StorageOptions::default()).ok()?;
@@ -99,7 +100,8 @@ pub fn own_source(disk: &dyn Disk, paths: &DataDirPaths, cluster_id: ClusterId) 
     verify::is_index_unreadable(&machine.reader()).then_some(machine)
 }
 
-/// Switches to the complete and closed store in `dir`, and moves the old one into quarantine.
+/// Switches to the complete and closed store in `dir`, and moves the old one into quarantine. `tag`
+/// names this repair's folder in the quarantine.
 pub fn switch(disk: &dyn Disk, paths: &DataDirPaths, dir: &Path, tag: u64) -> io::Result<()> {
     generations::switch(disk, &paths.stores, dir)?;
     let is_old = |name: &str| !dir.ends_with(name) && u64::from_str_radix(name, 16).is_ok();

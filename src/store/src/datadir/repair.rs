@@ -25,13 +25,15 @@ pub const QUARANTINE: &str = "quarantine";
 /// The size of the record. A disk writes one sector completely or not at all.
 const RECORD_BYTES: usize = 512;
 
-/// The offset of the byte that the handler of a fatal signal sets to 1.
+/// The offset of the *crash mark*, a byte that the handler of a fatal signal sets to 1. It tells
+/// the next start that the process has crashed.
 pub const CRASH_MARK_OFFSET: u64 = RECORD_BYTES as u64;
 
-/// A longer reason is cut off, so that the record always fits its sector.
+/// `Record::reason` is cut to this length, so that the record always fits its sector.
 const REASON_CHARS_MAX: usize = 180;
 
-/// What is wrong with a data directory. A later variant overrides an earlier one.
+/// What is wrong with a data directory, in ascending order of severity. Only the most severe
+/// finding is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Finding {
     /// The directory has no member, and a running cluster knows that it had one.
@@ -46,10 +48,11 @@ pub enum Finding {
     Diverged,
     /// The WAL has lost votes or acknowledged entries. The member never votes under its id again.
     LostPromises,
-    /// The cluster has another directory for this member, and this one holds nothing of value.
+    /// The cluster no longer uses this directory for this member, and the directory holds nothing
+    /// of value.
     Superseded,
-    /// Like `Superseded`, but this directory has writes. It starts again only if a peer recognizes
-    /// it after all.
+    /// Like `Superseded`, but this directory has writes. The member starts on it again only if a
+    /// peer recognizes the directory after all.
     Disowned,
     /// The directory has writes that its cluster lacks. Only an operator can choose a history.
     Forked,
@@ -64,7 +67,8 @@ pub enum Repair {
     Rejoin,
     /// A damaged part of the WAL is dropped, because the store has already applied its entries.
     WalSkip,
-    /// A scrub replaces a damaged file while the page cache still has its content.
+    /// A damaged file that the background verification (scrub) has found is replaced while the page
+    /// cache still has its intact content.
     Rewrite,
 }
 
@@ -90,24 +94,26 @@ pub struct Record {
     pub finding: Option<Finding>,
     /// The cause of the finding or of the last repair, for operators.
     pub reason: String,
-    /// The last repair, until the member serves clients again.
+    /// The repair in progress. It is cleared when the member serves clients again.
     pub unfinished: Option<Repair>,
     /// The number of repairs of each kind.
     pub counts: [u32; 4],
     /// The times of the last three repairs in seconds since the Unix epoch, newest first, or 0.
     pub times: [u64; 3],
-    /// The log index of the last received copy of the state that all voters have agreed with.
+    /// The log index at which this store was copied from a peer. It is recorded only once a hash
+    /// comparison with all voters has confirmed that copy.
     pub confirmed: u64,
-    /// The ids of some members that `--force-new-cluster` has removed, or 0. A cluster that still
-    /// has one of them lacks the later writes, so it is no source for a repair.
+    /// The ids of some members that `--force-new-cluster` has removed. Unused slots are 0. A
+    /// cluster that still has one of them lacks the later writes, so it is no source for a repair.
     pub abandoned: [u64; 2],
     /// When a write to the store last failed, in seconds since the Unix epoch, or 0.
     pub write_failed: u64,
 }
 
 impl Record {
-    /// Reads the record, with the finding that a crash mark implies. A missing or damaged file
-    /// counts as an empty record, because it must not keep a member with intact data from starting.
+    /// Reads the record, and adds a finding if the previous process has crashed. A missing or
+    /// damaged file counts as an empty record, because it must not keep a member with intact data
+    /// from starting.
     pub fn read(disk: &dyn Disk, paths: &DataDirPaths) -> Self {
         let mut bytes = [0; RECORD_BYTES + 1];
         let _ =
@@ -116,8 +122,8 @@ impl Record {
         let json = Some(json).filter(|json| crc32c::crc32c(json).to_be_bytes() == sum);
         let mut record: Self =
             json.and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
-        // The byte after the record is the crash mark. A crash while the store was already suspect
-        // makes it unusable.
+        // The handler of a fatal signal sets the byte after the record to 1. A crash while the
+        // store was already suspect makes the store count as unusable.
         match record.finding {
             _ if bytes[RECORD_BYTES] != 1 => {}
             None | Some(Finding::Blank) => record.note(Finding::Crashed, "the process has crashed"),
@@ -181,7 +187,7 @@ pub fn path(paths: &DataDirPaths) -> PathBuf {
     paths.member.join(FILE)
 }
 
-/// Removes the record, because a restore or an import brings other data.
+/// Deletes the repair record. Its findings do not apply to the data from a restore or an import.
 pub(super) fn forget(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let path = path(paths);
     if !disk.exists(&path) {
@@ -190,14 +196,15 @@ pub(super) fn forget(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
     disk.remove_file(&path).and_then(|()| disk.sync_dir(&paths.member)).map_err(super::io(&path))
 }
 
-/// Moves the WAL and the store into quarantine, under a `tag` that no other repair has. Afterwards,
-/// a new member can be created here. The caller must have recorded that the old one must not start.
+/// Moves the WAL and the store into quarantine, under a `tag` that is unique to this repair.
+/// Afterwards, a new member can be created here. The caller must first record a finding that keeps
+/// the old member from starting.
 pub fn quarantine_member(disk: &dyn Disk, paths: &DataDirPaths, tag: u64) -> io::Result<()> {
     quarantine(disk, &paths.log, tag, wal::is_segment)?;
     quarantine(disk, &paths.stores, tag, |_| true)
 }
 
-/// Moves the chosen entries of a directory into its quarantine.
+/// Moves the entries of `dir` that `is_chosen` accepts into `dir/quarantine/<tag>`.
 pub(super) fn quarantine(
     disk: &dyn Disk,
     dir: &Path,

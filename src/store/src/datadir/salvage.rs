@@ -33,7 +33,8 @@ pub enum Loss {
     /// The log or the identity is lost, so the member must not vote again. The store can be
     /// salvaged.
     Promises,
-    /// The log is intact, but the store that belongs to it was not found. Another one may be there.
+    /// The log is intact, but the store that belongs to it was not found. The directory may still
+    /// hold another generation of the store.
     CurrentStore,
     /// The store is damaged.
     Store,
@@ -115,8 +116,9 @@ pub struct Salvaged {
 }
 
 impl Source {
-    /// Finds the files for a data directory, a directory in its `member`, or the file of a store.
-    /// Returns `None` for any other file, which may be a backup.
+    /// Finds the store and the log to salvage. `path` is a data directory, a directory within its
+    /// `member` folder, or an `.mdb` file. Returns `None` for any other file, which may be a
+    /// backup.
     ///
     /// # Errors
     /// If there is no store, or if the member is running.
@@ -156,8 +158,8 @@ impl Source {
         Ok(Some(Self { store, log, _lock: lock }))
     }
 
-    /// Writes the backup to the new file `backup`. The copy of the store goes to the empty
-    /// directory `scratch`.
+    /// Salvages the data into the new file `backup`. It copies the store into the empty directory
+    /// `scratch`, applies the log's readable entries there, and writes a backup of the result.
     ///
     /// # Errors
     /// If the store is damaged, or if the disk returns an error.
@@ -207,8 +209,9 @@ pub fn has_store(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     find_store(disk, &paths.stores).is_some()
 }
 
-/// Returns the file of the current store. A directory that was copied during a generation switch
-/// may lack that file. Then the oldest generation is taken, because a newer one may be incomplete.
+/// Returns the file of the current store. A directory that was copied while the member was
+/// switching stores may lack that file. Then the oldest generation is taken, because a newer one
+/// may be incomplete.
 fn find_store(disk: &dyn Disk, stores: &Path) -> Option<PathBuf> {
     let current = generations::peek(disk, stores).ok().flatten();
     let all = disk.list(stores).unwrap_or_default().into_iter().map(|name| stores.join(name));

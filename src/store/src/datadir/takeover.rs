@@ -31,7 +31,7 @@ use super::{BootError, DataDirPaths, io, log_folder, markers};
 use crate::storage::generations;
 use crate::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord, is_segment};
 
-/// The segment that keeps etcd from starting.
+/// A segment for etcd's WAL that etcd rejects, so that it cannot start on the directory again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Barrier {
     /// The name of the file.
@@ -110,9 +110,9 @@ pub fn progress(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Progress, BootE
     Ok(if has_etcd_data { Progress::Pending } else { Progress::Done })
 }
 
-/// Writes the member's identity and its log, and checks that the barrier can be placed. The caller
-/// must hold the lock of etcd and that of the directory. The first result of `random` becomes the
-/// store id.
+/// Writes the store id and stages the new log. It also checks that etcd's WAL directory is
+/// writable, for the barrier segment that will lock etcd out. The caller must hold the locks of
+/// etcd's database and of the data directory. The first result of `random` becomes the store id.
 pub(super) fn prepare(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -134,7 +134,9 @@ pub(super) fn prepare(
     disk.open(&probe, OpenMode::Create).and_then(|_| disk.remove_file(&probe)).map_err(io(&probe))
 }
 
-/// Passes the point of no return, after [`prepare`]. `fill` puts the store into a directory.
+/// Completes the takeover after [`prepare`]: installs the store, adds `barrier` to etcd's WAL, and
+/// moves our log into place. Once the barrier is written, etcd can never start here again. `fill`
+/// puts the store into the directory that it is given.
 pub(super) fn lock_out(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -166,8 +168,8 @@ pub fn finish(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
         let text = format!("it should hold one segment of the log, and holds {}", segments.len());
         return Err(io(&aside)(std::io::Error::new(std::io::ErrorKind::InvalidData, text)));
     };
-    // After a kill, the barrier may only be in the page cache. Make it durable before our log
-    // appears.
+    // After a kill, the barrier segment that locks etcd out may only be in the page cache. Make it
+    // durable before our log appears, so that etcd and Mainstay can never both start.
     disk.sync_dir(&etcd_log(paths)).map_err(io(&etcd_log(paths)))?;
     disk.rename(&aside.join(name), &paths.log.join(name)).map_err(io(&paths.log))?;
     disk.sync_dir(&paths.log).map_err(io(&paths.log))?;
@@ -185,8 +187,9 @@ fn clear(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     Ok(())
 }
 
-/// Checks at each start that etcd has not run on a directory that was taken over, and that it
-/// cannot.
+/// Checks that the barrier segment still locks etcd out of an imported directory. Call it at each
+/// start. If all of etcd's segments were deleted, it writes the barrier again. If they end without
+/// the barrier, etcd may have run, so it fails.
 pub fn keep_etcd_out(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let Some(barrier) = described(disk, paths)? else { return Ok(()) };
     let dir = etcd_log(paths);
@@ -254,6 +257,7 @@ fn stands(disk: &dyn Disk, dir: &Path, barrier: &Barrier) -> Result<bool, BootEr
     Ok(bytes[..len] == barrier.bytes[..])
 }
 
+/// Writes the barrier segment into etcd's WAL directory `dir`.
 fn place(disk: &dyn Disk, dir: &Path, barrier: &Barrier) -> Result<(), BootError> {
     disk.create_dir_all(dir).map_err(io(dir))?;
     write_whole(disk, dir, &barrier.name, &barrier.bytes)
@@ -276,6 +280,7 @@ fn write_whole(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<
 /// restore it.
 pub(super) const DESCRIPTION: &str = "taken-over";
 
+/// Saves a copy of `barrier` in `member/taken-over`.
 fn describe(disk: &dyn Disk, paths: &DataDirPaths, barrier: &Barrier) -> Result<(), BootError> {
     write_whole(disk, &paths.member, DESCRIPTION, description(barrier).as_bytes())
 }
@@ -304,6 +309,7 @@ fn described(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Option<Barrier>, B
     })
 }
 
+/// Decodes the result of `description`, without verifying the checksum.
 fn parse(text: &str) -> Option<Barrier> {
     let mut lines = text.lines();
     let (name, hex) = (lines.next()?.to_owned(), lines.next()?);
@@ -312,7 +318,7 @@ fn parse(text: &str) -> Option<Barrier> {
     Some(Barrier { name, bytes })
 }
 
-/// Returns the hard state with which the member continues.
+/// Corrects etcd's `stored` hard state to fit the `applied` position and the `last` log entry.
 ///
 /// etcd writes an entry before the hard state with that entry's term, and it writes the commit
 /// index without a sync. After a crash, the term and the commit index can both be too low. A vote

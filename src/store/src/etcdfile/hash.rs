@@ -78,11 +78,12 @@ pub fn hash_kv(image: &Image, revision: i64) -> Result<FileHash, HashError> {
     })
 }
 
-/// Hashes the rows up to a revision, as if they were compacted at `compact`. Also returns their
-/// newest revision.
+/// Computes HashKV over the rows up to revision `upto`, as if they were compacted at `compact`.
+/// Returns the hash and the newest revision of all rows.
 ///
-/// `rows` passes all rows in their order, each with its decoded and its stored value. Below
-/// `finished`, each key has one row.
+/// `rows` must call its argument for each row in order, with the decoded and the stored value. It
+/// may run twice. `finished` is the revision of the last complete compaction, below which each key
+/// has only one row.
 ///
 /// # Errors
 /// Those of `rows`.
@@ -107,6 +108,8 @@ pub fn hash_rows<E>(
         })?;
     }
     let mut newest = compact.unwrap_or_default().max(Revision(1));
+    // Compute two hashes, and choose at the end. `keeping` omits the rows at or below `compact`
+    // whose keys were written again later, and `keeping_all` includes them.
     let (mut keeping, mut keeping_all) = (crc32c::crc32c(KEY), crc32c::crc32c(KEY));
     let mut alive = 0;
     rows(&mut |row, kv, value| {

@@ -12,7 +12,7 @@ pub(super) const PAGE_BYTES_MIN: usize = 1024;
 /// The length of a page's header.
 pub(super) const HEADER_BYTES: usize = 16;
 
-/// The length of the record of one element, in a branch and in a leaf.
+/// The length of an element's fixed-size header, in both branch and leaf pages.
 pub(super) const ELEMENT_BYTES: usize = 16;
 
 /// The length of a meta page's content.
@@ -31,7 +31,7 @@ pub(super) const NEW_FILE_PAGES: u64 = 4;
 /// Marks a leaf's element whose value is a bucket.
 pub(super) const IS_BUCKET: u32 = 1;
 
-/// The page number in a meta page that means that the list of free pages is not stored.
+/// A meta page has this in place of the free list's page number if that list is not stored.
 const NO_FREE_LIST: u64 = u64::MAX;
 
 const MAGIC: u32 = 0xED0C_DAED;

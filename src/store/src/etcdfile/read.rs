@@ -67,7 +67,8 @@ fn decimal(bytes: &[u8]) -> String {
     text + "]"
 }
 
-/// A database file. The module docs list what the reader guarantees.
+/// An etcd database or backup (a bbolt file), open for reading. The module docs list what the
+/// reader guarantees.
 pub struct Image {
     file: Box<dyn DiskFile>,
     path: String,
@@ -103,7 +104,8 @@ impl Image {
         self.meta.pages * u64::from(self.meta.page_bytes)
     }
 
-    /// Returns numbers that change with each commit of the database.
+    /// Returns the transaction id, the root page and the page count. Together, they identify the
+    /// database's last commit.
     pub fn commit(&self) -> [u64; 3] {
         [self.meta.transaction, self.meta.root, self.meta.pages]
     }
@@ -155,7 +157,8 @@ impl Image {
         Ok(walk)
     }
 
-    /// Reads the root of a bucket from its value in the root leaf.
+    /// Decodes a bucket's 16-byte header, which begins with its root page. Page 0 means that the
+    /// bucket is inline: its only leaf follows the header. `offset` is the file offset of `value`.
     fn bucket_root(&self, value: &Bytes, offset: u64) -> Result<Root, FileError> {
         match u64_at(value, 0) {
             Some(0) if value.len() >= HEADER_BYTES + 16 => {
@@ -246,7 +249,7 @@ pub struct Walk<'i> {
 #[derive(Clone)]
 enum Root {
     Page(u64),
-    /// The bytes of a leaf, and its offset in the file.
+    /// A small bucket without a page of its own: the bytes of its only leaf, and their file offset.
     Inline(Bytes, u64),
 }
 
@@ -309,7 +312,7 @@ impl<'i> Walk<'i> {
     }
 }
 
-/// A node between the root and the current row.
+/// A B+ tree node on the path from the root to the current row, with its read position.
 struct Node {
     is_leaf: bool,
     /// The offset of the node in the file, and its length.
@@ -345,8 +348,8 @@ impl Node {
         Ok(Self { is_leaf, offset, bytes, head, count, next: 0, begins })
     }
 
-    /// Returns some bytes of the node. It reads them from the file if they are not in the first
-    /// page.
+    /// Returns `len` bytes at offset `at` in the node. It reads them from the file if they are not
+    /// within the first page.
     fn part(&self, image: &Image, at: u64, len: usize) -> Result<Bytes, FileError> {
         let end = at + len as u64;
         if end > self.bytes {
@@ -402,9 +405,9 @@ struct Element {
     value: Bytes,
     flags: u32,
     page: u64,
-    /// The offset of the element's record.
+    /// The file offset of the element's header.
     offset: u64,
-    /// The offset of the element's key.
+    /// The file offset of the element's key.
     content: u64,
 }
 
@@ -414,11 +417,11 @@ pub struct Rows<'w, 'i> {
     /// The nodes from the root to the current leaf, each with the exclusive upper bound of its
     /// keys.
     path: Vec<(Node, Option<Bytes>)>,
-    /// The last key, or the lower bound of the next one.
+    /// The last key that was read from a leaf or a branch, to check that the keys ascend.
     last: Bytes,
     /// The rows up to this key are skipped.
     after: Vec<u8>,
-    /// Whether the values are buckets.
+    /// Whether this is the root tree, whose values are buckets instead of rows.
     buckets: bool,
 }
 
@@ -451,7 +454,7 @@ impl<'w, 'i> Rows<'w, 'i> {
         Ok(Self { walk, path: vec![(node, None)], last: Bytes::new(), after: Vec::new(), buckets })
     }
 
-    /// Skips the rows up to a key, without reading most of their pages.
+    /// Skips the rows up to and including `key`, without reading most of their pages.
     pub fn after(self, key: &[u8]) -> Self {
         Self { after: key.to_vec(), ..self }
     }

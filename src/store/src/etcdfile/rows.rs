@@ -40,7 +40,7 @@ pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 /// deleted.
 pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 
-/// The position of a row in the bucket [`KEY`].
+/// The key of a row in the bucket [`KEY`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RowKey {
     /// The revision.
@@ -52,13 +52,13 @@ pub struct RowKey {
 }
 
 impl RowKey {
-    /// Returns the 17 or 18 bytes of the position.
+    /// Encodes the key as etcd does: revision, `_`, sub-revision, and a final `t` for a tombstone.
     pub fn encode(self) -> Vec<u8> {
         let mark: &[u8] = if self.tombstone { b"t" } else { b"" };
         [&self.main.0.to_be_bytes()[..], b"_", &u64::from(self.sub).to_be_bytes(), mark].concat()
     }
 
-    /// Reads a position from its 17 or 18 bytes.
+    /// Reverses `encode`. Returns `None` if `key` is malformed.
     pub fn decode(key: &[u8]) -> Option<Self> {
         let (main, rest) = key.split_first_chunk::<8>()?;
         let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
@@ -112,8 +112,8 @@ impl MetaBucket {
         Ok(facts)
     }
 
-    /// Stores one row of the bucket, and ignores unknown keys. Returns `None` if the value is
-    /// invalid.
+    /// Sets the field that `key` stands for, and ignores unknown keys. Returns `None` if the value
+    /// is invalid.
     fn take(&mut self, key: &[u8], value: &Bytes) -> Option<()> {
         let number = || Some(u64::from_be_bytes(value.as_ref().try_into().ok()?));
         let revision = || Some(RowKey::decode(value)?.main);

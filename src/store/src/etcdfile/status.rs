@@ -27,10 +27,10 @@ pub struct FileStatus {
 
 /// Computes the hash, the revision and the key count by reading the whole file.
 ///
-/// Below the last complete compaction, each key has one row. Above the compact revision, no row is
-/// missing, so the function counts those that create or delete a key. In between, an unfinished
-/// compaction may have removed any row that another one replaces. The function keeps only the keys
-/// of this part in memory.
+/// Keys are counted in three ranges of revisions. Below the last complete compaction, each key has
+/// one row. Above the compact revision, no row is missing, so creations add one and deletions
+/// subtract one. In between, an unfinished compaction may have removed any superseded row, so the
+/// keys of this range are tracked in memory.
 ///
 /// # Errors
 /// If the file is damaged.
@@ -95,7 +95,7 @@ fn puts_below(
     Ok(puts)
 }
 
-/// Reads a row of the bucket [`KEY`].
+/// Decodes and validates a row of the bucket [`KEY`]. `offset` is its file offset, for the error.
 pub fn key_row(
     image: &Image,
     key: &[u8],

@@ -22,8 +22,8 @@ use super::page::{
 /// The largest inline bucket. bbolt has the same limit.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 
-/// Each key counts as at least this long. That is the length of a tombstone's key, so the first
-/// pass need not know which rows are tombstones.
+/// The layout reserves at least this many bytes for each key. A tombstone's key has this length,
+/// one byte more than a put's. So the measuring pass need not know which rows are tombstones.
 const KEY_ROOM_MIN: usize = 18;
 
 /// A leaf grows by overflow pages until at most `1 / UNUSED_SHARE` of it is unused.
@@ -33,7 +33,8 @@ const UNUSED_SHARE: usize = 8;
 /// number.
 const TRANSACTION: u64 = 2;
 
-/// The numbers that the meta pages need.
+/// The root page and the page count. A first pass measures them, because the meta pages at the
+/// start of the file contain them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     root: u64,
@@ -53,7 +54,9 @@ pub struct Writer {
     out: Out,
     /// The result of the first pass. It is `None` during that pass.
     layout: Option<Layout>,
+    /// The name and the tree of the bucket that is being written.
     bucket: Option<(Vec<u8>, Tree)>,
+    /// The finished buckets: each name with its value in the root tree.
     buckets: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -69,7 +72,8 @@ pub struct Changed {
 }
 
 impl Writer {
-    /// Starts the first pass, which produces no bytes.
+    /// Starts the first of two passes over the rows. It computes the `Layout` and produces no
+    /// bytes.
     pub fn measure() -> Self {
         let out = Out { next: FIRST_PAGE, bytes: None };
         Self { out, layout: None, bucket: None, buckets: BTreeMap::new() }
@@ -100,7 +104,8 @@ impl Writer {
         self.row_within(value.len(), key, value);
     }
 
-    /// Adds a row whose value has at most `room` bytes. In the first pass, the value may be empty.
+    /// Adds a row and reserves `room` bytes for its value. The layout depends only on `room`, so
+    /// the measuring pass may give an empty `value`.
     pub fn row_within(&mut self, room: usize, key: &[u8], value: &[u8]) {
         let (_, tree) = self.bucket.as_mut().expect("a bucket was begun");
         tree.add(&mut self.out, key, value, room.max(value.len()), 0);
@@ -135,8 +140,8 @@ impl Writer {
     fn end_bucket(&mut self) {
         let Some((name, tree)) = self.bucket.take() else { return };
         let fits = tree.branches.is_empty() && tree.leaf.bytes() <= INLINE_BYTES_MAX;
-        // The value begins with the root's page and a counter that etcd does not use. Both are 0
-        // for an inline bucket.
+        // A bucket's value begins with its root page and a counter that etcd does not use. For a
+        // small (inline) bucket, both are 0, and its only leaf follows.
         let value = if fits {
             let mut value = vec![0; 16];
             tree.leaf.encode(0, Kind::Leaf, 0, &mut value);
@@ -148,7 +153,7 @@ impl Writer {
     }
 }
 
-/// The finished nodes.
+/// The output, which assigns page numbers to finished nodes and collects their bytes.
 struct Out {
     /// The number of the next page.
     next: u64,
@@ -206,6 +211,7 @@ impl Tree {
         self.leaf.add(flags, key, value, room);
     }
 
+    /// Writes the current leaf, adds it to its parent branch, and starts an empty leaf.
     fn end_leaf(&mut self, out: &mut Out) {
         let child = Child {
             page: out.put(&self.leaf, Kind::Leaf),
@@ -217,8 +223,9 @@ impl Tree {
         self.add_child(out, 0, child);
     }
 
-    /// Adds a finished node to the branch of a level. If the branch is full, this finishes it, but
-    /// keeps its last two children for the next branch. So every branch has at least two children.
+    /// Adds `child` to the unfinished branch at `level`, where 0 is just above the leaves. A full
+    /// branch is written without its last two children, which start the next branch. So every
+    /// branch has at least two children.
     fn add_child(&mut self, out: &mut Out, level: usize, child: Child) {
         if self.branches.len() == level {
             self.branches.push(Vec::new());
@@ -233,6 +240,7 @@ impl Tree {
         }
     }
 
+    /// Writes a branch with `children`, and adds it to the level above.
     fn end_branch(&mut self, out: &mut Out, level: usize, children: Vec<Child>) {
         let mut node = Node::default();
         for child in &children {
@@ -309,7 +317,8 @@ impl Node {
         self.content.extend_from_slice(key);
     }
 
-    /// Appends [`Self::bytes`] bytes to `image`.
+    /// Appends the encoded node to `image`, padded to [`Self::bytes`]. `id` is its first page, and
+    /// `overflow` is the number of further pages.
     fn encode(&self, id: u64, kind: Kind, overflow: u64, image: &mut Vec<u8>) {
         let (count, end) = (self.elements.len(), image.len() + self.bytes());
         image.extend_from_slice(&Header::new(id, kind, count, overflow).encode());

@@ -52,11 +52,12 @@ pub struct ClockOptions {
     /// A lease's deadline is checkpointed when half of its TTL has passed without a renewal, and
     /// after this time at the latest.
     pub report_after_max: Duration,
-    /// The lease time is stored at most this often, even for leases with a short TTL.
+    /// The shortest interval between checkpoints that only advance the lease time, the replicated
+    /// clock against which stored deadlines are measured.
     pub tick_min: Duration,
-    /// The lease time is stored at least this often, even for leases with a long TTL.
+    /// The longest interval between checkpoints of the lease time, while any deadline is stored.
     pub tick_max: Duration,
-    /// The time to wait before an expiry without effect is repeated.
+    /// The delay before an expiry is proposed again, if it was rejected or had no effect.
     pub expiry_retry: Duration,
 }
 
@@ -85,14 +86,15 @@ pub enum Proposal {
         /// The log index of the grant, so that a later lease with the same id is not affected.
         mark: Index,
     },
-    /// Stores the lease time and the remaining time of these leases in milliseconds. 0 means that
-    /// the lease has its whole TTL again.
+    /// Stores the leader's clock reading and the remaining time of some leases, so that a new
+    /// leader can continue their countdown.
     Checkpoint {
         /// The leader's term.
         term: Term,
-        /// Lease time, in milliseconds.
+        /// The lease time: the total time that all leaders have counted so far, in milliseconds.
         time_millis: u64,
-        /// For each lease: its id, the log index of its grant, and the remaining time.
+        /// For each lease: its id, the log index of its grant, and its remaining milliseconds. A
+        /// remaining time of 0 clears the stored deadline, so the lease has its whole TTL again.
         leases: Vec<(LeaseId, Index, u64)>,
     },
 }
@@ -121,10 +123,12 @@ enum State {
     Ending,
 }
 
+/// The leader's countdown for one lease.
 #[derive(Clone, Copy, Debug)]
 struct Timer {
     ttl: Duration,
     ttl_seconds: i64,
+    /// The log index of the grant. It distinguishes this lease from a later one with the same id.
     mark: Index,
     deadline: Duration,
     /// When to propose its expiry, which is the deadline or later. The expiry queue contains the
@@ -137,13 +141,15 @@ struct Timer {
     report_at: Duration,
     /// The number of checkpoints in flight that contain the deadline.
     reporting: u32,
-    /// Whether a renewal that arrived in time has no response yet.
+    /// Whether a renewal arrived before the deadline and still waits for its response. The lease
+    /// does not expire meanwhile.
     awaited: bool,
     /// The state of the checkpoint that must clear the stored deadline before a renewal can
     /// succeed.
     reset: Reset,
 }
 
+/// The progress of a checkpoint that clears a lease's stored deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reset {
     No,
@@ -157,15 +163,19 @@ pub struct Clock {
     options: ClockOptions,
     /// The term in which this member leads, if it leads.
     term: Option<Term>,
-    /// The caller's `now` and the stored lease time when this member began to lead.
+    /// Two readings from when this member became leader: its local time, and the stored lease time.
+    /// Adding the local time elapsed since then gives the current lease time.
     started: (Duration, Duration),
-    /// When the lease time was last proposed.
+    /// The local time at which the last checkpoint was proposed.
     ticked: Duration,
     timers: BTreeMap<LeaseId, Timer>,
     /// The leases with a checkpointed deadline, ordered by TTL.
     reported: BTreeSet<(Duration, LeaseId)>,
+    /// The leases, ordered by when to propose their expiry.
     expiries: BTreeSet<(Duration, LeaseId)>,
+    /// The leases without a stored deadline, ordered by when to checkpoint their deadline.
     reports: BTreeSet<(Duration, LeaseId)>,
+    /// The leases whose stored deadline must be cleared, because a renewal is waiting.
     resets: BTreeSet<LeaseId>,
 }
 
@@ -185,9 +195,9 @@ impl Clock {
         }
     }
 
-    /// Starts the clock. This member must have applied the first entry of the term in which it
-    /// leads. Each lease lives for the remaining time according to the table, beginning now. The
-    /// lease time continues from the stored value.
+    /// Starts the clock when this member becomes leader. The member must already have applied the
+    /// first entry of `term`. Each lease gets the remaining time recorded in `leases`, counted from
+    /// `now`.
     pub fn lead(&mut self, term: Term, now: Duration, leases: &Leases) {
         self.stop();
         self.term = Some(term);
@@ -204,7 +214,7 @@ impl Clock {
         *self = Self::new(self.options);
     }
 
-    /// Returns the term of the clock.
+    /// Returns the term in which this member leads, or `None` if the clock is stopped.
     pub fn leads(&self) -> Option<Term> {
         self.term
     }
@@ -225,7 +235,8 @@ impl Clock {
         }
     }
 
-    /// Handles a proposal that the Raft node has rejected. It will certainly have no effect.
+    /// Rolls back the bookkeeping for a proposal that the Raft node has rejected, so that a later
+    /// poll can propose it again.
     pub fn rejected(&mut self, proposal: &Proposal, now: Duration) {
         if self.term != Some(proposal.term()) {
             return;
@@ -233,10 +244,11 @@ impl Clock {
         match proposal {
             Proposal::Expire { id, .. } => self.revive(*id, now),
             Proposal::Checkpoint { leases, .. } => {
-                // NB: Only the state of each lease is rolled back. The lease time is not retried,
-                // because the next checkpoint carries it anyway.
+                // Only the per-lease state needs a rollback. Losing the checkpoint's `time_millis`
+                // is harmless, because the next checkpoint carries a newer value.
                 for (id, _, millis) in leases {
                     let Some(timer) = self.timers.get_mut(id) else { continue };
+                    // A remaining time of 0 was a request to clear the stored deadline.
                     if *millis == 0 {
                         timer.reset = Reset::Wanted;
                         self.resets.insert(*id);
@@ -248,22 +260,23 @@ impl Clock {
         }
     }
 
-    /// Keeps a lease alive until [`renew`](Self::renew) is called, if its renewal has `arrived` in
-    /// time.
+    /// Notes that a renewal was received at the time `arrived`. If that was before the deadline,
+    /// the lease cannot expire until [`renew`](Self::renew) has handled the renewal.
     pub fn hold(&mut self, id: LeaseId, arrived: Duration) {
         if let Some(timer) = self.timers.get_mut(&id) {
             timer.awaited |= timer.state == State::Alive && arrived < timer.deadline;
         }
     }
 
-    /// Renews a lease for a request that has `arrived` at or before `now`, or says why this is not
-    /// possible yet. Before the caller passes the response on, it must verify that this member
-    /// still leads.
+    /// Renews a lease from `now`, or says why this is not possible. `arrived` is when the request
+    /// was received, which decides whether it met the deadline. Before the caller responds to the
+    /// client, it must verify that this member still leads.
     pub fn renew(&mut self, id: LeaseId, arrived: Duration, now: Duration) -> Renewal {
         if self.term.is_none() {
             return Renewal::NotLeader;
         }
         let Some(timer) = self.timers.get_mut(&id) else { return Renewal::Gone };
+        // If the renewal is too late, its response waits for the outcome of the expiry.
         let over = timer.state == State::Ending || (timer.deadline <= arrived && !timer.awaited);
         if over {
             return Renewal::Wait;
@@ -299,9 +312,8 @@ impl Clock {
         self.timers.get(&id).map(|timer| timer.deadline.saturating_sub(now))
     }
 
-    /// Returns the deadline of each lease whose id is greater than `after`, or of all leases, by
-    /// id.
-    /// Returns nothing if this member does not lead.
+    /// Returns the deadlines of the leases in id order, starting after the id `after` if it is
+    /// given. Returns nothing if this member does not lead.
     pub fn deadlines(&self, after: Option<LeaseId>) -> impl Iterator<Item = (Duration, LeaseId)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let timers = self.timers.range((from, Bound::Unbounded));
@@ -320,8 +332,9 @@ impl Clock {
         moments.into_iter().flatten().min()
     }
 
-    /// Returns the interval at which the lease time is checkpointed: an eighth of the shortest TTL
-    /// among the leases with a stored deadline, clamped. Returns `None` if there is no such lease.
+    /// Returns how often the leader checkpoints its clock reading (the lease time). The interval is
+    /// an eighth of the shortest TTL among the leases with a stored deadline, within
+    /// `tick_min..=tick_max`. Returns `None` if no deadline is stored.
     pub fn tick(&self) -> Option<Duration> {
         let (shortest, _) = self.reported.first()?;
         Some((*shortest / 8).clamp(self.options.tick_min, self.options.tick_max))
@@ -331,14 +344,15 @@ impl Clock {
         Some(self.ticked + self.tick()?)
     }
 
-    /// Returns the lease time, rounded down, so that the remaining times computed from it are
-    /// rounded up.
+    /// Converts the local time `now` to lease time, the total time counted by all leaders. It
+    /// rounds down, because a value that is too high would shorten leases.
     fn time_millis(&self, now: Duration) -> u64 {
         let (at, time) = self.started;
         u64::try_from((time + now.saturating_sub(at)).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns what should be proposed now. The clock then treats it as pending.
+    /// Returns the expiries and checkpoints that should be proposed now. The clock treats them as
+    /// in flight until it learns their outcome.
     pub fn poll(&mut self, now: Duration) -> Vec<Proposal> {
         let Some(term) = self.term else { return Vec::new() };
         // First clear the stored deadlines of leases being renewed, because clients wait for that.
@@ -355,6 +369,7 @@ impl Clock {
             }
             self.expiries.pop_first();
             let timer = self.timers.get_mut(&id).expect("a queued lease has a timer");
+            // A renewal arrived in time and is still waiting, so postpone the expiry.
             if timer.awaited {
                 timer.due = now + self.options.expiry_retry;
                 self.expiries.insert((timer.due, id));
@@ -375,9 +390,9 @@ impl Clock {
         proposals
     }
 
-    /// Returns checkpoints for the lease time and for the deadlines that are not stored yet.
-    /// Propose them right before leadership is transferred, so that the new leader does not extend
-    /// the leases.
+    /// Returns checkpoints that store the current clock reading and all deadlines that are not
+    /// stored yet. Propose them right before a leadership transfer. The new leader then continues
+    /// each countdown instead of extending the leases.
     pub fn hand_over(&mut self, now: Duration) -> Vec<Proposal> {
         let Some(term) = self.term else { return Vec::new() };
         let mut leases = Vec::new();
@@ -386,7 +401,8 @@ impl Clock {
             if timer.state == State::Ending || timer.awaited {
                 continue;
             }
-            // This deadline is already stored, so the new leader needs only the current lease time.
+            // Skip a deadline that is already stored. The new leader derives the remaining time
+            // from it and from the clock reading that every checkpoint carries.
             if timer.reported {
                 continue;
             }
@@ -489,8 +505,11 @@ impl Clock {
         }
     }
 
-    /// Handles one lease of a checkpoint that this clock proposed, as soon as it is committed. Its
-    /// effect is certain then, so no renewal has to wait until the entries before it are applied.
+    /// Updates a lease's timer once a checkpoint from this clock is committed. `mark` is the log
+    /// index of the grant. `millis` is the stored remaining time, or 0 if the deadline was cleared.
+    ///
+    /// This runs at commit rather than at apply, because the effect is already certain. So renewals
+    /// do not wait for a backlog of unapplied entries.
     pub fn checkpointed(&mut self, (id, mark, millis): (LeaseId, Index, u64), now: Duration) {
         let Some(timer) = self.timers.get_mut(&id).filter(|timer| timer.mark == mark) else {
             return;
@@ -548,8 +567,8 @@ impl Clock {
             timer.report_at = report_at(now, timer.ttl, &self.options);
             self.reports.insert((timer.report_at, id));
             let rest = timer.deadline.saturating_sub(now);
-            // NB: Checkpoint no deadline while a renewal waits for the stored one to be cleared.
-            // Otherwise, the renewal could find a new deadline each time and starve.
+            // NB: Skip the lease while a renewal is waiting (`awaited`). A renewal succeeds only
+            // when no deadline is stored, so storing new ones could starve it.
             if !timer.awaited
                 && timer.reporting == 0
                 && let Some(millis) = remainder(rest, timer.ttl)
@@ -561,6 +580,7 @@ impl Clock {
         leases
     }
 
+    /// Appends one checkpoint to `proposals`. With no `leases`, it stores only the clock reading.
     fn push_checkpoint(
         &mut self,
         term: Term,
@@ -572,6 +592,7 @@ impl Clock {
         proposals.push(Proposal::Checkpoint { term, time_millis: self.time_millis(now), leases });
     }
 
+    /// Appends as many checkpoints as `leases` needs, and none if it is empty.
     fn push_checkpoints(
         &mut self,
         term: Term,
@@ -594,9 +615,10 @@ impl Proposal {
     }
 }
 
-/// Returns when to checkpoint the deadline of a lease that was granted or renewed now: after half
-/// of the TTL, capped at `report_after_max`. So a short lease that is renewed after each third of
-/// its TTL needs no checkpoint. The time is rounded up, so that similar leases share an entry.
+/// Returns when to checkpoint the deadline of a lease that was granted or renewed at `now`. That is
+/// after half of `ttl`, capped at `report_after_max`. Clients usually renew after a third of the
+/// TTL, so short leases need no checkpoint. The result is rounded up, so that leases with similar
+/// times share one log entry.
 fn report_at(now: Duration, ttl: Duration, options: &ClockOptions) -> Duration {
     let at = now + (ttl / 2).min(options.report_after_max);
     let step = (ttl / 32).clamp(Duration::from_millis(100), Duration::from_secs(10));

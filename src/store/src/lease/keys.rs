@@ -32,7 +32,7 @@ pub fn moved(key: &Bytes, before: LeaseId, after: LeaseId) -> impl Iterator<Item
     detach.into_iter().chain(attach)
 }
 
-/// Returns the row of a key and its lease.
+/// Returns the `LeaseKeys` row that attaches `key` to `lease`: the lease id followed by the key.
 pub fn row(lease: LeaseId, key: &[u8]) -> Bytes {
     let mut row = BytesMut::with_capacity(8 + key.len());
     row.put_i64(lease.0);

@@ -29,15 +29,16 @@ pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 pub struct Lease {
     /// The TTL in seconds.
     pub granted_seconds: i64,
-    /// The lease time at which it ends, if this is stored. If not, the lease may have been renewed
-    /// at any time, and a new leader gives it its whole TTL.
+    /// The checkpointed deadline, on the clock of `Leases::time`. With `None`, the lease may have
+    /// just been renewed, so a new leader gives it its whole TTL.
     pub until: Option<Duration>,
     /// The index of the entry that granted it.
     pub mark: Index,
 }
 
 impl Lease {
-    /// Returns how long the lease lives under a new leader that starts at lease time `time`.
+    /// Returns the remaining time that a new leader would give the lease, when the replicated lease
+    /// clock (`Leases::time`) reads `time`.
     pub fn life(&self, time: Duration) -> Duration {
         let granted = seconds(self.granted_seconds);
         self.until.map_or(granted, |until| until.saturating_sub(time).min(granted))
@@ -53,8 +54,8 @@ pub enum Change {
     Revoked(LeaseId),
     /// Its remaining time was stored.
     Checkpointed(LeaseId, Lease),
-    /// An expiry had no effect. It belonged to another term or another grant, or the cluster is
-    /// fenced or has the CORRUPT alarm.
+    /// An expiry was applied, but did not end the lease. Either it was proposed in another term or
+    /// for an earlier lease with this id, or the cluster is fenced or has the CORRUPT alarm.
     Spared(LeaseId),
 }
 
@@ -85,12 +86,12 @@ pub enum GrantError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leases {
     by_id: BTreeMap<LeaseId, Lease>,
-    /// The stored lease time.
+    /// The lease time as of the last checkpoint. See `Leases::time`.
     time: Duration,
 }
 
 impl Leases {
-    /// Reads the table from its stored rows. An error contains the invalid row.
+    /// Reads the table from its stored rows. The error is the key of the first invalid row.
     pub fn load(rows: impl Iterator<Item = (Bytes, Bytes)>) -> Result<Self, Bytes> {
         let mut by_id = BTreeMap::new();
         let mut time = Duration::ZERO;
@@ -106,7 +107,8 @@ impl Leases {
         Ok(Self { by_id, time })
     }
 
-    /// Returns the stored lease time.
+    /// Returns the *lease time* as of the last checkpoint. This replicated clock advances only
+    /// while there is a leader, and stored deadlines are measured against it.
     pub fn time(&self) -> Duration {
         self.time
     }
@@ -116,7 +118,7 @@ impl Leases {
         self.by_id.get(&id)
     }
 
-    /// Returns the leases whose ids are greater than `after`, or all leases, by id.
+    /// Returns the leases in id order, starting after the id `after` if it is given.
     pub fn after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &Lease)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.by_id.range((from, Bound::Unbounded)).map(|(id, lease)| (*id, lease))
@@ -137,8 +139,9 @@ impl Leases {
         self.by_id.is_empty()
     }
 
-    /// Grants a lease in the entry at `at`. A TTL below one second is raised to one second. The
-    /// proposer applies the configured minimum, because the table must not depend on flags.
+    /// Grants a lease. `at` is the log index of the granting entry. A TTL below one second is
+    /// raised to one second. The configured minimum TTL is enforced by the proposer, because
+    /// replicated state must not depend on a member's flags.
     pub fn grant(
         &mut self,
         at: Index,
@@ -161,7 +164,7 @@ impl Leases {
         Ok(lease)
     }
 
-    /// Grants all leases again in the entry at `at`, so that each one has its whole TTL.
+    /// Restarts every lease with its whole TTL, as if it were newly granted at the log index `at`.
     pub fn grant_again(&mut self, at: Index, writes: &mut Vec<Write>) -> Vec<Change> {
         let mut changes = Vec::new();
         for (id, lease) in &mut self.by_id {
@@ -183,15 +186,17 @@ impl Leases {
         stored(id, None)
     }
 
-    /// Tells whether the entry at `position` may expire a lease. The expiry was proposed in `term`,
-    /// for the lease that was granted at the log index `mark`.
+    /// Tells whether the expiry in the log entry at `position` is still valid. The entry must have
+    /// the `term` in which the expiry was proposed. The lease must still be the one that was
+    /// granted at the log index `mark`.
     pub fn may_expire(&self, position: LogPosition, term: Term, id: LeaseId, mark: Index) -> bool {
         position.term == term && self.by_id.get(&id).is_some_and(|lease| lease.mark == mark)
     }
 
-    /// Sets the lease time to the value that the leader of `term` has counted. It does nothing if
-    /// the entry has another term, or if the value is lower. Call it before the checkpoints of the
-    /// same entry.
+    /// Advances the replicated lease clock to `time_millis`, which the leader of `term` proposed.
+    /// Does nothing if the entry at `position` has another term, or if the clock would go back.
+    /// Call this before `checkpoint` for the same entry, because deadlines are computed from this
+    /// clock.
     pub fn advance(
         &mut self,
         position: LogPosition,
@@ -209,9 +214,11 @@ impl Leases {
         writes.push(Write { table: Table::Leases, key, value });
     }
 
-    /// Stores the remaining time of a lease, beginning at the current lease time. It does nothing
-    /// if the checkpoint has another term or grant. If the remaining time is zero or the whole TTL,
-    /// the lease gets its whole TTL again.
+    /// Stores a lease's deadline as `remaining_millis` after the current `Leases::time`. A
+    /// remaining time of zero or the whole TTL clears the deadline instead.
+    ///
+    /// Returns the updated lease, or `None` if the checkpoint is stale: its entry is not from
+    /// `term`, or the lease is not the one granted at the log index `mark`.
     pub fn checkpoint(
         &mut self,
         position: LogPosition,
@@ -249,9 +256,9 @@ impl Leases {
 /// Returns the ids of leases, ordered by their remaining time. If two leases end at the same time,
 /// the lower id comes first.
 ///
-/// `lives` contains each lease in the order of the ids, with its [`Lease::life`]. `deadlines` comes
-/// from the leader's [`Clock`](super::Clock). Other members have no clock, so they use the stored
-/// deadlines. They treat a lease without a stored deadline as just renewed.
+/// `lives` has every lease with its [`Lease::life`], sorted by id. `deadlines` has the exact
+/// deadlines from the leader's [`Clock`](super::Clock), and is empty on other members. Leases that
+/// are missing from `deadlines` come last, ordered by their value in `lives`.
 pub fn by_remaining(
     lives: &[(LeaseId, Duration)],
     mut deadlines: Vec<(Duration, LeaseId)>,
@@ -270,7 +277,8 @@ pub(super) fn seconds(n: i64) -> Duration {
     Duration::from_secs(u64::try_from(n).unwrap_or(0))
 }
 
-/// The key of the row with the lease time in milliseconds. It has id 0, which is no lease.
+/// The key of the row that stores `Leases::time` in milliseconds. It is the encoding of id 0, which
+/// no lease can have.
 const TIME_ROW: &[u8] = &[0; 8];
 
 /// Returns the write that stores a lease under its id, or deletes it for `None`. The value has
@@ -288,6 +296,7 @@ fn stored(id: LeaseId, lease: Option<&Lease>) -> Write {
     Write { table: Table::Leases, key: Bytes::copy_from_slice(&id.0.to_be_bytes()), value }
 }
 
+/// Decodes a lease row written by `stored`. Returns `None` if it is malformed.
 fn decode(key: &[u8], value: &[u8]) -> Option<(LeaseId, Lease)> {
     let id = LeaseId(i64::from_be_bytes(key.try_into().ok()?));
     let number =

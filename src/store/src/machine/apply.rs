@@ -46,11 +46,11 @@ impl Machine {
         unknown.map_or(Ok(applied), Err)
     }
 
-    /// Applies committed entries up to the first one that may take longer than a few milliseconds,
-    /// or until they have written about a megabyte. Returns how many were applied. This number
-    /// differs between members, but the effect of an entry never depends on it. It also stops
-    /// before an entry that this program does not understand, which [`Machine::try_apply`] then
-    /// reports. After damage, it returns no results at all, and `try_apply` reports the damage.
+    /// Applies as many committed entries as can be applied quickly. Returns their results and their
+    /// number. It stops before an entry that may take more than a few milliseconds, or after about
+    /// a megabyte of writes. Where it stops never changes the effect of an entry. It also stops
+    /// before an entry that it does not understand, and returns nothing at all if the store is
+    /// damaged. [`Machine::try_apply`] then reports either error.
     ///
     /// # Panics
     /// As [`Machine::try_apply`].
@@ -67,12 +67,12 @@ impl Machine {
         Command::decode(bytes).ok().filter(is_permitted).map_or(0, |it| reader.memory_bytes(&it.op))
     }
 
-    /// Applies entries until one fails or, if `short` is set, until a limit of `apply_inline` is
-    /// reached. Returns the results, the number of consumed entries, and the error, if any.
+    /// Applies entries until one fails. With `is_inline`, it also stops at the limits of
+    /// `apply_inline`. Returns the results, the number of consumed entries, and the error, if any.
     fn apply_while(
         &mut self,
         entries: &[Entry],
-        short: bool,
+        is_inline: bool,
     ) -> (Applied, usize, Option<ApplyError>) {
         let mut applied = Applied::default();
         let (mut done, mut unknown) = (entries.len(), None);
@@ -98,7 +98,7 @@ impl Machine {
             written_bytes +=
                 step.out.events[weighed..].iter().map(|(_, it)| weight(it)).sum::<usize>();
             weighed = step.out.events.len();
-            if short && written_bytes >= PAGE_BYTES {
+            if is_inline && written_bytes >= PAGE_BYTES {
                 done = at;
                 break;
             }
@@ -107,7 +107,7 @@ impl Machine {
             assert!(entry.term >= last.term, "term regression at {}", entry.position());
             step.position = entry.position();
             mainstay_runtime::work::count(ENTRY_WORK);
-            let ran = step.run(&entry.payload, short);
+            let ran = step.run(&entry.payload, is_inline);
             if ran != Ok(true) || store.halted().is_some() {
                 done = at;
                 unknown = ran.err().map(|why| UnknownEntry { position: entry.position(), why });
@@ -130,9 +130,9 @@ impl Machine {
     }
 }
 
-/// The entries that are applied together write about this many bytes at most, and read as many for
-/// their outcomes. The size of the entries does not limit that, because a small put can copy or
-/// return a large value.
+/// An inline batch of entries ends once it has written about this many bytes. A batch also reads at
+/// most about this many for its responses, and defers the rest. Limiting the size of the entries
+/// would not be enough, because a small put can copy or return a large value.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Returns the bytes of the keys and values that a revision has written.
@@ -148,15 +148,16 @@ fn weight(changes: &Changes) -> usize {
 /// An entry that visits more keys than this is too slow to be applied inline.
 const SHORT_KEYS: u64 = 1000;
 
-/// The maximum number of deferred deletions at a time. Each one pins an old view of the store.
+/// The maximum number of unfinished lazy range deletions. Each one pins an old view of the store.
 const LAZY_DELETES_MAX: usize = 4;
 
 /// A lazy deletion first scans all leased keys of the store. With more than this, ranges are
 /// deleted eagerly.
 const LEASED_KEYS_MAX: usize = 20_000;
 
-/// Decides whether a range is deleted lazily, which needs at least about `least` keys. If so, it
-/// returns the changes that detach these keys from their leases.
+/// Decides whether to run `delete` lazily, which defers the work for each key. That requires a
+/// range of at least about `least` keys. Returns the changes that detach those keys from their
+/// leases, or `None` if the range must be deleted eagerly.
 fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec<LeaseChange>> {
     let may = matches!(delete.range, KeyRange::Span { .. })
         && !delete.prev_kv
@@ -181,11 +182,12 @@ fn may_join_group(op: &Op) -> bool {
     }
 }
 
-/// The state that decides whether an operation is allowed. With this copy, a write needs no lock
-/// that the serving threads use.
+/// A copy of the state that decides whether an operation is allowed. It spares each write the lock
+/// on the shared state, which the serving threads use too.
 struct Rules {
     auth: Arc<Auth>,
     corrupt: bool,
+    /// Whether a NOSPACE alarm is active.
     full: bool,
     is_fenced: bool,
 }
@@ -224,7 +226,8 @@ struct Step<'m> {
     machine: &'m mut Machine,
     store: &'m Store,
     defer: Defer<'m>,
-    /// The rules after the last commit. No entry of a group changes them.
+    /// The permissions and alarms as of the last commit. The uncommitted entries in `group` cannot
+    /// change them.
     rules: Rules,
     /// The writer with the changes of earlier entries that are not committed to the store yet.
     group: Option<Writer<'m>>,
@@ -236,13 +239,13 @@ struct Step<'m> {
 }
 
 impl Step<'_> {
-    /// Applies the entry. If `short` is set and the entry may take long, it does nothing and
-    /// returns `false`.
+    /// Applies one entry. Returns `false` without applying it if damage has halted the store, or if
+    /// `is_inline` is set and the entry may take long.
     ///
     /// # Errors
     /// If this program does not understand the entry. Other members may understand it, so it must
     /// not be skipped.
-    fn run(&mut self, payload: &Payload, short: bool) -> Result<bool, String> {
+    fn run(&mut self, payload: &Payload, is_inline: bool) -> Result<bool, String> {
         if self.is_halted() {
             return Ok(false);
         }
@@ -273,7 +276,7 @@ impl Step<'_> {
                 if !joins {
                     self.commit_group();
                 }
-                if short && self.may_take_long(&command.op) {
+                if is_inline && self.may_take_long(&command.op) {
                     return Ok(false);
                 }
                 let outcome = self.command(&command, joins);
@@ -284,7 +287,8 @@ impl Step<'_> {
         Ok(true)
     }
 
-    /// Applies the empty entry of a new leader, and records the term boundary (`terms.rs`).
+    /// Applies the empty entry of a new leader. If the format level allows it, this records where
+    /// the term began, which is used to detect diverged histories (`terms.rs`).
     fn begin_term(&mut self) {
         let before = self.machine.applied;
         let is_recorded = before.term < self.position.term
@@ -318,7 +322,8 @@ impl Step<'_> {
         keys > SHORT_KEYS || self.needs_deferred(op) || buggify!("entry_is_offloaded")
     }
 
-    /// Tells whether an entry needs the rows of a deferred deletion.
+    /// Tells whether `op` touches keys of an unfinished lazy deletion. It would have to complete
+    /// that deletion first, which can take seconds.
     fn needs_deferred(&self, op: &Op) -> bool {
         match op {
             Op::Put(put) => self.store.is_deferred(&KeyRange::One(put.key.clone())),
@@ -434,8 +439,9 @@ impl Step<'_> {
         }
     }
 
-    /// Applies an entry that `gate` has rejected. For an expiry, it tells the lease clock that the
-    /// leases still exist, so that the clock can retry.
+    /// Applies an entry that an alarm or a fence forbids, so only the applied position advances.
+    /// For a lease expiry, it reports that the leases still exist, so that the leader can propose
+    /// the expiry again.
     fn reject_gated(&mut self, op: &Op, rejection: Rejection) -> Outcome {
         if let Op::LeaseExpire { leases, .. } = op {
             self.out.leases.extend(leases.iter().map(|mark| Change::Spared(mark.id)));
@@ -444,8 +450,9 @@ impl Step<'_> {
         self.rejected(rejection)
     }
 
-    /// Runs `write` on the MVCC writer for the current entry. If `joins` is set, the commit may be
-    /// postponed and shared with later entries.
+    /// Runs `write` for the request `id`. It gets the MVCC writer, and a function that tells
+    /// whether a lease exists. If `joins` is set, the commit may be postponed and shared with later
+    /// entries.
     fn write_keys(
         &mut self,
         id: RequestId,
@@ -478,7 +485,7 @@ impl Step<'_> {
         outcome
     }
 
-    /// Commits the entries of the group, if there is one.
+    /// Commits the applied entries whose commit was postponed so that they could share one.
     fn commit_group(&mut self) {
         if let Some(writer) = self.group.take()
             && !self.is_halted()
@@ -487,19 +494,21 @@ impl Step<'_> {
         }
     }
 
-    /// Commits an entry that changes no key.
+    /// Commits an entry that changes no key, with its `writes` to the other tables. This is needed
+    /// even without writes, to advance the applied position.
     fn commit_tables(&mut self, writes: Vec<Write>) {
         self.commit_group();
         self.commit(self.store.writer(self.position).finish(), writes);
     }
 
-    /// Commits the entry: the changes of the store, the changes that follow from them, and the
-    /// writes of the tables.
+    /// Commits the current entry: the key changes in `finished`, the resulting changes to the
+    /// leases' key lists, and `writes` to the other tables.
     fn commit(&mut self, finished: Finished, writes: Vec<Write>) {
         self.commit_with(finished, writes, || ());
     }
 
-    /// Commits the entry together with a change in memory. See [`Store::commit_with`].
+    /// Like `commit`, and also runs `change` to update the in-memory tables, so that readers see
+    /// both together. See [`Store::commit_with`].
     fn commit_with<G>(
         &mut self,
         finished: Finished,
@@ -553,7 +562,8 @@ impl Step<'_> {
         Outcome::LeaseRevoke { revision: self.store.revision() }
     }
 
-    /// Revokes expired leases, unless the proposal is from another term or for an earlier grant.
+    /// Revokes the leases that the leader of `term` has found expired. It spares all of them if the
+    /// entry has another term, and any lease that was granted anew since the proposal.
     fn expire(&mut self, term: Term, marks: &[LeaseMark]) -> Outcome {
         let mut ended = Vec::new();
         let state = self.machine.shared.read();
@@ -594,7 +604,8 @@ impl Step<'_> {
         });
     }
 
-    /// Stores the leader's lease time, and the remaining time of the listed leases.
+    /// Stores the reading of the leader's lease clock and the remaining TTLs of `leases`, so that
+    /// the next leader can keep their deadlines.
     fn checkpoint(&mut self, term: Term, time_millis: u64, leases: &[LeaseRemaining]) -> Outcome {
         let mut writes = Vec::new();
         let mut state = self.machine.shared.write();
@@ -649,8 +660,8 @@ impl Step<'_> {
         self.done()
     }
 
-    /// Starts or cancels a downgrade. An invalid request has no effect. The member that proposed it
-    /// checked it, but another request may have been applied meanwhile.
+    /// Starts a downgrade to `target`, or cancels one if `target` is `None`. An invalid target is
+    /// ignored. The proposer has checked it, but another entry may have invalidated it since.
     fn set_downgrade(&mut self, target: Option<&str>) -> Outcome {
         let mut writes = Vec::new();
         let mut state = self.machine.shared.write();

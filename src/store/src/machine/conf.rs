@@ -17,13 +17,14 @@ use crate::command::{Rejection, RequestId};
 const REQUEST: &str = "requestID";
 const CLIENT: &str = "client";
 
-/// Makes the Raft change for a change of the membership that needs no permission. `request`
-/// identifies the waiting caller.
+/// Encodes a membership change for Raft, without a user, so no permission is checked when it is
+/// applied. `request` identifies the waiting caller, if there is one.
 pub fn conf_change(change: &Change, request: Option<RequestId>) -> ConfChange {
     encode(change, request, None)
 }
 
-/// Makes the Raft change for a change of the membership that a client asks for.
+/// Encodes a client's membership change for Raft. The entry records `client`, whose permission is
+/// checked when it is applied.
 pub fn conf_change_by(change: &Change, request: RequestId, client: &Principal) -> ConfChange {
     encode(change, Some(request), Some(client))
 }

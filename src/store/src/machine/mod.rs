@@ -123,7 +123,7 @@ pub enum ApplyError {
     /// The entry needs a newer release.
     #[error(transparent)]
     Unknown(#[from] UnknownEntry),
-    /// The entry needs damaged data. The storage is poisoned.
+    /// Applying the entry would read damaged data. The storage is now poisoned (unusable).
     #[error("the store is damaged: {0}")]
     Damaged(Damage),
 }
@@ -144,10 +144,11 @@ pub struct Machine {
     name_due: bool,
     /// A range with at least about this many keys is deleted lazily. This affects no outcome.
     lazy_delete_keys_min: u64,
-    /// This member's id and boot number. Only requests whose id has both have a client waiting
-    /// here.
+    /// This member's id and boot number. Only a command whose `RequestId` matches both can have a
+    /// client waiting here.
     responds_to: Option<(NodeId, u64)>,
-    /// The machine stops before an entry that raises the cluster above this level.
+    /// The highest format level that this member supports. It refuses to apply an entry that raises
+    /// the cluster's level further.
     supported_level: FormatLevel,
 }
 
@@ -163,16 +164,16 @@ pub struct Applied {
     pub revision: Revision,
     /// The changes for watchers, one item for each revision without a gap.
     pub events: Vec<(Revision, Changes)>,
-    /// The outcomes of the commands. Usually, a caller waits for each of them at only one member.
+    /// The outcome of each command, with the id under which its proposer finds the waiting caller.
     pub outcomes: Vec<(RequestId, Outcome)>,
-    /// The numbers of these commands by kind.
+    /// The number of applied commands of each kind, for the metrics.
     pub counts: Vec<CommandCount>,
     /// The membership changes and whether they were accepted. Raft must also learn of a rejected
     /// change, because the entry is applied and the configuration stays the same.
     pub conf: Vec<(Index, Result<ConfChange, Rejection>)>,
-    /// The changes of leases for the leader's clock.
+    /// The lease changes, from which the leader updates its lease deadlines.
     pub leases: Vec<lease::Change>,
-    /// The changes of users, for their tokens and watchers.
+    /// The new tokens and permission changes, for the token table and for rechecking watches.
     pub auth: Vec<auth::Change>,
     /// The members imported from etcd that have asked for a copy of the cluster's state.
     pub states_wanted: Vec<NodeId>,
@@ -187,9 +188,10 @@ pub struct Applied {
 /// The changes of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Changes {
-    /// All of them, in their order.
+    /// All events of the revision, in order.
     Listed(Vec<Event>),
-    /// All existing keys of a range were deleted. The events are only in the store.
+    /// A large range was deleted lazily. Its events are not listed, and must be read from the
+    /// store.
     LazyDeleted(LazyDeleted),
 }
 
@@ -198,8 +200,8 @@ pub enum Changes {
 pub struct CommandCount {
     /// The kind of the commands.
     pub kind: &'static str,
-    /// Whether they were carried out. As in etcd, a compaction that was not necessary counts as
-    /// carried out.
+    /// Whether the commands succeeded. As in etcd, compacting an already compacted revision counts
+    /// as a success.
     pub ok: bool,
     /// The number of the commands.
     pub count: u64,
@@ -213,7 +215,8 @@ impl Applied {
         }
     }
 
-    /// Notes the kind of an applied command.
+    /// Counts an applied command for the metrics. As in etcd, `Compacted` does not count as a
+    /// failure.
     fn count(&mut self, kind: &'static str, outcome: &Outcome) {
         let ok = !matches!(
             outcome,
@@ -243,7 +246,7 @@ impl Machine {
         })
     }
 
-    /// Makes the machine behave like that of a release whose newest level is `supported`.
+    /// Limits the machine to the format level `supported`, as if it belonged to an older release.
     ///
     /// # Errors
     /// If the cluster or the store is above that level already.
@@ -253,9 +256,9 @@ impl Machine {
         Ok(level::check("store", level::of_store(&self.storage()), supported)?)
     }
 
-    /// Sets this member's id and boot number. Only the outcomes of proposals with both contain
-    /// key-value pairs, because no client waits here for other members' entries or for replayed
-    /// ones.
+    /// Tells the machine this member's id and boot number, so that it can recognise the proposals
+    /// of this process. Only their outcomes contain key-value pairs. No client waits here for other
+    /// members' entries or for replayed ones.
     pub fn respond_to(&mut self, member: NodeId, boot: u64) {
         self.responds_to = Some((member, boot));
     }
@@ -270,9 +273,9 @@ impl Machine {
         self.shared.read().conf_state.clone()
     }
 
-    /// Returns the etcd member from whose database this state was imported, until the cluster has
-    /// chosen which imported state all members adopt. The caller must not apply entries before
-    /// that.
+    /// Returns the etcd member whose database this state was imported from. Returns `None` without
+    /// an import, or once the cluster has chosen one imported state for all members. The caller
+    /// must not apply entries before that choice.
     ///
     /// NB: Members may have imported at different log positions. They must not close that gap by
     /// applying the entries themselves, because etcd may have applied them differently.
@@ -280,8 +283,8 @@ impl Machine {
         self.shared.read().imported
     }
 
-    /// Tells whether the state comes from [`snapshot::Sender::placeholder`]. No entry may be
-    /// applied to it.
+    /// Tells whether the state is a temporary stand-in without keys, used during an import from
+    /// etcd (see [`snapshot::Sender::placeholder`]). No entry may be applied to it.
     pub fn is_placeholder(&self) -> bool {
         self.shared.read().is_placeholder
     }

@@ -26,14 +26,15 @@ pub struct Reader {
     shared: Arc<LockedState>,
 }
 
-/// A lease in the replicated table. Only the leader's clock knows how long it still lives.
+/// A lease in the replicated table. Only the leader knows its exact remaining TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
     /// Its id.
     pub id: LeaseId,
     /// The seconds it was granted for.
     pub granted_seconds: i64,
-    /// Its checkpointed deadline, in lease time (see the `lease` module), if it has one.
+    /// The last checkpointed deadline, if there is one. It is measured on the lease clock, which
+    /// runs only while there is a leader.
     pub until: Option<Duration>,
     /// The index of the entry that granted it.
     pub mark: Index,
@@ -60,7 +61,8 @@ impl Reader {
         self.shared.read().store.revision()
     }
 
-    /// Returns the members and the data that the cluster has agreed on.
+    /// Returns the members and the other cluster metadata, such as the version and the format
+    /// level.
     pub fn members(&self) -> Arc<Membership> {
         self.shared.read().membership.clone()
     }
@@ -87,7 +89,7 @@ impl Reader {
             || self.with_leases(Leases::len) > 0
     }
 
-    /// Estimates the memory of the leases, with their deadlines on a leader.
+    /// Estimates the memory of the leases, including the deadlines that a leader tracks for them.
     pub fn lease_bytes(&self) -> usize {
         256 * self.shared.read().leases.len()
     }
@@ -112,7 +114,7 @@ impl Reader {
         self.shared.read().alarms.has(Alarm { kind: CORRUPT, member: member.0 })
     }
 
-    /// Tells whether the cluster is fenced for its return to etcd.
+    /// Tells whether the cluster has stopped serving because it is migrating back to etcd.
     pub fn is_fenced(&self) -> bool {
         self.shared.read().membership.fence().is_some()
     }
@@ -183,7 +185,7 @@ impl Reader {
         }
     }
 
-    /// Finds the first key of a lease that does not come before `from`.
+    /// Returns the first key of the lease `id` at or after `from`.
     pub fn lease_key_from(&self, id: LeaseId, from: &[u8]) -> Result<Option<Bytes>, Damage> {
         lease_key_from(&self.store(), id, from)
     }
@@ -201,7 +203,7 @@ fn key_of(row: &[u8]) -> Option<Bytes> {
     Some(Bytes::copy_from_slice(lease::keys::parse(row)?.1))
 }
 
-/// Finds the first key of a lease that does not come before `from`.
+/// Returns the first key of the lease `id` at or after `from`.
 pub(super) fn lease_key_from(
     store: &Store,
     id: LeaseId,
@@ -213,7 +215,7 @@ pub(super) fn lease_key_from(
     Ok(first.transpose()?.and_then(|(row, _)| key_of(&row)))
 }
 
-/// Counts the keys of a lease up to a limit.
+/// Counts the keys of a lease, but stops at `most + 1`, which shows that the limit is exceeded.
 pub(super) fn lease_keys_up_to(store: &Store, id: LeaseId, most: u64) -> u64 {
     let (from, to) = lease::keys::rows(id);
     let view = store.storage().view();
@@ -221,8 +223,8 @@ pub(super) fn lease_keys_up_to(store: &Store, id: LeaseId, most: u64) -> u64 {
     (0..=most).zip(rows).count() as u64
 }
 
-/// Returns the changes that detach all keys of a range from their leases. Returns `None` if more
-/// than `most` keys in the whole store have a lease.
+/// Returns the changes that detach all keys of `range` from their leases. It must scan all leased
+/// keys of the store, so it gives up and returns `None` if there are more than `most`.
 pub(super) fn leased_keys(
     store: &Store,
     range: &KeyRange,

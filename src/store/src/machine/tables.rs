@@ -25,7 +25,8 @@ pub(super) const ROW_CONF_STATE: &[u8] = b"confState";
 /// when the cluster has chosen which imported state all members adopt.
 const ROW_IMPORTED: &[u8] = b"imported";
 
-/// In table `Cluster`: marks an imported state that has only the members.
+/// In table `Cluster`: marks a temporary state with members but no keys, used during an import from
+/// etcd.
 pub(super) const ROW_PLACEHOLDER: &[u8] = b"placeholder";
 
 /// The state that readers see.
@@ -35,7 +36,7 @@ pub(super) struct State {
     pub membership: Arc<Membership>,
     pub alarms: Alarms,
     pub auth: Arc<Auth>,
-    /// The result of [`Auth::bytes`].
+    /// The cached result of [`Auth::bytes`], which has to visit all users and roles.
     pub auth_bytes: usize,
     pub conf_state: ConfState,
     /// See [`Machine::imported_from`](super::Machine::imported_from).
@@ -99,9 +100,8 @@ impl State {
         let is_placeholder = view.try_get(Table::Cluster, ROW_PLACEHOLDER)?.is_some();
         drop(view);
         level::check("cluster", membership.level(), FormatLevel::NEWEST)?;
-        // Raise the store's format level to the cluster's. It can lag if the store comes from a
-        // snapshot, or after a crash between the entry that raised the level and the first commit
-        // at it.
+        // Upgrade the store's format to the cluster's level. The format can lag if the store comes
+        // from a snapshot, or if the member crashed just after the level was raised.
         level::raise_store(store.storage(), membership.level());
         let (membership, auth) = (Arc::new(membership), Arc::new(auth));
         Ok(Self {
@@ -117,8 +117,9 @@ impl State {
         })
     }
 
-    /// Checks the stored cluster id against `asked`, and adopts `asked` if none is stored. Returns
-    /// whether the id still has to be written.
+    /// Checks the stored cluster id against `asked`, and adopts `asked` if none is stored. If
+    /// `asked` is 0, any stored id is accepted. Returns `true` if the id was adopted, and so must
+    /// still be written.
     pub(crate) fn name(&mut self, asked: ClusterId) -> Result<bool, MachineError> {
         let stored = self.membership.cluster_id();
         if asked.0 == 0 || stored == asked {

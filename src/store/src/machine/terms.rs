@@ -15,9 +15,10 @@ use crate::storage::{Damage, Storage, Table, Write};
 /// The key of the row, in table `Cluster`.
 const ROW: &[u8] = b"terms";
 
-/// The row covers the last hundred terms.
+/// The maximum number of stored positions: two for each of the last hundred term changes.
 const POSITIONS_MAX: usize = 200;
 
+/// Reads the recorded log positions before and after each term change, oldest first.
 fn read(storage: &Storage) -> Result<Vec<LogPosition>, Damage> {
     let view = storage.view();
     let row = view.try_get(Table::Cluster, ROW)?;
@@ -29,7 +30,8 @@ fn read(storage: &Storage) -> Result<Vec<LogPosition>, Damage> {
     Ok(numbers.as_chunks().0.iter().map(position).collect())
 }
 
-/// Returns the write that adds the last position of one term and the first one of the next.
+/// Returns the write that records a term change. `boundary` is the last position of the old term
+/// and the first position of the new one.
 pub(super) fn add(storage: &Storage, boundary: [LogPosition; 2]) -> Result<Write, Damage> {
     let mut positions = read(storage)?;
     positions.extend(boundary);
@@ -38,7 +40,9 @@ pub(super) fn add(storage: &Storage, boundary: [LogPosition; 2]) -> Result<Write
     Ok(Write::put(Table::Cluster, ROW, Vec::from_iter(numbers.flat_map(u64::to_be_bytes))))
 }
 
-/// Tells whether the history of a store provably lacks an entry that a member has committed.
+/// Tells whether the history of `storage` provably lacks the entry at `committed`. Within one
+/// history, a higher term always has a higher index. So this looks for a recorded term boundary
+/// that breaks that rule when compared with `committed`.
 pub fn contradicts(storage: &Storage, committed: LogPosition) -> bool {
     let is_inverted = |a: LogPosition, b: LogPosition| a.term > b.term && a.index <= b.index;
     let mut known = read(storage).unwrap_or_default().into_iter();

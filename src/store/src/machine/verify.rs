@@ -37,13 +37,16 @@ const NEWEST_ROWS: usize = 1000;
 /// The digest of table `LeaseKeys` is routinely verified only up to this many rows.
 const LEASE_KEYS_MAX: u64 = 50_000;
 
-/// A verification of the whole store in steps. It holds no view and no guard between them.
+/// An incremental verification of the whole store. Between steps, it holds no read transaction and
+/// does not block compaction.
 pub struct Verification {
     reader: Reader,
     stage: Stage,
-    /// Later rows are left out, so that the verification ends.
+    /// The revision at the start. Newer rows are skipped, so that the verification ends despite
+    /// ongoing writes.
     upto: Revision,
-    /// Whether the digest of `LeaseKeys` has already been verified because a key was missing there.
+    /// Whether a missing row in `LeaseKeys` has already triggered a full check of that table's
+    /// digest. The check runs only once.
     has_confirmed_leases: bool,
 }
 
@@ -74,6 +77,7 @@ impl Verification {
     pub fn step(&mut self) -> Result<bool, Damage> {
         let store = self.reader.store();
         self.advance(&store, STEP_ROWS).map_err(|found| {
+            // Readers notice an unreadable row or key by themselves. Other damage would be silent.
             let is_evident = !matches!(self.stage, Stage::Trees | Stage::Digests(_))
                 && matches!(
                     found,
@@ -136,8 +140,9 @@ impl Verification {
 /// Runs the checks that are cheap enough for startup. Opening the storage has already verified
 /// the trees and [`Table::SMALL`].
 ///
-/// A row that cannot be read is only recorded, because every reader notices that by itself.
-/// Otherwise, one bad value on each member would keep the whole cluster from starting.
+/// An unreadable row is recorded as damage, but does not fail the start, because any read of it
+/// fails visibly. Otherwise, one bad value on each member would keep the whole cluster from
+/// starting.
 ///
 /// # Errors
 /// If the store could give wrong results.
@@ -179,13 +184,14 @@ pub(crate) fn is_index_unreadable(reader: &Reader) -> bool {
     false
 }
 
+/// Verifies `table` against its stored digest. `LeaseKeys` is skipped if it has too many rows.
 fn check_digest(store: &Store, table: Table) -> Result<(), Damage> {
     let rows_max = if table == Table::LeaseKeys { LEASE_KEYS_MAX } else { u64::MAX };
     store.storage().verify_digest(table, rows_max)
 }
 
-/// Verifies for the next rows of `LeaseKeys` that each key exists and has that lease. Returns the
-/// last row, if any.
+/// Checks up to `rows_max` rows of `LeaseKeys` after the row `after`: each key must exist and have
+/// that lease. Returns the last row checked, or `None` at the end of the table.
 fn lease_keys(store: &Store, after: &[u8], rows_max: usize) -> Result<Option<Bytes>, Corruption> {
     let (view, mut last) = (store.storage().view(), None);
     let rows = view.try_scan(Table::LeaseKeys, Bound::Excluded(after), Bound::Unbounded);

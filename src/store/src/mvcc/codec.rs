@@ -28,8 +28,8 @@ const FAN: u64 = 16;
 /// The maximum number of skip-list levels. It is enough for 16^15 updates of one key.
 const LEVELS: usize = 15;
 
-/// The minimum size of the header before the protobuf part of a row: the checksum, the flags, the
-/// depth and the number of anchors.
+/// The minimum size of the header before the protobuf part of a row: four bytes of checksum, and
+/// one each for the flags, the depth and the number of skip-list links.
 pub(super) const ROW_HEADER_BYTES_MIN: usize = 7;
 
 const TOMBSTONE: u8 = 1;
@@ -44,7 +44,7 @@ pub(super) fn row_key(id: RowId) -> [u8; 12] {
     key
 }
 
-/// Returns the last possible key of a row of a revision.
+/// Returns the highest `Rows` key that the revision `main` can have, as an upper bound for scans.
 pub fn last_row_key(main: Revision) -> Bytes {
     Bytes::copy_from_slice(&row_key(RowId::new(main, u32::MAX)))
 }
@@ -67,8 +67,9 @@ pub(super) fn parse_row_key(key: &[u8]) -> Option<RowId> {
 pub(super) struct Chain {
     /// The number of older rows of the key.
     pub depth: u64,
-    /// In a row: the previous anchors of level 1, 2 and so on, for the levels on which this row is
-    /// an anchor itself. In `Keys`: the newest anchor of each level, which may be the newest row.
+    /// The skip-list links, lowest level first. In a row, they point to the previous anchor on each
+    /// level that the row itself is on. In an entry of `Keys`, they point to the key's newest
+    /// anchor on each level.
     pub anchors: Anchors,
 }
 
@@ -109,8 +110,8 @@ pub(super) struct KeyState {
 }
 
 impl KeyState {
-    /// Links a new row to this state. Returns the chain to store in the new row and the chain to
-    /// store in `Keys`.
+    /// Computes the skip-list links for appending the row `id` to this key's history. Returns the
+    /// links for the new row, and those for the key's updated entry in `Keys`.
     pub(super) fn link(&self, id: RowId) -> (Chain, Chain) {
         let depth = self.chain.depth + 1;
         let levels = levels_of(depth);
@@ -229,8 +230,8 @@ pub(super) fn encode_row(
     (add_checksum(&row_key(id), buf), fields)
 }
 
-/// Encodes the next row of a key. Returns what [`encode_row`] returns, and the new state of the
-/// key. `old` is its state before, if it has one.
+/// Encodes a new row of a key, linked to the key's previous state `old`. Returns the encoded row,
+/// the byte ranges of key and value in it, and the key's new state.
 pub(super) fn encode_next_row(
     id: RowId,
     old: Option<&KeyState>,
@@ -346,7 +347,8 @@ impl<'a> Body<'a> {
     }
 }
 
-/// Encodes the count of a bucket.
+/// Encodes a value of table `Counts`: the number of live keys in the bucket that starts at the key
+/// `fence`.
 pub(super) fn encode_count(fence: &[u8], live: u32) -> Bytes {
     let mut buf = BytesMut::with_capacity(8);
     buf.extend_from_slice(&[0; 4]);

@@ -62,7 +62,8 @@ const HASHES_MAX: usize = 10;
 /// A step ends when it has copied this many bytes of deleted keys.
 const KEY_BYTES_MAX: usize = 1 << 20;
 
-/// In a packed store, the row limit of a step is multiplied by this factor.
+/// If the store packs its rows into compressed blocks, a compaction step handles this many times
+/// more rows.
 const PACKED_STEPS: usize = 16;
 
 /// The result of a step.
@@ -88,8 +89,9 @@ impl CompactionGuard {
     /// Opens a view. All views of one guard contain the same compacted rows. The first call may
     /// block until the storage worker has finished a running deletion step.
     ///
-    /// NB: Copy rows only from these views. Otherwise, the copy could have a key's value without
-    /// its tombstone. A hash needs no such view, because it leaves out the compacted rows itself.
+    /// NB: Code that copies the store's rows must use these views. Otherwise, it could copy a
+    /// deleted key's old value, and then miss the tombstone because compaction has just removed it.
+    /// Hashing can use any view, because it skips compacted rows anyway.
     pub fn view(&self) -> View<'_> {
         self.deletion.wait();
         self.inner.storage.view()
@@ -102,9 +104,9 @@ impl Drop for CompactionGuard {
     }
 }
 
-/// Keeps the rows that are visible at one revision, for a read that needs more than one view. Only
-/// compactions beyond this revision wait for it. So new reads, which are at newer revisions, cannot
-/// delay an old compaction for ever.
+/// A guard that protects the rows visible at the revision `at` from physical compaction, for a read
+/// that spans several views. It blocks only compactions above `at`. So a steady stream of reads at
+/// newer revisions cannot starve an older compaction.
 pub(super) struct Reading {
     inner: Arc<Inner>,
     at: Revision,
@@ -143,18 +145,18 @@ pub struct HistoryGuard {
 /// The state of physical compaction.
 #[derive(Debug, Default)]
 pub(super) struct PhysicalCompaction {
-    /// The newest compaction of which some rows may be deleted. The history is complete from this
-    /// revision on.
+    /// The revision of the newest compaction that may have started to delete rows. The history is
+    /// still complete from this revision on.
     deleting: Option<Revision>,
     /// The transaction of the latest deletion step, which may still be running.
     deletion: TxnOutcome,
     finished_compaction: Option<Revision>,
-    /// The unfinished compactions, oldest first, each with the previous one.
+    /// The unfinished compactions, oldest first, as (revision, previous compact revision).
     pending: VecDeque<(Revision, Option<Revision>)>,
     hashes: BTreeMap<Revision, HashKv>,
     work: Option<Work>,
-    /// Whether a compaction has finished, so that `counts` should search for small buckets to
-    /// merge.
+    /// Set when a compaction finishes. It tells the writer to look for key-count buckets (`counts`)
+    /// that are now small enough to merge.
     sweep: bool,
     /// The number of rows that were removed since the last call of [`Store::take_removed`].
     removed: u64,
@@ -223,14 +225,14 @@ impl PhysicalCompaction {
         assert!(self.work.is_none() || !self.pending.is_empty(), "rows are removed for nothing");
     }
 
-    /// Tells whether there may be buckets to merge. Returns true once after each physical
-    /// compaction.
+    /// Returns whether a physical compaction has finished since the last call. If so, some
+    /// key-count buckets may have become small enough to merge.
     pub(super) fn take_sweep(&mut self) -> bool {
         std::mem::take(&mut self.sweep)
     }
 
-    /// Returns the remembered hash for the compaction at exactly this revision. Only the latest
-    /// compactions have one.
+    /// Returns the hash of the compaction at exactly `revision`, or the inputs to compute it.
+    /// Returns `None` unless that is one of the last `HASHES_MAX` compactions.
     pub(super) fn compaction_hash(&self, revision: i64) -> Option<Remembered> {
         let revision = Revision(revision);
         let newer = |other: &Revision| *other > revision;
@@ -239,8 +241,8 @@ impl PhysicalCompaction {
             .filter(|other| !self.hashes.contains_key(other))
             .chain(self.hashes.keys())
             .filter(|other| newer(other));
-        // Pending compactions count as if they were finished, so that the result does not depend on
-        // this member's progress.
+        // Only the last `HASHES_MAX` compactions have a hash. `newer` includes those that are not
+        // hashed yet, so that fast and slow members give the same answer.
         if newer.count() >= HASHES_MAX {
             return None;
         }
@@ -252,7 +254,7 @@ impl PhysicalCompaction {
     }
 }
 
-/// Returns the last compaction whose rows are all removed in this view.
+/// Returns the revision of the last finished physical compaction, as recorded in `view`.
 pub(super) fn finished_compaction_in(view: &View<'_>) -> Result<Option<Revision>, Corruption> {
     match view.try_get(Table::Meta, META_FINISHED_COMPACTION)? {
         Some(stored) => Ok(parse(META_FINISHED_COMPACTION, &stored)?.0),
@@ -260,8 +262,8 @@ pub(super) fn finished_compaction_in(view: &View<'_>) -> Result<Option<Revision>
     }
 }
 
-/// Reads the last compaction whose rows are all removed from a row of `Meta`. Returns `None` if the
-/// row contains something else.
+/// Decodes the `Meta` row that records the last finished physical compaction. Returns `None` if
+/// `key` belongs to another row.
 pub(super) fn finished_compaction_fact(
     key: &[u8],
     stored: &[u8],
@@ -269,8 +271,8 @@ pub(super) fn finished_compaction_fact(
     if key == META_FINISHED_COMPACTION { Ok(parse(key, stored)?.0) } else { Ok(None) }
 }
 
-/// Reads a compaction whose rows are not all removed from a row of `Meta`. Returns `None` if the
-/// row contains something else.
+/// Returns the revision in a `Meta` key that records an unfinished physical compaction, or `None`
+/// for any other key.
 pub(super) fn pending_fact(key: &[u8]) -> Result<Option<Revision>, Corruption> {
     key.starts_with(META_COMPACTION).then(|| suffix(META_COMPACTION, key)).transpose()
 }
@@ -326,7 +328,8 @@ impl Store {
         target.is_some_and(|target| self.is_held(target))
     }
 
-    /// Tells whether a guard, or a read below `target`, blocks the deletions of that compaction.
+    /// Tells whether the compaction at `target` must wait before it deletes rows. It waits for any
+    /// `CompactionGuard`, and for reads at revisions below `target`.
     fn is_held(&self, target: Revision) -> bool {
         let is_read = self.inner.readings().first_key_value().is_some_and(|(at, _)| *at < target);
         is_read || self.inner.holds.load(Ordering::Acquire) > 0
@@ -370,8 +373,8 @@ impl Store {
                 let later = physical_compaction.pending.get(HASHES_MAX);
                 let forgotten = later.is_some_and(|(later, _)| is_durable(txn, *later));
                 if forgotten || physical_compaction.hashes.contains_key(&target) {
-                    // Also read the rows of the previous compaction's own revision again, because
-                    // they still exist.
+                    // Start at the previous compact revision, not after it. That compaction kept
+                    // all rows of its own revision, so they may need deleting now.
                     Work::Delete(RowId::new(previous.unwrap_or_default(), 0))
                 } else {
                     Work::Hash(Box::new(Rows::new(previous, target, true, present)))
@@ -379,8 +382,8 @@ impl Store {
             });
             (target, previous, work)
         };
-        // In a packed store, a large step dirties nearly the same few pages as a small one, so use
-        // larger steps.
+        // If rows are packed into compressed blocks, a large step dirties hardly more pages than a
+        // small one. So take larger steps.
         let rows_max = rows_max.saturating_mul(if txn.is_packed() { PACKED_STEPS } else { 1 });
         let stepped = match work {
             Work::Hash(rows) => self.step_hash(txn, rows, previous, rows_max),
@@ -400,9 +403,9 @@ impl Store {
         previous: Option<Revision>,
         rows_max: usize,
     ) -> Result<CompactionProgress, Corruption> {
-        let through = rows.step(&self.inner, rows_max)?;
+        let is_complete = rows.step(&self.inner, rows_max)?;
         let mut physical_compaction = self.inner.physical_compaction();
-        if !through {
+        if !is_complete {
             physical_compaction.work = Some(Work::Hash(rows));
             return Ok(CompactionProgress::More);
         }
@@ -426,8 +429,10 @@ impl Store {
         Ok(CompactionProgress::More)
     }
 
-    /// Scans about `rows_max` rows from `next` on. Deletes the rows that they replace, and
-    /// tombstones, if these are below `target`. At the end of the scan, starts the repack phase.
+    /// Does one step of the delete phase for the compaction at `target`, scanning about `rows_max`
+    /// rows from `next` on. For each row, it deletes the key's previous row, and also the row
+    /// itself if it is a tombstone. Rows of `target` itself stay. At the end of the scan, it starts
+    /// the repack phase.
     fn step_delete(
         &self,
         txn: &mut WriteTxn<'_>,
@@ -477,6 +482,7 @@ impl Store {
         let removed =
             rows.iter().filter(|row| txn.remove(Table::Rows, &codec::row_key(**row))).count()
                 as u64;
+        // Remove deleted keys from the index, unless they were written again since.
         for (key, id) in keys {
             let newest = match txn.get(Table::Keys, &key) {
                 None => continue,
@@ -538,7 +544,8 @@ impl Store {
     }
 }
 
-/// Tells whether an unfinished compaction is in LMDB.
+/// Tells whether the record of a pending compaction has reached LMDB, so that a crash cannot undo
+/// the compaction.
 fn is_durable(txn: &WriteTxn<'_>, compaction: Revision) -> bool {
     txn.get(Table::Meta, &meta_key(META_COMPACTION, compaction)).is_some()
 }

@@ -23,11 +23,12 @@ const PACKED_KEY_BYTES_MAX: usize = 480;
 const PASSED_KEY_BYTES: usize = 256;
 /// A command may read this many bytes, or the whole store twice if that is more.
 const READ_BYTES_MAX: usize = 256 << 20;
-/// The bytes that [`CostWalk::begin`] and [`CostWalk::advance`] read.
+/// The bytes that [`CostWalk::begin`] scans.
 const FIRST_STEP_BYTES: usize = 32 << 10;
+/// The bytes that each call of `CostWalk::advance` scans.
 const STEP_BYTES: usize = 2 << 20;
 
-/// The cost of a command beyond its own size.
+/// The cost of applying a command, not counting the memory of the command itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
     /// The memory that it needs until its changes are durable.
@@ -49,7 +50,8 @@ impl Cost {
         if has_lease { bytes + bytes / 2 } else { bytes }
     }
 
-    /// Tells whether the command would take too long.
+    /// Tells whether the command scans more than `READ_BYTES_MAX`, and also more than twice the
+    /// whole store.
     pub fn reads_too_much(self, store: &Store) -> bool {
         let keys = || store.estimate_keys(&KeyRange::all()) * PASSED_KEY_BYTES as u64;
         self.read_bytes > READ_BYTES_MAX
@@ -69,17 +71,19 @@ enum Action {
 /// Computes the cost of a command by scanning its key ranges. It holds no view between its steps.
 #[derive(Debug, Default)]
 pub struct CostWalk {
-    /// The ranges that are left. The last one is next, and it has the lowest start.
+    /// The ranges that are still to be scanned, as a stack. The last one is next.
     ranges: Vec<(KeyRange, Action)>,
     /// The last visited key of the current range. The next step resumes after it.
     after: Option<Vec<u8>>,
-    /// The highest deleted key so far. Deletions may overlap, but each key is deleted only once.
+    /// The highest key counted as deleted so far. Keys up to it are skipped, so that overlapping
+    /// delete ranges are not counted twice.
     deleted: Vec<u8>,
     cost: Cost,
 }
 
 impl CostWalk {
-    /// Prepares the walk for a command. Most commands have nothing to scan, so it is already done.
+    /// Collects the key ranges that `op` would scan. Most commands have none, and their walk is
+    /// done from the start.
     pub fn of(op: &Op) -> Self {
         let mut walk = Self::default();
         match op {
@@ -92,20 +96,23 @@ impl CostWalk {
         walk
     }
 
-    /// Prepares the walk for the compares of a read-only transaction. With at most two ranges, the
-    /// walk is empty, because a command may always read the whole store twice.
+    /// Prepares the walk for the compares of a read-only transaction. Returns an empty walk for at
+    /// most two ranges, because they cannot exceed the limit of reading the whole store twice.
     pub fn of_compares(txn: &Txn) -> Self {
         let mut walk = Self::default();
         walk.add_txn(txn);
         if walk.ranges.len() > 2 { walk } else { Self::default() }
     }
 
+    /// Adds `range` to the walk, unless it is empty or a single key.
     fn add_span(&mut self, range: &KeyRange, action: Action) {
         if matches!(range, KeyRange::Span { .. }) && !range.is_empty() {
             self.ranges.push((range.clone(), action));
         }
     }
 
+    /// Adds a put with `ignore_value`, which copies the key's stored value. Other puts cost nothing
+    /// extra.
     fn add_put(&mut self, put: &Put) {
         if put.ignore_value {
             self.ranges.push((KeyRange::One(put.key.clone()), Action::CopyValue));
@@ -145,7 +152,8 @@ impl CostWalk {
         self.step(store, FIRST_STEP_BYTES, false);
     }
 
-    /// Does a step of a few milliseconds. It may first have to complete a deferred deletion.
+    /// Continues the scan for a few milliseconds. It can block for longer if the keys overlap a
+    /// large range deletion whose per-key work was deferred.
     pub fn advance(&mut self, store: &Store) {
         self.step(store, STEP_BYTES, true);
     }

@@ -23,16 +23,19 @@ use super::read_view::{Corruption, Direction};
 /// The expected key counts of consecutive buckets, in the order in which a walk visits them.
 #[derive(Debug, Default)]
 pub(super) struct CountCheck {
-    /// The start of each bucket in the direction of the walk, and the end of the last bucket,
-    /// unless it is the last of all.
+    /// The keys that separate the buckets, in walk order. Bucket `i` lies between `bounds[i]` and
+    /// `bounds[i + 1]`. The final bound is omitted if its bucket extends to the end of the key
+    /// space.
     pub bounds: Vec<Bytes>,
     /// The number of existing keys in each bucket.
     pub lives: Vec<u32>,
-    /// Whether the first bucket has no start, because the walk goes down from the last key.
+    /// Whether the walk starts inside the first bucket, because it descends from the end of the key
+    /// space. `bounds[0]` is then only a placeholder.
     pub begun: bool,
 }
 
-/// The running comparison of a walk with the stored counts.
+/// Counts the live keys that a walk finds in each bucket, and compares them with the stored counts
+/// to detect lost keys.
 pub(super) struct Audit<'l> {
     count_check: Option<&'l CountCheck>,
     direction: Direction,
@@ -52,10 +55,12 @@ impl<'l> Audit<'l> {
         }
     }
 
-    /// Counts the next key of the walk, after verifying each bucket that the walk has just left.
+    /// Records the next key of the walk. `lives` is false for a tombstone. If the key is in a new
+    /// bucket, this first verifies the counts of the buckets before it.
     #[inline]
     pub(super) fn see(&mut self, key: &[u8], lives: bool) -> Result<(), Corruption> {
         let Some(count_check) = self.count_check else { return Ok(()) };
+        // The walk has crossed a bound if `key < bound` going down, or `key >= bound` going up.
         while let Some(bound) = count_check.bounds.get(self.at)
             && (key < &bound[..]) == (self.direction == Direction::Down)
         {

@@ -22,7 +22,8 @@ use super::store::Store;
 use crate::command::{KeyRange, Range, RowId};
 use crate::storage::Table;
 
-/// The data to count a range without a complete walk.
+/// The inputs for counting a range without visiting all its keys. `plan` yields the current count,
+/// and `since` has the recent changes to undo for an older revision.
 #[derive(Clone, Debug)]
 pub(super) struct Counting {
     pub plan: Plan,
@@ -30,7 +31,8 @@ pub(super) struct Counting {
 }
 
 impl Counting {
-    /// Returns the current count. The read view must belong to the same moment as the plan.
+    /// Returns the current number of keys in the range. `read_view` must show the same state of the
+    /// store as the one from which `plan` was made.
     pub(super) fn now(&self, read_view: &ReadView<'_, '_>) -> Result<u64, Corruption> {
         let mut count = self.plan.whole;
         for (start, end) in &self.plan.edges {
@@ -44,7 +46,7 @@ impl Counting {
 #[derive(Clone, Debug)]
 pub(super) enum Count {
     Done(u64),
-    /// Reads from `Rows` the changes that are too old to be in [`Since`].
+    /// Scans table `Rows` for the creations and deletions that are too old to be cached in memory.
     Rows(Rows),
     /// Walks over the keys.
     Walk(Box<(Range, Scan)>),
@@ -69,8 +71,9 @@ fn before(now: u64, gained: i64) -> u64 {
 }
 
 impl Count {
-    /// Starts to compute the count at an older revision. `now` is the count at the moment of
-    /// `since`.
+    /// Starts to count the keys that `range` had at the revision `at`. It works backwards from the
+    /// current count, `now`, by undoing later creations and deletions. `since` has the most recent
+    /// of those.
     pub(super) fn at(range: &KeyRange, at: Revision, since: &Since, now: u64) -> Self {
         let gained = since.gained(range);
         if since.after <= at {
@@ -91,8 +94,8 @@ impl Count {
         })
     }
 
-    /// Starts to count by walking the keys. `rows` limits the visible sub-revisions, as in
-    /// `ReadView`.
+    /// Starts to count by walking the keys. Within the revision being read, only sub-revisions
+    /// below `rows` are visible.
     pub(super) fn walk(range: &KeyRange, rows: u32) -> Self {
         let request = Range { keys_only: true, ..Range::newest(range.clone()) };
         let scan = Scan::counting(&request, rows);
@@ -147,6 +150,7 @@ impl Rows {
             self.gap_check.see(id)?;
             let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
             if range.contains(body.key) {
+                // A tombstone deletes a key, version 1 creates one, and the rest are updates.
                 self.gained += match (row.tombstone, body.version) {
                     (true, _) => -1,
                     (false, 1) => 1,

@@ -18,7 +18,7 @@ use crate::storage::{Table, Write};
 /// A stored row as etcd stores it.
 #[derive(Clone, Copy, Debug)]
 pub struct EtcdRow<'a> {
-    /// The revision, and a mark if the row is a tombstone.
+    /// etcd's row key: 17 bytes of revision, followed by `t` for a tombstone.
     key: [u8; 18],
     tombstone: bool,
     /// The encoded `KeyValue` message.
@@ -27,7 +27,7 @@ pub struct EtcdRow<'a> {
     pub room: usize,
 }
 
-/// Returns the most bytes that the value of a stored row of this size can have.
+/// Returns an upper bound for the size of the `KeyValue` message in a row of `stored_bytes` bytes.
 fn room(stored_bytes: usize) -> usize {
     stored_bytes.saturating_sub(codec::ROW_HEADER_BYTES_MIN)
 }
@@ -43,7 +43,8 @@ impl<'a> EtcdRow<'a> {
         Ok(Self { key: etcd_row_key(id, tombstone), tombstone, value, room: room(stored.len()) })
     }
 
-    /// Returns an empty placeholder with the same `room` as a stored row of `stored_bytes` bytes.
+    /// Returns a placeholder row for measuring a backup without decoding its rows. It has no value,
+    /// only the size bound (`room`) for a stored row of `stored_bytes` bytes.
     ///
     /// # Errors
     /// If the key is damaged.
@@ -60,7 +61,7 @@ impl<'a> EtcdRow<'a> {
         Self { key, tombstone: false, value: &[], room: 0 }
     }
 
-    /// Returns the row's key.
+    /// Returns etcd's key for the row. Only a tombstone has the 18th byte, the marker `t`.
     pub fn key(&self) -> &[u8] {
         if self.tombstone { &self.key } else { &self.key[..17] }
     }
@@ -90,8 +91,9 @@ pub struct RowImport {
     pub lease: LeaseId,
 }
 
-/// Adds rows from etcd in ascending order. It also completes their last compaction, because etcd
-/// may have stopped in the middle of it, and our store would report the missing rows as damage.
+/// Converts etcd's rows, which must come in revision order. It also finishes etcd's last
+/// compaction, which may have been interrupted. Our store would mistake a half-compacted history
+/// for corruption.
 #[derive(Debug)]
 pub struct RowImporter {
     buffer: BytesMut,
@@ -163,7 +165,8 @@ pub(crate) fn row_key(id: RowId) -> Bytes {
     Bytes::copy_from_slice(&codec::row_key(id))
 }
 
-/// Checks a row against the previous row of its key.
+/// Validates an imported row, and checks that it can follow `before`, its key's previous state. Up
+/// to the revision `compact`, versions may have gaps, because compaction has removed rows.
 fn check(
     id: RowId,
     tombstone: bool,

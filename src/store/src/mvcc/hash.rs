@@ -63,9 +63,9 @@ fn seed() -> u32 {
 }
 
 impl Store {
-    /// Hashes the key space at a revision, or at the current one for 0. Like etcd, it uses the
-    /// remembered hashes of compactions. It reads every row. [`hash_job`](Self::hash_job) does the
-    /// same in steps.
+    /// Computes HashKV at `revision`, or at the current revision for 0. Like etcd, it returns the
+    /// saved hash if a recent compaction was at exactly that revision. Otherwise, it reads every
+    /// row. [`hash_job`](Self::hash_job) does the same in steps.
     ///
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
@@ -93,8 +93,9 @@ impl Store {
         }
     }
 
-    /// Starts to hash the key space at a revision with the current compact revision. Members
-    /// compare these hashes with each other, so it ignores the hashes that etcd would remember.
+    /// Starts to hash the key space at `revision`, for a comparison between members. Unlike
+    /// `hash_job`, it never uses the hash saved by a compaction, so the result is always based on
+    /// the current compact revision.
     ///
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`].
@@ -103,17 +104,17 @@ impl Store {
         self.plain_hash_job(revision, hold)
     }
 
-    /// Starts to compute the remembered hash of the compaction at exactly this revision. Returns
-    /// `None` if this member does not know such a compaction, or not any more. Members compare
-    /// these hashes with each other, too.
+    /// Returns a job that yields the hash of the compaction at exactly `revision`, for a comparison
+    /// between members. Returns `None` if none of this member's recent compactions was at that
+    /// revision.
     pub fn compaction_hash_job(&self, revision: i64) -> Option<HashJob> {
         let hold = self.hold_compaction();
         let (present, remembered) = self.remembered(revision);
         Some(self.remembered_job(remembered?, present, hold))
     }
 
-    /// Looks for the remembered hash of a compaction. Also returns the number of keys at the same
-    /// moment.
+    /// Returns the current revision with its key count, and the hash of the compaction at
+    /// `revision` if there was a recent one.
     ///
     /// NB: Both are read under the `published` lock. Otherwise, the compaction could be newer than
     /// the revision at which the keys were counted.
@@ -122,6 +123,7 @@ impl Store {
         (Present::of(&published), self.inner.physical_compaction().compaction_hash(revision))
     }
 
+    /// Returns a job for a compaction's hash. The job is already done if the hash is known.
     fn remembered_job(
         &self,
         remembered: Remembered,
@@ -179,7 +181,8 @@ impl Present {
     }
 }
 
-/// The remembered hash of a compaction.
+/// The hash of a recent compaction: either already saved, or still computable because the
+/// compaction has deleted no rows yet.
 pub(super) enum Remembered {
     Known(HashKv),
     Computable { revision: Revision, previous: Option<Revision> },
@@ -238,8 +241,8 @@ pub(super) fn step_weight(stored: &[u8]) -> usize {
 pub(super) struct Rows {
     compact: Option<Revision>,
     revision: Revision,
-    /// Whether the hash is for a compaction. Then the rows to keep also include the tombstones at
-    /// its revision.
+    /// Whether this hash is the one saved for a compaction at `revision`. etcd's compaction keeps
+    /// the tombstones of that revision, which matters for `keeps_other`.
     compaction: bool,
     /// Rows at or below `compact` that compaction removes.
     gone: Vec<RowId>,
@@ -254,17 +257,19 @@ pub(super) struct Rows {
     alive: i64,
     /// The number of keys created after `revision`, minus the number of deleted ones.
     gained: i64,
-    /// Whether etcd's set of rows to keep (see the module docs) has a row besides those of live
-    /// keys: a tombstone at the revision of the compaction, or the marker row from
-    /// `--bump-revision`.
+    /// Whether etcd would keep a row even if no key is live: a tombstone at the revision of the
+    /// compaction, or the marker row from `--bump-revision`. `hash` needs this to choose between
+    /// `keeping` and `keeping_all`.
     keeps_other: bool,
-    /// The hash without the `superseded` rows. `keeping_all` includes them, and is the result if
-    /// etcd's set of rows to keep turns out to be empty.
+    /// The running hash without the `superseded` rows. This is the usual result.
     keeping: u32,
+    /// The running hash with the `superseded` rows. See `hash` for when it is used.
     keeping_all: u32,
 }
 
 impl Rows {
+    /// Prepares to hash the rows up to `revision`, as of the compact revision `compact`.
+    /// `compaction` is true if the hash is for a compaction at `revision`.
     pub(super) fn new(
         compact: Option<Revision>,
         revision: Revision,
@@ -295,7 +300,8 @@ impl Rows {
     /// Returns the result of a complete scan.
     pub(super) fn hash(&self) -> HashKv {
         assert!(!self.learning, "the hash of {} is not complete", self.revision);
-        // etcd treats an empty set of rows to keep as "keep all".
+        // etcd skips the old rows that are not in its `keep` set, but only if that set is
+        // non-empty. To match, include the superseded rows if the set would be empty.
         let keeps = self.alive != 0 || self.keeps_other;
         HashKv {
             hash: if keeps { self.keeping } else { self.keeping_all },
@@ -307,10 +313,11 @@ impl Rows {
     /// Continues the scan. Tells whether it is complete.
     pub(super) fn step(&mut self, inner: &Inner, rows_max: usize) -> Result<bool, Corruption> {
         let entered = inner.enter();
-        // The first pass starts at the last finished compaction. Older rows only replace rows that
-        // are already removed, but rows of that revision itself may replace each other.
-        // NB: Read that revision from the view. The compaction state in memory can be ahead by an
-        // uncommitted transaction, so rows that are still in the view would count as removed.
+        // The first pass looks for replaced rows that still exist. Rows below the last finished
+        // compaction replace no such row, so the pass starts at that revision.
+        //
+        // NB: Read that revision from the view. The copy in memory may already reflect deletions
+        // that are not committed, and whose rows are still in the view.
         let start = match self.next {
             Some(next) => next,
             None if self.learning => {
@@ -356,6 +363,7 @@ impl Rows {
                 _ => Err(Corruption::Live { found, counted: self.present.live }),
             };
         }
+        // The first pass is complete. Rewind for the second, which computes the hash.
         self.gap_check = GapCheck::above(self.compact.unwrap_or_default());
         self.gone.sort_unstable();
         self.superseded.sort_unstable();
@@ -364,8 +372,8 @@ impl Rows {
         Ok(false)
     }
 
-    /// First pass: records the row that `row` replaces, if that is at or below the compact
-    /// revision.
+    /// First pass: notes the previous row of the same key, so that the second pass can leave it out
+    /// of the hash. This applies only to previous rows at or below the compact revision.
     fn learn(&mut self, id: RowId, row: &codec::Row<'_>) {
         let Some(prev) = row.prev else { return };
         let compact = self.compact.expect("without a compaction there is nothing to learn");
@@ -403,7 +411,8 @@ impl Rows {
         }
     }
 
-    /// Adds a row in etcd's encoding to `keeping_all`, and also to `keeping` if `keep` is set.
+    /// Feeds a row in etcd's encoding into the two running hashes: always into `keeping_all`, and
+    /// into `keeping` only if `keep` is set.
     fn add(&mut self, id: RowId, tombstone: bool, body: &[u8], keep: bool) {
         let key = etcd_row_key(id, tombstone);
         let key = if tombstone { &key[..] } else { &key[..17] };

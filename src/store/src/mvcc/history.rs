@@ -112,6 +112,7 @@ impl Store {
         let mut copier = Copier::default();
         let from = codec::row_key(RowId::new(start, 0));
         let rows = entered.view.try_scan(Table::Rows, Bound::Included(&from), Bound::Unbounded);
+        // Every revision above `solid` must have rows. Revision 1 is the empty store.
         let solid = compact.unwrap_or_default().max(Revision(1));
         let (mut revisions, mut last) = (0, None::<RowId>);
         for (count, entry) in rows.enumerate() {

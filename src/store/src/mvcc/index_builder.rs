@@ -83,7 +83,7 @@ impl ImportedRow {
         &self.key
     }
 
-    /// Returns the row of the same key before this one.
+    /// Returns the id of the key's previous row.
     pub(crate) fn prev(&self) -> Option<RowId> {
         self.prev
     }
@@ -121,8 +121,8 @@ impl ImportedRow {
         Ok(Indexed { entry, lease_before, lease: state.lease })
     }
 
-    /// Returns the skip-list links for the key's index entry, continuing those of `before` if
-    /// possible.
+    /// Returns the skip-list links for the key's new index entry. If this row directly follows
+    /// `before`, the key's previous entry, they extend that entry's links.
     fn chain(&self, before: Option<&KeyState>) -> Chain {
         let depth = self.depth;
         let follows = before.filter(|state| {
@@ -130,7 +130,8 @@ impl ImportedRow {
         });
         match follows {
             Some(state) => state.link(self.id).1,
-            // Compaction removed the older rows, so the known chain begins here.
+            // This row has no direct predecessor here: it is the key's first row, or compaction
+            // removed the previous one. Start new links at this row.
             None => Chain { depth, anchors: vec![self.id; codec::levels_of(depth)] },
         }
     }
@@ -144,7 +145,7 @@ pub struct CountsBuilder {
     live: u32,
 }
 
-/// The number of keys in a new bucket. The bucket can grow before it must be split.
+/// The number of keys in a new bucket. It is half the maximum, to leave room for growth.
 const BUCKET_KEYS: usize = super::counts::BUCKET_KEYS_MAX / 2;
 
 impl CountsBuilder {
@@ -171,8 +172,8 @@ impl CountsBuilder {
         self.write()
     }
 
-    /// Returns the write for the current bucket's count. Tables allow no empty key, so the first
-    /// fence is stored as `"\0"`.
+    /// Returns the write that stores the current bucket's count under its start key. The first
+    /// bucket starts at the empty key, which tables do not allow, so it is stored under `"\0"`.
     fn write(&self) -> Write {
         let fence =
             if self.fence.is_empty() { Bytes::from_static(&[0]) } else { self.fence.clone() };

@@ -18,7 +18,8 @@ const LONG_KEYS: u64 = 1000;
 /// store later, while the response is sent.
 const INLINE_BYTES: usize = 256 << 10;
 
-/// The bytes of its response that a transaction may still read inline.
+/// The remaining bytes that a transaction may read for its response while it runs. Once they are
+/// spent, further reads are postponed until the response is sent.
 #[derive(Clone, Copy)]
 pub(super) struct Allowance(usize);
 
@@ -49,7 +50,7 @@ pub struct LongRead {
     store: Store,
     request: Range,
     at: Revision,
-    /// See [`ReadView::rows`](super::read_view::ReadView::rows).
+    /// Only the sub-revisions of `at` below this number are visible.
     rows: u32,
     current: Revision,
     sorting_bytes: usize,
@@ -59,7 +60,8 @@ pub struct LongRead {
 }
 
 impl LongRead {
-    /// Makes a read that has not begun. `current` is the current revision that the result contains.
+    /// Prepares a read at the revision `at`, which `reading` protects from compaction. `current` is
+    /// the revision for the response header.
     pub(super) fn new(
         store: Store,
         request: Range,
@@ -80,8 +82,9 @@ impl LongRead {
         }
     }
 
-    /// Restricts the read to the sub-revisions of `at` that are below `rows`. Its [`Reading`] must
-    /// then protect the previous revision from compaction.
+    /// Restricts the read to the first `rows` writes of its revision, for a range in the middle of
+    /// a transaction. The read may then need rows that the later writes replace, so its [`Reading`]
+    /// must protect the previous revision.
     pub(super) fn within(self, rows: u32) -> Self {
         Self { rows, ..self }
     }

@@ -34,8 +34,8 @@ const CHUNK_BATCHES: usize = 8;
 /// The maximum number of keys of a sorted result in one chunk.
 const SORTED_KEYS: usize = 4096;
 
-/// The maximum number of attempts for a read of the newest revision that compactions keep
-/// overtaking.
+/// The maximum number of attempts for a read of the newest revision. The read restarts if its
+/// revision is compacted while it runs.
 const RETRIES: usize = 16;
 
 /// Why a read stops early.
@@ -96,7 +96,8 @@ impl Store {
         outcome.map(|outcome| outcome.count).map_err(|stop| self.reject(stop))
     }
 
-    /// Reads the next batch. The revision may have been compacted in the meantime.
+    /// Advances `scan` by one batch in a fresh view. `on_compaction` decides whether it fails if
+    /// `at` was compacted since the previous batch.
     pub(super) fn next_step(
         &self,
         request: &Range,
@@ -114,7 +115,8 @@ impl Store {
         Ok(scan.step(request, &read_view, keys_in_view(), bytes_max)?)
     }
 
-    /// Returns the next key-value pairs of the result. For a sorted result, this reads their rows.
+    /// Returns the next key-value pairs of the result. A scan in key order has already loaded them.
+    /// A scan with another sort order has only row ids, so the rows are loaded here.
     fn next_keys(
         &self,
         request: &Range,
@@ -131,8 +133,11 @@ impl Store {
         Ok(scan.read_sorted(request, &entered.read_view(at), SORTED_KEYS, BATCH_BYTES)?)
     }
 
-    /// Repeats a read of the newest revision when a compaction goes beyond it. Returns `None` after
-    /// [`Retry::Elsewhere`].
+    /// Calls `read`, and retries if it fails with `Retry::Again` because its revision was
+    /// compacted. It makes at most `RETRIES` attempts.
+    ///
+    /// Returns `Ok(None)` if a non-blocking read would have to block. The caller must then repeat
+    /// the read in blocking mode, on a thread that may block.
     pub(super) fn again<T>(
         &self,
         mut read: impl FnMut() -> Result<T, Retry>,
@@ -149,8 +154,9 @@ impl Store {
         }
     }
 
-    /// Turns a stop into a rejection. Only a compacted read of the `newest` revision may be
-    /// retried.
+    /// Decides whether an interrupted read may be retried. `newest` means that the client asked for
+    /// the latest revision. Only such a read can recover from a compaction, by restarting at a
+    /// newer revision.
     pub(super) fn stopped(&self, stop: Stop, newest: bool) -> Retry {
         match stop {
             Stop::Compacted(compact) if newest => Retry::Again(Rejection::Compacted(compact)),
@@ -174,8 +180,8 @@ impl Store {
         blocking(self.read_in_mode(request, ReadMode::Blocking))
     }
 
-    /// Like [`Store::read`], but returns `None` if the read would first have to complete a deferred
-    /// deletion.
+    /// Like [`Store::read`], but returns `None` instead of blocking on an unfinished range deletion
+    /// (see `is_deferred`). The caller should then call `read` on a worker.
     ///
     /// # Errors
     /// As [`Store::read`].
@@ -183,6 +189,8 @@ impl Store {
         self.read_in_mode(request, ReadMode::NonBlocking)
     }
 
+    /// Implements `read` and `try_read`. Returns `None` if the read would block and `mode` forbids
+    /// that.
     fn read_in_mode(&self, request: &Range, mode: ReadMode) -> Result<Option<Read>, Rejection> {
         let sorting_bytes = self.sorting_bytes(request);
         self.again(|| {
@@ -207,8 +215,8 @@ impl Store {
         })
     }
 
-    /// Reads at a valid revision. The caller has checked it and still holds the lock. `current` is
-    /// the current revision that the response contains.
+    /// Reads a whole range at the revision `at`, which the caller has validated under the lock
+    /// `published`. `current` is the revision for the response header.
     pub(super) fn range_with(
         &self,
         request: &Range,
@@ -220,8 +228,9 @@ impl Store {
         self.complete(request, begun, at, current)
     }
 
-    /// Reads the first batch. If the walk will not yield the total count, it also gets the range's
-    /// current count from `counts`, in the same view.
+    /// Reads the first batch at the revision `at`, and releases the lock `published`. A limited or
+    /// count-only read does not visit every key, but must report the total. For those, this also
+    /// gets the range's current count from the bucket counts.
     pub(super) fn begin(
         &self,
         request: &Range,
@@ -283,10 +292,11 @@ impl Store {
 #[derive(Clone)]
 pub(super) struct Begun {
     pub scan: Scan,
-    /// The data to count the whole range, and its number of keys at the moment of the first batch.
+    /// The inputs for computing the total from the bucket counts, and the number of keys that the
+    /// range had when the read began. `None` if the total comes from a walk.
     counting: Option<(Counting, u64)>,
-    /// The count of the range, and whether there are more keys than the limit. They are known when
-    /// the walk has reached its end for the first time.
+    /// The computation of the response's `count`, and its `more` flag. `None` until the first walk
+    /// over the range has ended.
     total: Option<(Count, bool)>,
 }
 
@@ -314,6 +324,8 @@ impl Begun {
         if !kvs.is_empty() || !self.scan.done || self.scan.next_round() {
             return Ok(RangeChunk::Keys(kvs));
         }
+        // All keys are returned, and only the count remains. If it needs more steps, return an
+        // empty chunk, so that the caller calls again.
         let (count, more) = self.total.as_mut().expect("the walk is done");
         for _ in 0..CHUNK_BATCHES {
             if let Some(count) = count.step(store, &request.range, at, on_compaction)? {
@@ -323,14 +335,17 @@ impl Begun {
         Ok(RangeChunk::Keys(Vec::new()))
     }
 
-    /// Tells whether the rest of the result only needs data in memory.
+    /// Tells whether the read can finish without touching the store again: all rows are loaded, and
+    /// the count at `at` follows from data in memory.
     pub(super) fn is_short(&self, at: Revision) -> bool {
         let counted = |(counting, _): &(Counting, u64)| counting.since.after <= at;
         let is_whole = self.scan.done && !self.scan.is_partial();
         is_whole && self.counting.as_ref().is_none_or(counted)
     }
 
-    /// Starts to count the range when all keys of the result are read.
+    /// Starts to compute the response's `count` after the walk. A walk over the whole range has
+    /// already counted the keys. Otherwise, this uses the bucket counts if possible, or else a
+    /// second walk.
     fn count(&self, request: &Range, at: Revision) -> Count {
         match &self.counting {
             Some((counting, now)) if request.count_only || self.scan.full() => {
@@ -354,12 +369,13 @@ pub enum Read {
 pub(super) enum Retry {
     Again(Rejection),
     Never(Rejection),
-    /// A non-blocking read has hit a deferred deletion. It must be repeated on a thread that may
-    /// block.
+    /// A non-blocking read would have to wait for an unfinished range deletion. It must be repeated
+    /// on a thread that may block.
     Elsewhere,
 }
 
-/// Whether a read may complete a deferred deletion, which can take seconds.
+/// Whether a read may block to finish the deferred work of a large range deletion, which can take
+/// seconds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadMode {
     Blocking,
@@ -376,7 +392,7 @@ impl ReadMode {
     }
 }
 
-/// Returns the result of a blocking read.
+/// Unwraps the result of a read in `ReadMode::Blocking`, which is never `None`.
 pub(super) fn blocking<T>(read: Result<Option<T>, Rejection>) -> Result<T, Rejection> {
     read.map(|found| found.expect("only a non-blocking read gives up"))
 }
@@ -387,7 +403,8 @@ impl From<Rejection> for Retry {
     }
 }
 
-/// Checks the revision that a plain read asks for. Returns the revision to read.
+/// Validates `asked`, the revision of a range request outside a transaction, and returns the
+/// revision to read. As in etcd, zero or less means `current`.
 pub(super) fn read_at(
     asked: i64,
     current: Revision,
@@ -410,12 +427,13 @@ pub(super) fn read_at(
 pub(super) enum OnCompaction {
     /// The read fails, because its rows may be gone.
     Ends,
-    /// The rows stay, because the read has a [`Reading`](super::compaction::Reading).
+    /// The read continues, because its [`Reading`](super::compaction::Reading) guard keeps the rows
+    /// from being deleted.
     Harmless,
 }
 
 impl OnCompaction {
-    /// Checks that the rows of a revision still exist.
+    /// Fails if `at` is below the compact revision, unless the read's rows are protected.
     pub(super) fn check(self, at: Revision, compact: Option<Revision>) -> Result<(), Stop> {
         match compact {
             Some(compact) if at < compact && self == Self::Ends => Err(Stop::Compacted(compact)),

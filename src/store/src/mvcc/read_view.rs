@@ -104,7 +104,7 @@ pub(super) struct PendingKey {
     pub before: Before,
 }
 
-/// The state of a key before a transaction.
+/// The state of a key before a transaction: not in the index, a tombstone, or live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Before {
     Nothing,
@@ -113,7 +113,8 @@ pub(super) enum Before {
 }
 
 impl PendingKey {
-    /// Returns the effect of the transaction on the counts for this key.
+    /// Returns how this write changes the numbers of live keys and tombstones, or `None` if it
+    /// changes neither.
     pub(super) fn delta(&self) -> Option<Delta> {
         match (self.before, self.state.tombstone) {
             (Before::Nothing, false) => Some(Delta { live: 1, dead: 0 }),
@@ -125,7 +126,7 @@ impl PendingKey {
     }
 }
 
-/// The value of [`ReadView::rows`] for a whole revision.
+/// The value of [`ReadView::rows`] that makes all sub-revisions visible.
 pub(super) const ALL_ROWS: u32 = u32::MAX;
 
 /// The keys at one revision.
@@ -133,12 +134,12 @@ pub(super) struct ReadView<'v, 's> {
     pub view: &'v View<'s>,
     pub pending: Option<&'v Pending>,
     pub at: Revision,
-    /// The number of rows of this revision that are visible. A transaction's reads see only its
-    /// earlier writes.
+    /// Only the sub-revisions of `at` below this number are visible. This hides a transaction's
+    /// later writes from its earlier reads.
     pub rows: u32,
     /// The compact revision when the view was taken.
     pub compact: Option<Revision>,
-    /// The number of keys that the walk with this read view must find.
+    /// The expected key counts per bucket. If set, `walk_living` checks them to detect lost keys.
     pub count_check: Option<&'v CountCheck>,
 }
 
@@ -148,8 +149,9 @@ pub(super) struct Found<'v> {
     pub id: RowId,
     pub create: Revision,
     pub version: i64,
-    /// The lease. If it is read from the index, this is the lease of the newest row.
+    /// The key's lease at the read view's revision, or 0 for none.
     pub lease: LeaseId,
+    /// The stored row, if the lookup has already loaded it.
     row: Option<Data<'v>>,
 }
 
@@ -198,7 +200,8 @@ impl<'v> ReadView<'v, '_> {
         }
     }
 
-    /// Follows the chain from the newest state of a key to its state at the read view's revision.
+    /// Follows a key's history back from its newest `state` to the read view's revision. Returns
+    /// `None` if the key did not exist then.
     pub(super) fn resolve(&self, state: &KeyState) -> Result<Option<Found<'v>>, Corruption> {
         let end = RowId::new(self.at, self.rows);
         if state.id < end {
@@ -206,8 +209,8 @@ impl<'v> ReadView<'v, '_> {
             return Ok((!state.tombstone).then(|| Found::in_index(id, create, version, lease)));
         }
         let beyond = |id: &&RowId| **id >= end;
-        // Skip-list search: jump to the oldest anchor that is still too new to be visible. Anchors
-        // are ordered from newest to oldest, hence `rev`.
+        // Skip-list search: take the longest link that still lands on a row too new to be visible.
+        // The longest links come last in `anchors`, hence `rev`.
         let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
         let (next, data) = loop {
             let data = self.row_data(here)?.ok_or(Corruption::MissingRow(here))?;
@@ -218,8 +221,8 @@ impl<'v> ReadView<'v, '_> {
                 (None, Some(prev)) => match self.row_data(prev)? {
                     Some(data) => break (prev, data),
                     None => {
-                        let lived = row.follows_living().ok_or(Corruption::Row(here))?;
-                        return self.compacted_away(prev, lived).map(|()| None);
+                        let held_value = row.follows_living().ok_or(Corruption::Row(here))?;
+                        return self.compacted_away(prev, held_value).map(|()| None);
                     }
                 },
                 (None, None) => return Ok(None),
@@ -234,12 +237,13 @@ impl<'v> ReadView<'v, '_> {
         Ok(Some(Found { id: next, create, version, lease, row: Some(data) }))
     }
 
-    /// Checks that compaction explains a missing row, which was its key's newest at a readable
-    /// revision. Compaction only removes such a row if it is a tombstone. `lived` is true if the
-    /// key's next row proves that the missing row was not a tombstone.
-    pub(super) fn compacted_away(&self, id: RowId, lived: bool) -> Result<(), Corruption> {
+    /// Decides whether it is legitimate that the row `id`, which a read needs, is missing. That is
+    /// so only for a tombstone that compaction has removed. Anything else is corruption.
+    ///
+    /// `held_value` is true if the key's next row shows that the missing row held a value.
+    pub(super) fn compacted_away(&self, id: RowId, held_value: bool) -> Result<(), Corruption> {
         match self.compact {
-            Some(compact) if id.main <= compact && !lived => Ok(()),
+            Some(compact) if id.main <= compact && !held_value => Ok(()),
             _ => Err(Corruption::MissingRow(id)),
         }
     }
@@ -307,6 +311,7 @@ impl<'v> ReadView<'v, '_> {
             (Some(range), Direction::Down) => range.next_back(),
         };
         let before = |a: &[u8], b: &[u8]| if direction == Direction::Up { a < b } else { a > b };
+        // Merge the two sorted sequences. A pending write overrides the stored entry of its key.
         let mut head = next_written();
         for entry in &mut stored {
             let (key, value) = entry?;
@@ -395,7 +400,7 @@ impl<'v> ReadView<'v, '_> {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Copier {
     buf: BytesMut,
-    /// The number of bytes so far.
+    /// The total bytes returned so far, copied or shared. Callers use it to limit a batch.
     pub bytes: usize,
 }
 
@@ -429,9 +434,9 @@ impl Copier {
     }
 }
 
-/// Checks the order of rows during a scan. Above the last compaction, each revision must have rows,
-/// and within a revision, no earlier row may be missing. If the last rows of a revision are
-/// missing, only a comparison with the index can reveal that.
+/// Detects missing rows during a scan in revision order. Above the compact revision, both revisions
+/// and sub-revisions must be consecutive. Rows that are missing at the end of a revision leave no
+/// gap, so this check cannot find them.
 #[derive(Clone, Copy, Debug)]
 pub struct GapCheck {
     /// Up to this revision, rows may be missing.
@@ -440,14 +445,14 @@ pub struct GapCheck {
 }
 
 impl GapCheck {
-    /// Creates the check for a scan that begins at or below `solid`, or right above it. All rows
-    /// above `solid` must exist.
+    /// Creates a check that allows no gaps above the revision `solid`. The scan must include all
+    /// rows after that revision.
     pub fn above(solid: Revision) -> Self {
         // Revision 1 is the empty store and has no rows, so expect rows from revision 2 on.
         Self { solid: solid.max(Revision(1)), last: None }
     }
 
-    /// Continues a scan that was checked up to this row.
+    /// Resumes the check after the row `last`, up to which an earlier scan has checked.
     pub fn skip_to(&mut self, last: Option<RowId>) {
         self.last = last.filter(|id| id.main > self.solid);
     }

@@ -26,8 +26,8 @@ const BLOCKS_MAX: usize = 64;
 /// The maximum number of stored changes.
 const CHANGES_MAX: usize = BLOCK * BLOCKS_MAX;
 
-/// The maximum bytes of their keys. It is enough for all changes if the keys have the usual
-/// lengths.
+/// The maximum total size of the keys in the stored changes. With typical key lengths,
+/// `CHANGES_MAX` is reached first.
 const KEY_BYTES_MAX: usize = 4 << 20;
 
 /// A created key (+1) or a deleted key (−1).
@@ -55,7 +55,8 @@ impl Default for Changes {
 }
 
 impl Changes {
-    /// Collects the changes of one revision.
+    /// Collects the keys that `revision` created or deleted. `deltas` is a closure because it is
+    /// iterated twice, first to check the size limits.
     pub(super) fn new<'k, I: Iterator<Item = (&'k Bytes, Delta)>>(
         revision: Revision,
         deltas: impl Fn() -> I,
@@ -83,21 +84,23 @@ impl Changes {
     }
 }
 
-/// The latest changes.
+/// A bounded log of the latest key creations and deletions, for counting keys at older revisions.
 #[derive(Debug)]
 pub(super) struct Recent {
+    /// The log is complete above this revision.
     floor: Revision,
     blocks: VecDeque<Arc<Vec<Change>>>,
     active: Vec<Change>,
     key_bytes: usize,
 }
 
-/// The changes that a reader needs to compute a count.
+/// A snapshot of the recent key creations and deletions, which a reader can sum up without a lock.
 #[derive(Clone, Debug)]
 pub(super) struct Since {
     /// Exactly the changes above this revision are included.
     pub after: Revision,
     blocks: Vec<Arc<Vec<Change>>>,
+    /// The net key gain from the newest changes, which were not in a full block yet.
     counted: i64,
 }
 
@@ -113,7 +116,7 @@ impl Recent {
         self.floor
     }
 
-    /// Adds the changes of one revision.
+    /// Appends the changes of one revision, and evicts the oldest changes if a limit is exceeded.
     pub(super) fn push(&mut self, changes: impl IntoIterator<Item = Change>) {
         for change in changes {
             self.key_bytes += change.key.len();
@@ -161,7 +164,8 @@ impl Recent {
         assert!(last <= current, "the changes of {last} are known at {current}");
     }
 
-    /// Removes all changes. This is for a revision with more changes than can be stored.
+    /// Empties the log, so that it is complete only above `revision`. This is for a revision with
+    /// more changes than can be stored.
     pub(super) fn forget_up_to(&mut self, revision: Revision) {
         self.floor = revision;
         self.key_bytes = 0;
@@ -169,9 +173,9 @@ impl Recent {
         self.active.clear();
     }
 
-    /// Returns the changes in `range` above `revision`, or above the floor if that is higher. This
-    /// function counts the changes of the active block. The reader counts those of the full blocks
-    /// later.
+    /// Returns a snapshot of the changes in `range` after `revision`, as far back as they are still
+    /// stored. The block that is still being filled is summed here. Full blocks are immutable, so
+    /// the reader can sum them later without the lock.
     pub(super) fn since(&self, revision: Revision, range: &KeyRange) -> Since {
         let after = revision.max(self.floor);
         let first = self

@@ -22,7 +22,7 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// The state of a walk between two batches. It borrows nothing, so the read can pause.
 #[derive(Clone, Debug)]
 pub(super) struct Scan {
-    /// See [`ReadView::rows`].
+    /// Within the revision being read, only sub-revisions below this number are visible.
     pub rows: u32,
     direction: Direction,
     filtered: bool,
@@ -55,6 +55,7 @@ impl Scan {
     pub(super) fn new(request: &Range, sorting_bytes: usize) -> Self {
         let filtered = is_filtered(request);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+        // Only a walk in key order can stop at the limit. It reads one extra key to set `more`.
         let stops = request.sort.1 == SortTarget::Key;
         let sorted = Order::of(request).filter(|_| !request.count_only);
         let selection = |order| Selection::new(order, limit.unwrap_or(usize::MAX), sorting_bytes);
@@ -94,13 +95,14 @@ impl Scan {
         self.want < usize::MAX
     }
 
-    /// Tells whether the wanted number of keys was found, so that the range may have more.
+    /// Tells whether the walk has found one key more than the request's limit, at which point it
+    /// stops.
     pub(super) fn full(&self) -> bool {
         self.matched >= self.want
     }
 
-    /// Tells whether the result leaves out keys because of its limit. This is certain at the end of
-    /// the walk.
+    /// Returns the response's `more` flag: whether more keys matched than the limit allows. The
+    /// answer is final only after the walk.
     pub(super) fn has_more(&self, request: &Range) -> bool {
         usize::try_from(request.limit).is_ok_and(|limit| limit > 0 && self.matched > limit)
     }
@@ -110,7 +112,8 @@ impl Scan {
         self.selection.as_ref().is_some_and(|it| it.is_partial() || it.has_next())
     }
 
-    /// Returns the bucket counts against which the next batch is verified.
+    /// Returns how many keys the next batch should find in each bucket, so that it can detect lost
+    /// keys.
     pub(super) fn count_check(&self, request: &Range, counts: &Counts) -> CountCheck {
         if matches!(request.range, KeyRange::One(_)) || request.range.is_empty() {
             return CountCheck::default();
@@ -132,7 +135,7 @@ impl Scan {
         let read_view = &ReadView { rows: self.rows, ..*read_view };
         let after = self.last.take();
         let stop_bytes = self.copier.bytes.saturating_add(bytes_max);
-        let (direction, mut heavy) = (self.direction, None);
+        let (direction, mut byte_limit_at) = (self.direction, None);
         let paused = read_view.walk_living(
             &request.range,
             after.as_deref(),
@@ -148,13 +151,13 @@ impl Scan {
                     }
                 }
                 if self.copier.bytes >= stop_bytes {
-                    heavy = Some(Bytes::copy_from_slice(key));
+                    byte_limit_at = Some(Bytes::copy_from_slice(key));
                     return Ok(Flow::Stop);
                 }
                 Ok(Flow::Go)
             },
         )?;
-        self.last = heavy.or(paused);
+        self.last = byte_limit_at.or(paused);
         self.done = self.last.is_none() || matches!(request.range, KeyRange::One(_));
         Ok(())
     }
@@ -220,6 +223,7 @@ impl Scan {
         keys_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<KeyValue>, Corruption> {
+        // First return the rows that `read_ahead` has prefetched.
         if !self.kvs.is_empty() {
             return Ok(std::mem::take(&mut self.kvs));
         }

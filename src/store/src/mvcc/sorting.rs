@@ -38,7 +38,7 @@ pub(super) struct Place<'v> {
     nth: usize,
 }
 
-/// A key whose row is not read yet.
+/// A candidate for the result: an owned sort key (see `Place`), and the id of the row to load.
 #[derive(Clone, Debug)]
 struct Entry {
     number: i64,
@@ -59,7 +59,8 @@ impl Entry {
 }
 
 impl Order {
-    /// Returns the order of a request, or `None` if a walk over the keys has the same order.
+    /// Returns the sort order of a request, or `None` if it sorts by key, which needs no extra
+    /// sorting.
     pub(super) fn of(request: &Range) -> Option<Self> {
         let (order, target) = request.sort;
         let descending = order == SortOrder::Descend;
@@ -74,8 +75,8 @@ impl Order {
     /// Returns the peak memory of a [`Selection`] that picks the first `limit` out of `keys` keys.
     pub(super) fn working_bytes(self, keys: usize, limit: usize, bytes_max: usize) -> usize {
         if self.needs_values() {
-            // The entries take up to `2 * bytes_max`. The rest allows for three more values: the
-            // newest entry, and the bounds `after` and `upto`.
+            // The entries grow to `2 * bytes_max` before they are pruned. The third `bytes_max` is
+            // headroom for the value being added and the two in `Selection::after` and `upto`.
             return 3 * bytes_max;
         }
         keys.min(entries_max(limit)).saturating_mul(size_of::<Entry>()).min(2 * bytes_max)
@@ -119,11 +120,12 @@ fn entries_max(wanted: usize) -> usize {
 /// This many entries are sorted at a time. It takes a few milliseconds.
 const PORTION: usize = 16 << 10;
 
-/// The first keys of a result in the requested order.
+/// A top-k selection in bounded memory. If the result does not fit, the range is walked several
+/// times, and each such *round* yields the next part of the result.
 #[derive(Clone, Debug)]
 pub(super) struct Selection {
     order: Order,
-    /// How many more keys the result can have.
+    /// How many more keys the request's limit allows.
     left: usize,
     /// The approximate size of the entries after pruning. They may grow to twice that in between.
     bytes_max: usize,
@@ -131,12 +133,13 @@ pub(super) struct Selection {
     bytes: usize,
     /// The rows of the next keys of the result.
     next: IntoIter<RowId>,
-    /// The last key that was sorted. This round only takes later ones.
+    /// The last entry that was passed on to the result. Later walks skip all keys that sort at or
+    /// before it.
     after: Option<Entry>,
     /// The last entry that survived pruning in this round, if any. Keys that sort after it are
     /// skipped.
     upto: Option<Entry>,
-    /// Whether the result needs some of the dropped keys.
+    /// Whether keys within the limit were dropped to save memory, so that another walk is needed.
     is_partial: bool,
 }
 
@@ -161,17 +164,19 @@ impl Selection {
         self.order
     }
 
-    /// Tells whether the result needs keys that this round has dropped.
+    /// Tells whether keys within the limit were dropped to save memory, so that another walk is
+    /// needed.
     pub(super) fn is_partial(&self) -> bool {
         self.is_partial
     }
 
-    /// Tells whether this round has keys that were not [taken](Self::next) yet.
+    /// Tells whether [`next`](Self::next) has more rows to return from the current walk.
     pub(super) fn has_next(&self) -> bool {
         !self.next.as_slice().is_empty() || self.left.min(self.kept.len()) > 0
     }
 
-    /// Adds the next key of the walk as a candidate, unless it is outside the bounds of this round.
+    /// Adds the row `id`, with the sort key `place`, as a candidate. Skips it if an earlier walk
+    /// has already returned it, or if it sorts after the pruning cutoff.
     pub(super) fn see(&mut self, place: Place<'_>, id: RowId) {
         let compare = |entry: &Entry| self.order.compare(&place, &entry.place());
         if self.after.as_ref().is_some_and(|after| compare(after).is_le())
@@ -188,7 +193,8 @@ impl Selection {
         }
     }
 
-    /// Drops the keys that come last in the requested order.
+    /// Prunes the candidates that sort last. It keeps at most as many as the request's limit
+    /// allows, and at most half if they use too much memory.
     fn drop_last(&mut self) {
         let fitting =
             if self.bytes / 2 > self.bytes_max { self.kept.len() / 2 } else { usize::MAX };
@@ -203,8 +209,8 @@ impl Selection {
         self.upto = self.kept.last().cloned();
     }
 
-    /// Returns the row of the next key of the result, after the walk of a round. Returns `None` at
-    /// the end of the round.
+    /// Returns the next row id in sort order. Call this only after a complete walk over the range.
+    /// Returns `None` when that walk's candidates are used up.
     pub(super) fn next(&mut self) -> Option<RowId> {
         if self.next.as_slice().is_empty() {
             self.sort_next();
@@ -221,8 +227,8 @@ impl Selection {
         let order = self.order;
         let compare = |a: &Entry, b: &Entry| order.compare_entries(a, b);
         if count < self.kept.len() {
-            // The next keys of the result go to the end, where they are taken without moving the
-            // others.
+            // Partition in reverse order, so that the `count` entries that sort first end up at the
+            // tail. `split_off` then takes them without shifting the others.
             let others = self.kept.len() - count;
             self.kept.select_nth_unstable_by(others, |a, b| compare(b, a));
         }
@@ -233,8 +239,8 @@ impl Selection {
         self.after = next.pop();
     }
 
-    /// Starts the next round after everything was [taken](Self::next). Returns `false` if the
-    /// result is complete.
+    /// Resets the selection for another walk over the range, once [`next`](Self::next) has returned
+    /// `None`. Returns `false` if the result is complete and no walk is needed.
     pub(super) fn next_round(&mut self) -> bool {
         (self.kept, self.bytes, self.upto) = (Vec::new(), 0, None);
         std::mem::take(&mut self.is_partial) && self.left > 0

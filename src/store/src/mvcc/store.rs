@@ -67,8 +67,8 @@ pub struct Store {
 pub(super) struct Inner {
     pub storage: Storage,
     pub published: RwLock<Published>,
-    /// Copies of the published revisions, for callers that need no matching view. −1 means that
-    /// there was no compaction.
+    /// Lock-free copies of the two revisions in `published`. `compact` is −1 before the first
+    /// compaction.
     revision: AtomicI64,
     compact: AtomicI64,
     pub physical_compaction: Mutex<PhysicalCompaction>,
@@ -77,9 +77,10 @@ pub(super) struct Inner {
     pub keyless: Option<Revision>,
     /// The number of existing [`CompactionGuard`](super::CompactionGuard) values.
     pub holds: AtomicUsize,
-    /// The revisions of long reads, with the number of reads.
+    /// The number of `Reading` guards at each revision. Physical compaction keeps the rows that
+    /// they need.
     readings: Mutex<BTreeMap<Revision, usize>>,
-    /// See [`Store::halt`].
+    /// The corruption that stopped entries from being applied. See [`Store::halt`].
     halted: OnceLock<Damage>,
 }
 
@@ -91,8 +92,8 @@ pub(super) struct Published {
     pub recent: Recent,
 }
 
-/// The changes of [`Published`] that belong to a change set. [`Store::commit`] publishes both
-/// together.
+/// The update of the in-memory state ([`Published`]) that accompanies a set of table writes.
+/// [`Store::commit`] makes both visible to readers atomically.
 #[derive(Debug, Default)]
 #[must_use = "a change set of the store is committed together with this"]
 pub struct Publish {
@@ -101,6 +102,7 @@ pub struct Publish {
     /// The revision before that entry.
     base: Revision,
     pub(super) revision: Option<Revision>,
+    /// The new compact revision and the previous one, if the entry compacts.
     pub(super) compact: Option<(Revision, Option<Revision>)>,
     pub(super) counts: Vec<counts::Change>,
     pub(super) recent: recent::Changes,
@@ -114,7 +116,8 @@ impl Publish {
         Self { first, base, ..Self::default() }
     }
 
-    /// Asserts that these changes follow the published state.
+    /// Asserts that this update was built on the state `published`, and moves its revisions only
+    /// forward.
     fn check(&self, published: &Published) {
         let current = published.revision;
         let revision = self.revision.unwrap_or(current);
@@ -137,7 +140,7 @@ impl Publish {
     }
 }
 
-/// A view and the published revisions of the same moment.
+/// A view of the tables, with the current and compact revisions at the time it was opened.
 pub(super) struct Entered<'s> {
     pub view: View<'s>,
     pub revision: Revision,
@@ -190,6 +193,7 @@ impl Store {
         if keyless > compact {
             return Err(Corruption::Meta("row without a key").into());
         }
+        // The current revision must have a row, unless it is compacted or the store is empty.
         if newest < revision && revision > compact.unwrap_or_default().max(FIRST) {
             return Err(Corruption::MissingRevision(revision).into());
         }
@@ -257,8 +261,9 @@ impl Store {
         compared + ops.sum::<u64>()
     }
 
-    /// Tells whether a read of a range would first have to complete a deferred deletion. That may
-    /// take seconds, so a latency-sensitive thread must hand such a read to a worker.
+    /// Tells whether `range` overlaps a large deletion whose per-key work was deferred and is not
+    /// done yet. A read would have to finish that work first, which may take seconds. So a
+    /// latency-sensitive thread must hand such a read to a worker.
     #[inline]
     pub fn is_deferred(&self, range: &KeyRange) -> bool {
         if self.inner.storage.unfinished() == 0 || range.is_empty() {
@@ -305,9 +310,9 @@ impl Store {
         self.commit_with(set, publish, || ());
     }
 
-    /// Like [`commit`](Self::commit), but changes other state at the same moment. `change` runs
-    /// after the long part of the work, and returns the guard of that state's lock. The store
-    /// releases it when readers see the change set.
+    /// Like [`commit`](Self::commit), but lets the caller update its own state atomically with the
+    /// store. `change` must lock that state, update it, and return the lock guard. It is called
+    /// after the slow preparation of `set`, and its guard is held until readers can see the commit.
     pub(crate) fn commit_with<G>(
         &self,
         set: ChangeSet,
@@ -380,7 +385,7 @@ impl Store {
         );
     }
 
-    /// Takes a view and the published revisions of the same moment.
+    /// Opens a view of the tables, together with the matching current and compact revisions.
     pub(super) fn enter(&self) -> Entered<'_> {
         self.inner.enter()
     }
@@ -421,7 +426,7 @@ impl Inner {
 }
 
 impl<'s> Entered<'s> {
-    /// Returns the keys at a revision.
+    /// Returns a view of the keys as they were at the revision `at`.
     pub(super) fn read_view(&self, at: Revision) -> ReadView<'_, 's> {
         let compact = self.compact;
         ReadView {
@@ -449,6 +454,7 @@ pub(super) fn empty_set(position: LogPosition) -> ChangeSet {
 /// Returns the writes that store changed counts.
 pub(super) fn count_writes(changes: &[counts::Change]) -> impl Iterator<Item = Write> {
     changes.iter().map(|change| {
+        // Tables allow no empty key, so the first bucket is stored under `"\0"`.
         let fence =
             if change.fence.is_empty() { Bytes::from_static(&[0]) } else { change.fence.clone() };
         match change.now {
@@ -474,8 +480,8 @@ fn stored_counts(view: &View<'_>) -> Result<Counts, Corruption> {
         let (fence, stored) = entry?;
         let damaged = || Corruption::Count(Bytes::copy_from_slice(&fence));
         let live = codec::decode_count(&fence, &stored).ok_or_else(damaged)?;
-        // The first fence is the empty key. It is stored as `"\0"`, because a table cannot have an
-        // empty key.
+        // The first bucket starts at the empty key. Tables allow no empty key, so that bucket is
+        // stored under `"\0"`.
         let fence: &[u8] = if fence[..] == [0] { &[] } else { &fence };
         buckets.push((Bytes::copy_from_slice(fence), live));
     }

@@ -72,7 +72,8 @@ pub(super) fn branch(txn: &Txn, succeeded: bool) -> &[TxnOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// Calls `check` for every operation on the path, including nested ones, until one is rejected.
+/// Calls `check` for every operation in the branches that `path` has chosen, including nested ones.
+/// Stops at the first error.
 pub(super) fn check_path<E>(
     txn: &Txn,
     path: &Path,
@@ -91,7 +92,8 @@ pub(super) fn check_path<E>(
     Ok(())
 }
 
-/// Checks the revision of a range in a transaction.
+/// Rejects a transaction's range if its revision is in the future or compacted. As in etcd, even a
+/// negative revision is compared with the compact revision, which is −1 if there is none.
 pub(super) fn check_range(
     range: &Range,
     current: Revision,
@@ -137,6 +139,7 @@ fn holds(read_views: &mut dyn ReadViews, compare: &Compare) -> Result<bool, Corr
     if any {
         return Ok(all);
     }
+    // No key exists. As in etcd, a value compare then fails, and other compares see zeros.
     if compare.target == CompareTarget::Value {
         return Ok(false);
     }
@@ -225,8 +228,8 @@ impl Store {
         blocking(self.txn_in_mode(txn, ReadMode::Blocking))
     }
 
-    /// Like [`Store::txn_read_only`], but returns `None` if a read would first have to complete a
-    /// deferred deletion.
+    /// Like [`Store::txn_read_only`], but returns `None` instead of blocking on an unfinished range
+    /// deletion (see `is_deferred`). The caller should then call `txn_read_only` on a worker.
     ///
     /// # Errors
     /// As [`Store::txn_read_only`].
@@ -234,6 +237,8 @@ impl Store {
         self.txn_in_mode(txn, ReadMode::NonBlocking)
     }
 
+    /// Runs a read-only transaction, and restarts it if its revision is compacted meanwhile.
+    /// Returns `None` if it would block and `mode` forbids that.
     fn txn_in_mode(&self, txn: &Txn, mode: ReadMode) -> Result<Option<TxnOutcome>, Rejection> {
         assert!(txn.is_read_only(), "a transaction that writes goes through the log");
         self.again(|| {
@@ -257,6 +262,8 @@ impl Store {
         })
     }
 
+    /// Runs the ranges in the branches that `path` has chosen. The outcome's revision is left at 0,
+    /// and the caller sets it for the outermost transaction.
     fn run_read_only(
         &self,
         txn: &Txn,
@@ -281,8 +288,9 @@ impl Store {
         Ok(TxnOutcome { revision: Revision(0), succeeded, compared, responses })
     }
 
-    /// Reads a range as if `current` were the current revision. If the range is long, or the
-    /// response is already large, the caller reads it later.
+    /// Reads one range of a read-only transaction that is pinned to the revision `current`. If the
+    /// range is long or `allowance` is spent, it returns `OpOutcome::Later`, which is read while
+    /// the response is sent.
     fn range_pinned(
         &self,
         request: &Range,
@@ -323,7 +331,9 @@ impl Store {
     }
 }
 
-/// The state at one revision. A [`Reading`](super::compaction::Reading) keeps its rows.
+/// The state at the revision `at`, against which a read-only transaction evaluates its compares. If
+/// the view may be reopened, the caller must hold a [`Reading`](super::compaction::Reading) to
+/// protect `at` from compaction.
 struct StateBefore<'s> {
     store: &'s Store,
     /// `None` only while the view is replaced.

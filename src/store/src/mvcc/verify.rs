@@ -21,8 +21,8 @@ use super::store::{Entered, Store};
 use crate::command::RowId;
 use crate::storage::{Data, Table, View};
 
-/// Verifies about `rows_max` rows after the row `last`, up to a revision. Returns the last of them
-/// if there may be more.
+/// Verifies about `rows_max` rows after the row `last`, up to the revision `upto`. Returns the
+/// `last` for the next call, or `None` when done.
 pub(crate) fn rows(
     store: &Store,
     mut last: Option<RowId>,
@@ -72,16 +72,17 @@ fn check_row(entered: &Entered<'_>, id: RowId, stored: &[u8]) -> Result<(), Corr
     if state_of(&entered.view, body.key)?.is_none_or(|state| state.id < id) {
         return Err(Corruption::Index(id));
     }
-    // Rows that are missing at the end of a revision leave no gap in the ids. So check that `prev`
-    // exists if it could be such a row.
+    // The gap check cannot detect rows that are lost from the end of a revision. `prev` could be
+    // such a row if its sub-revision is above 0. So look it up, unless it may be compacted.
     match row.prev.filter(|prev| prev.sub > 0 && Some(prev.main) > entered.compact) {
         Some(prev) => row_of(&entered.view, prev).map(drop),
         None => Ok(()),
     }
 }
 
-/// Verifies that about `keys_max` entries of the index after a key agree with their rows. Returns
-/// the last key if there may be more. `leased` gets each key that has a lease.
+/// Verifies that about `keys_max` index entries after the key `after` agree with their rows. Calls
+/// `leased` for each key that has a lease. Returns the `after` for the next call, or `None` when
+/// done.
 pub(crate) fn keys(
     store: &Store,
     after: &[u8],
@@ -92,8 +93,9 @@ pub(crate) fn keys(
     for entry in view.try_scan(Table::Keys, Bound::Excluded(after), Bound::Unbounded) {
         let (key, stored) = entry?;
         let KeyState { id, tombstone, create, version, lease, .. } = decode_state(&key, &stored)?;
-        // Do not look up the row of a compacted tombstone. A view may combine the LMDB commit that
-        // removed the row with an older change buffer that still has the index entry.
+        // Do not look up the row of a compacted tombstone, because it may be gone. A view can see
+        // the LMDB commit that removed the row, and still find the index entry in an older copy of
+        // the buffered index changes.
         if tombstone && Some(id.main) <= compact {
             seen += 1;
         } else {

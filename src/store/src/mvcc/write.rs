@@ -44,7 +44,7 @@ use crate::command::{
 };
 use crate::storage::{ChangeSet, Table, View, Write};
 
-/// About the mean size of a row's key and of a key's encoded state, in bytes.
+/// The approximate size of an encoded row id or index entry, for preallocating a buffer.
 const INDEX_BYTES: usize = 24;
 
 /// Lets a write check that a lease exists.
@@ -59,7 +59,7 @@ impl<F: Fn(LeaseId) -> bool> LeaseLookup for F {
     }
 }
 
-/// A change of a key's lease. The changes are in the order in which they happened.
+/// Records that a key was attached to a lease, detached from one, or moved between two.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseChange {
     /// The key.
@@ -70,20 +70,20 @@ pub struct LeaseChange {
     pub to: LeaseId,
 }
 
-/// The changes of one entry or group, ready to be committed.
+/// The changes of one log entry, or of several that share a commit, ready to be committed.
 #[derive(Debug)]
 #[must_use = "what was applied is to be committed"]
 pub struct Finished {
-    /// The writes. The machine adds its own.
+    /// The table writes. The state machine appends its own before the commit.
     pub set: ChangeSet,
     /// The events of the last entry, unless [`Writer::pause`] has returned them. Empty if no key
     /// changed.
     pub events: Vec<Event>,
-    /// A lazily deleted range, whose events are not listed.
+    /// A deleted range whose per-key work was deferred. Its delete events are not in `events`.
     pub lazily_deleted: Option<LazyDeleted>,
     /// The current revision after the commit.
     pub revision: Revision,
-    /// The changes of leases.
+    /// The keys whose lease has changed, in the order of the changes.
     pub lease_changes: Vec<LeaseChange>,
     /// Pass this to [`Store::commit`] together with the set.
     pub publish: Publish,
@@ -93,11 +93,11 @@ pub struct Finished {
 /// changes that detach the range's keys from their leases.
 pub type Defer<'s> = &'s dyn Fn(&DeleteRange) -> Option<Vec<LeaseChange>>;
 
-/// The write transaction of one entry or group.
+/// The write transaction of one log entry, or of several consecutive entries that share a commit.
 pub struct Writer<'s> {
     store: &'s Store,
     defer: Defer<'s>,
-    /// `None` while the writer needs no data from the store. See [`Writer::rest`].
+    /// `None` while the view is released, so that LMDB can reuse old pages. See [`Writer::rest`].
     view: Option<View<'s>>,
     position: LogPosition,
     /// The revision before this entry.
@@ -107,6 +107,7 @@ pub struct Writer<'s> {
     pending: Pending,
     events: Vec<Event>,
     lease_changes: Vec<LeaseChange>,
+    /// The new compact revision and the previous one, if this entry compacts.
     compaction: Option<(Revision, Option<Revision>)>,
     lazy_delete: Option<LazyDelete>,
     /// How much of the response may still be read inline. `None` if no client of this member waits
@@ -122,8 +123,8 @@ impl Store {
         self.deferring_writer(position, &|_| None)
     }
 
-    /// As [`Store::writer`], but the last change of the entry may be a deletion whose work is
-    /// deferred.
+    /// Like [`Store::writer`], but if the entry's only change is a range deletion, `defer` decides
+    /// whether its per-key work is postponed.
     pub fn deferring_writer<'s>(&'s self, position: LogPosition, defer: Defer<'s>) -> Writer<'s> {
         let entered = self.enter();
         Writer {
@@ -291,12 +292,14 @@ impl Writer<'_> {
         Finished { set, events, lazily_deleted, revision, lease_changes, publish }
     }
 
-    /// Returns the rows of this entry.
+    /// Returns the rows written by the current log entry, without those of earlier entries that
+    /// share this writer.
     fn own_rows(&self) -> &[(RowId, Bytes)] {
         &self.pending.rows[self.group.rows..]
     }
 
-    /// Asserts that the rows and events of this entry belong together and to its revision.
+    /// Asserts that the current entry has one event per row, and that its rows have its revision
+    /// and consecutive sub-revisions.
     fn check_rows(&self) {
         let (revision, rows) = (self.revision(), self.own_rows().len());
         assert!(
@@ -310,7 +313,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Asserts that the new states of keys belong to the new rows.
+    /// Asserts that each pending key state points to a pending row, and has a plausible version and
+    /// create revision.
     fn check_keys(&self) {
         let (revision, base) = (self.revision(), self.group.base);
         let last = self.pending.rows.last().map(|(id, _)| *id);
@@ -331,8 +335,9 @@ impl Writer<'_> {
         }
     }
 
-    /// Returns the effect of this entry on the counts. The writer also maintains the buckets: it
-    /// splits buckets that are too large, or merges two small ones.
+    /// Returns the new key counts of the buckets that the pending writes affect, and the keys that
+    /// they create or delete. It also rebalances: it splits buckets that are too large, or else
+    /// merges two small ones.
     fn counted(&mut self) -> Result<(Vec<counts::Change>, recent::Changes), Corruption> {
         let many = self.pending.keys.len() > BATCH_KEYS;
         if many {
@@ -427,8 +432,9 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes a key. If `reads_prev` is set, it returns the previous state to a waiting client that
-    /// has asked for it.
+    /// Writes a key. Returns the previous key-value pair if the request has `prev_kv` and a client
+    /// of this member is waiting. Pass `reads_prev = false` to skip that read, if it will happen
+    /// after the commit.
     fn do_put(&mut self, put: &Put, reads_prev: bool) -> Result<Option<KeyValue>, Failure> {
         let prev_kv = put.prev_kv && reads_prev && self.allowance.is_some();
         if put.key.is_empty() {
@@ -526,7 +532,8 @@ impl Writer<'_> {
         Ok(TxnOutcome { revision: Revision(0), succeeded, compared, responses })
     }
 
-    /// Buffers one change of one key.
+    /// Buffers the row, the event and the new index entry for a put, or for a delete if `tombstone`
+    /// is set. `old` is the key's previous state.
     fn write(
         &mut self,
         old: Option<KeyState>,
@@ -536,7 +543,8 @@ impl Writer<'_> {
         let (key, state) = self.change(old.as_ref(), tombstone, kv)?;
         match self.pending.keys.entry(key) {
             Entry::Occupied(mut known) => {
-                // If an earlier entry of the group wrote this key, save its state for `undo_entry`.
+                // If an earlier log entry in the same commit wrote this key, save that state.
+                // `undo_entry` restores it if the current entry is rejected.
                 if known.get().state.id.main <= self.base {
                     self.group.replaced.push((known.key().clone(), known.get().clone()));
                 }
@@ -567,8 +575,8 @@ impl Writer<'_> {
         let id = RowId::new(main, sub);
         let prev = old.map(|old| old.id);
         let (row, fields, state) = next_row(id, old, tombstone, &kv, &mut self.buf)?;
-        // From here on, use the row's copy of the key, so that the buffer of the entry can be
-        // freed.
+        // Slice the key and value out of the encoded row. Those in `kv` would keep the whole log
+        // entry's buffer alive.
         let key = row.slice(fields.key);
         let value = if fields.value.is_empty() { Bytes::new() } else { row.slice(fields.value) };
         self.events.push(if tombstone {
@@ -581,8 +589,8 @@ impl Writer<'_> {
     }
 }
 
-/// Encodes the next row of a key, as [`codec::encode_next_row`] does. The newest row of the key
-/// must be older.
+/// Like [`codec::encode_next_row`], but reports corruption if the key's previous row is not older
+/// than `id`.
 fn next_row(
     id: RowId,
     old: Option<&KeyState>,

@@ -1,6 +1,7 @@
 //! A Bloom filter with one hash. It saves most lookups of keys that are absent.
 
-/// See the module docs. The default filter has zero capacity.
+/// A Bloom filter with one hash function. The default filter has no bits, so it contains nothing
+/// and allows no insert.
 #[derive(Default)]
 pub(super) struct BloomFilter(Vec<u64>);
 

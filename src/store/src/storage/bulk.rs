@@ -33,11 +33,11 @@ pub struct BulkLoader {
     storage: Storage,
     /// The data that is not written yet.
     pub(super) batch: Memtable,
-    /// The blocks that follow the rows of the batch, and their size.
+    /// Compressed blocks of rows that are not written yet. They sort after the rows in `batch`.
     blocks: Vec<SentBlock>,
     block_bytes: usize,
     batch_bytes_max: usize,
-    /// See [`StorageOptions::dirty_bytes_max`].
+    /// The limit on dirty index pages per transaction ([`StorageOptions::dirty_bytes_max`]).
     dirty_bytes_max: usize,
     /// Whether even the last transaction skips its sync.
     unsynced: bool,
@@ -47,16 +47,19 @@ pub struct BulkLoader {
     /// A filter of the keys added to [`Table::Keys`]. Most rows are the first version of their key,
     /// and the filter avoids an LMDB lookup for those.
     seen: Option<BloomFilter>,
-    /// Whether an earlier loader has added keys, which `seen` lacks.
+    /// Whether this load was resumed. The `seen` filter is then unused, because it would lack the
+    /// keys that were added earlier.
     is_resumed: bool,
-    /// Whether the data waits for the next checkpoint, even if the batch is full.
+    /// Whether the caller ends each transaction by calling `checkpoint`. A full batch is then not
+    /// written automatically.
     has_checkpoints: bool,
 }
 
 /// The largest size of [`BulkLoader::seen`]. It is enough for about ten million keys.
 const SEEN_BYTES_MAX: usize = 8 << 20;
 
-/// Large enough to write each page only once or twice, and small enough to keep in memory.
+/// The data that one transaction of a load writes. It is large enough that each page is written
+/// only once or twice, and small enough to keep in memory.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
 impl BulkLoader {
@@ -97,7 +100,8 @@ impl BulkLoader {
         }
     }
 
-    /// Makes all added data durable, together with a value for [`BulkLoader::resume`].
+    /// Makes all added data durable. `value` is the caller's record of its progress, which
+    /// [`BulkLoader::resume`] returns after a restart.
     pub fn checkpoint(&mut self, value: &[u8]) -> Result<(), StorageError> {
         self.storage.shared.read().lmdb.sync_commits(!self.unsynced)?;
         self.has_checkpoints = true;
@@ -105,6 +109,8 @@ impl BulkLoader {
     }
 
     /// Tells whether the caller has to make a checkpoint before it adds more data.
+    /// `adds_plain_rows` says that the next data has single rows, which cannot follow a compressed
+    /// block within one transaction.
     pub fn needs_checkpoint(&self, adds_plain_rows: bool) -> bool {
         self.has_checkpoints && (self.is_full() || (adds_plain_rows && !self.blocks.is_empty()))
     }
@@ -122,6 +128,7 @@ impl BulkLoader {
 
     /// Tells whether the batch has reached its limit on size or on dirty index pages.
     fn is_full(&self) -> bool {
+        // A batch cannot dirty more pages than the index has, so both must reach the limit.
         let is_dirty = self.batch.index_page_bytes() >= self.dirty_bytes_max
             && self.storage.index_bytes() >= self.dirty_bytes_max;
         is_dirty
@@ -161,7 +168,8 @@ impl BulkLoader {
         Ok(())
     }
 
-    /// Adds a block. It must follow all rows.
+    /// Adds a compressed block of rows from a snapshot. Its rows must sort after all rows that were
+    /// added so far.
     pub fn add_block(&mut self, block: SentBlock) -> Result<(), StorageError> {
         if !self.storage.is_packed() {
             return Err(StorageError::BadWrite("a block for a plain store"));
@@ -174,7 +182,7 @@ impl BulkLoader {
         Ok(())
     }
 
-    /// Makes the store a packed one.
+    /// Switches the new store to the packed (compressed) format.
     pub fn pack(&self) {
         self.storage.pack();
     }
@@ -236,8 +244,9 @@ impl BulkLoader {
         self.finish_as(position, position, Some(position))
     }
 
-    /// Like `finish`, but the caller also gives the previous commit's position and the value of
-    /// `Storage::loaded`. A defragmentation copies both from the old store.
+    /// Like `finish`, for a defragmentation, which carries two more positions over from the old
+    /// store. `before` is that of the previous commit, and `loaded` is the value of
+    /// `Storage::loaded`.
     pub(super) fn finish_as(
         mut self,
         position: LogPosition,

@@ -23,8 +23,8 @@ fn checksum(table: Table, key: &[u8], value: &[u8]) -> [u8; LEN] {
     crc32c::crc32c_append(crc, value).to_le_bytes()
 }
 
-/// Verifies a row that has `mvcc`'s checksum instead of the trailing one. Its value begins with a
-/// CRC-32C of the key and the rest of the value.
+/// Tells whether a row's leading checksum is valid. Rows from `mvcc` and the records of the packed
+/// format begin with a CRC-32C of the key and the rest of the value.
 pub(super) fn has_own_checksum(key: &[u8], stored: &[u8]) -> bool {
     stored.split_first_chunk::<LEN>().is_some_and(|(found, rest)| {
         *found == crc32c::crc32c_append(crc32c::crc32c(key), rest).to_le_bytes()

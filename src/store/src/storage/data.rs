@@ -12,11 +12,13 @@ use super::schema::RowKey;
 pub enum Data<'v> {
     /// The bytes are in the overlay. A clone shares them.
     Shared(&'v Bytes),
-    /// The bytes are in LMDB's map or in the change buffer. They have to be copied to keep them.
+    /// The bytes are borrowed, usually from LMDB's map or the change buffer. Keeping them needs a
+    /// copy.
     Mapped(&'v [u8]),
     /// The bytes were decompressed. A clone shares them.
     Owned(Bytes),
-    /// The bytes were put together from parts in LMDB's map. They are short.
+    /// A short key or row that was stored without the bytes it shares with another one, and has
+    /// been reassembled.
     Assembled(Vec<u8>),
     /// The key of a packed row.
     RowKey(RowKey),

@@ -10,8 +10,8 @@
 //!                        └─→ parts of tables + function + the state before
 //! ```
 //!
-//! The first reader that needs one of these writes computes all of them. If there is none, the
-//! worker does it before it stores them.
+//! The first reader that needs one of these writes computes all of them. If no reader does, the
+//! flush computes them.
 //!
 //! Invariants:
 //! - The writes depend only on the state before the change set. So it does not matter who computes
@@ -60,7 +60,7 @@ impl Part {
     }
 }
 
-/// The number of deferred parts that nobody has computed yet.
+/// A shared counter of the `Deferred` writes that are not computed yet.
 #[derive(Clone, Default)]
 pub(super) struct Unfinished(Arc<AtomicUsize>);
 
@@ -86,8 +86,9 @@ impl Drop for Counted {
 
 type Compute = Box<dyn FnOnce() -> Result<Vec<Write>, Damage> + Send>;
 
-/// The deferred part of a change set. See the documentation of the module.
+/// Writes of a change set that are computed on first use, such as those of a large range deletion.
 pub struct Deferred {
+    /// The key ranges that contain all the writes.
     parts: Vec<Part>,
     /// The estimated memory of the writes.
     pub(super) bytes: usize,
@@ -106,7 +107,7 @@ impl Deferred {
         Self { parts, bytes, compute, computed: OnceLock::new() }
     }
 
-    /// Tells whether there may be writes between two keys.
+    /// Tells whether any of the deferred writes may lie in `table` between `from` and `to`.
     pub(super) fn meets(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         self.parts.iter().any(|part| part.meets(table, from, to))
     }

@@ -58,7 +58,7 @@ const ALONE_BYTES: usize = 16 << 20;
 /// The transaction size for a copy step that was enlarged to keep up with concurrent writes.
 const TRANSACTION_BYTES: usize = 2 << 20;
 
-/// Whether a copy is being made.
+/// The state of the online defragmentation, which builds a compact copy of the store.
 #[derive(Default)]
 pub(super) enum Defrag {
     #[default]
@@ -84,8 +84,8 @@ impl Defrag {
 /// An unfinished copy.
 pub(super) struct StoreCopy {
     loader: BulkLoader,
-    /// The row at which repacking continues. A packed store first purges the deleted rows from its
-    /// blocks, and copying begins when this is `None`.
+    /// A packed store first purges the deleted rows from its blocks. This is the row at which that
+    /// purge continues. Copying begins once it is `None`.
     repack_from: Option<RowKey>,
     /// The tables that are not copied completely. The first one is being copied.
     tables: &'static [Table],
@@ -107,7 +107,7 @@ pub enum Copied {
 }
 
 impl StoreCopy {
-    /// Tells whether the copy has already passed this key.
+    /// Tells whether the copy, which proceeds in table and key order, has already passed `key`.
     fn is_copied(&self, table: Table, key: &[u8]) -> bool {
         match self.tables.first() {
             None => true,
@@ -161,7 +161,8 @@ impl StoreCopy {
 }
 
 impl Storage {
-    /// Begins a copy in an empty directory. An earlier copy that is not finished is given up.
+    /// Begins a defragmentation, which copies the store into the empty directory `dir`. An earlier
+    /// unfinished copy is abandoned.
     ///
     /// Returns [`StorageError::Replaced`] while a snapshot is being installed.
     pub fn begin_copy(&self, dir: &Path, options: StorageOptions) -> Result<(), StorageError> {
@@ -190,8 +191,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Copies about `bytes_max` bytes, or more if much was written since the last call. An error
-    /// abandons the copy.
+    /// Does the next step of a defragmentation. It copies about `bytes_max` bytes, or more if much
+    /// was written since the last call. An error abandons the copy.
     pub fn copy_piece(&self, bytes_max: usize) -> Result<Copied, StorageError> {
         self.shared.check_poison()?;
         if self.repack_for_copy().inspect_err(|_| self.abandon_copy())? {
@@ -229,8 +230,9 @@ impl Storage {
         Ok(next.is_some())
     }
 
-    /// Replaces the store with its complete copy. `prepare` and `switch` must make the directory of
-    /// the copy the current generation. A failure of `prepare` changes nothing.
+    /// Replaces the store with its defragmented copy. The two callbacks change which directory a
+    /// restart opens: `prepare` gets the copy's directory and may fail harmlessly, and `switch`
+    /// makes the change. If `switch` fails, the store is poisoned.
     ///
     /// Returns an object to wait until the old environment is closed. Its directory may be deleted
     /// then.
@@ -278,13 +280,14 @@ impl Storage {
         drop(self.shared.defrag().take());
     }
 
-    /// Ends the copy, because another store will replace this one. There is no new copy before
-    /// [`Storage::install`].
+    /// Cancels a running defragmentation, because a snapshot is about to replace this store. No new
+    /// one can begin until [`Storage::install`].
     pub fn end_copy(&self) {
         *self.shared.defrag() = Defrag::Barred;
     }
 
-    /// Exchanges the environment and keeps the overlay. Open views keep the old one.
+    /// Switches to the LMDB environment of `copy`, and keeps the unflushed changes in the overlay.
+    /// Views that are already open keep reading the old environment.
     fn replace_lmdb(&self, copy: Self) -> Closing {
         let copy = Arc::into_inner(copy.shared).expect("the copy has one handle");
         let copy = copy.state.into_inner().expect("nobody panicked while filling it");
@@ -356,12 +359,13 @@ impl OpenStore {
         self.defrag.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells whether a copy needs the changes of the next commit.
+    /// Tells whether a defragmentation is running, so that commits must record their changes for
+    /// its copy.
     pub(super) fn is_copied(&self) -> bool {
         matches!(*self.defrag(), Defrag::Yes(_))
     }
 
-    /// Remembers committed changes for the copy, if there is one.
+    /// Queues committed changes for the copy of a running defragmentation, if there is one.
     pub(super) fn committed(&self, changes: &Arc<Memtable>) {
         if let Defrag::Yes(copy) = &mut *self.defrag() {
             copy.changes.push(changes.clone());
@@ -371,7 +375,7 @@ impl OpenStore {
 
 #[cfg(test)]
 impl StoreCopy {
-    /// Deletes a row of the copy only.
+    /// Deletes a row from the copy but not from the store, to simulate a lost row.
     pub(super) fn lose(&mut self, table: Table, key: &[u8]) {
         self.loader.write(|txn| txn.delete(table, key)).expect("deleted");
     }

@@ -70,7 +70,7 @@ pub enum StorageError {
         path: PathBuf,
         /// Its length in bytes.
         len: u64,
-        /// The end of its last page.
+        /// The length that it should have, in bytes.
         expected: u64,
     },
     /// The store has another format version.

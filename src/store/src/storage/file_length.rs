@@ -87,10 +87,12 @@ pub(super) fn check_length(path: &Path) -> Result<(), StorageError> {
 /// The content of a meta page, as far as this module needs it.
 pub(super) struct Meta {
     pub page_bytes: u64,
-    /// The number of pages in the file.
+    /// The number of pages that LMDB has allocated. The file may have fewer, because trailing free
+    /// pages are not always written.
     pub pages: u64,
+    /// The id of the transaction that wrote this meta page.
     pub transaction: u64,
-    /// The root of the list of free pages.
+    /// The root page of the tree that lists the free pages.
     pub free_root: u64,
 }
 
@@ -106,7 +108,7 @@ impl Meta {
         })
     }
 
-    /// Returns the end of the last page.
+    /// Returns the file offset at which the last allocated page ends.
     fn end(&self) -> u64 {
         self.pages.saturating_mul(self.page_bytes)
     }
@@ -123,6 +125,8 @@ impl Meta {
             let is_branch = u16_at(&page, 10)? & BRANCH != 0;
             for offset in (HEADER..usize::from(u16_at(&page, 12)?)).step_by(2) {
                 let node = page.get(usize::from(u16_at(&page, offset)?)..)?;
+                // In a leaf, `low` is the value's length. In a branch, `low` and `flags` together
+                // are the child's page number.
                 let low = u64::from(u16_at(node, 0)?) | u64::from(u16_at(node, 2)?) << 16;
                 let flags = u16_at(node, 4)?;
                 if is_branch {

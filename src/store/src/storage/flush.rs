@@ -10,7 +10,8 @@ use super::overlay::{Layers, outlive_views};
 use super::schema::{META_APPLIED, Table};
 use super::{Committed, OpenStore, WriteTxn};
 
-/// Writes one frozen batch. Run it on the worker that owns all write transactions.
+/// Writes one batch of frozen memtables to LMDB. Run it on the worker that owns all write
+/// transactions.
 ///
 /// If the job is dropped before it has run, its batch stays in the overlay, and no later batch
 /// begins. Reads are still correct. This happens only when the node stops.
@@ -40,8 +41,8 @@ impl FlushJob {
         let (lmdb, previous) = {
             let state = self.shared.read();
             if !state.overlay.is_frozen(&self.batch) {
-                // Another store was installed after this batch began, so the batch belongs to a
-                // store that is gone.
+                // A snapshot has replaced the store since this job was created, so the batch is
+                // obsolete and is not written.
                 return Ok(self.position);
             }
             (state.lmdb.clone(), state.durable)
@@ -78,7 +79,7 @@ impl FlushJob {
     }
 }
 
-/// Writes the position after this transaction and the position of the previous one.
+/// Records the applied log position as of this commit (`now`) and as of the `previous` one.
 pub(super) fn write_applied(txn: &mut RawTxn<'_>, now: LogPosition, previous: LogPosition) {
     txn.put(Table::Meta, META_APPLIED, &encode_positions(now, previous));
 }

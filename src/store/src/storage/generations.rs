@@ -33,9 +33,9 @@ const NEXT: &str = "CURRENT.new";
 /// The file that marks a generation as a resumable transfer. It holds a checksum and the label.
 const LABEL: &str = "transfer";
 
-/// Returns the current directory and deletes all others, except resumable transfers. Call it only
-/// during the start, when no environment is open. Before the first switch, it returns `NotFound`
-/// and deletes nothing.
+/// Returns the directory of the current store, and deletes all other generations except those of
+/// resumable snapshot transfers. Call it only at startup, when no LMDB environment is open. If no
+/// generation is current yet, it returns `NotFound` and deletes nothing.
 pub fn current(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     let Some(number) = read_current(disk, dir)? else {
         let text = format!("there is no current store in {}", dir.display());
@@ -53,13 +53,14 @@ pub fn current(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns the current directory, if there is one, and changes nothing.
+/// Returns the directory of the current store, if there is one. Unlike `current`, it deletes
+/// nothing.
 pub fn peek(disk: &dyn Disk, dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(read_current(disk, dir)?.map(|number| path(dir, number)))
 }
 
-/// Creates an empty directory for a new generation, and its parent if necessary. If the directory
-/// above is new too, the caller has to make it durable.
+/// Creates an empty directory in `dir` for a new generation of the store. It creates `dir` too if
+/// necessary, and the caller then has to sync the parent of `dir`.
 pub fn fresh(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     disk.create_dir_all(dir)?;
     let mut number = list(disk, dir)?.last().map_or(1, |last| last + 1);
@@ -81,7 +82,8 @@ pub fn switch(disk: &dyn Disk, dir: &Path, to: &Path) -> io::Result<()> {
     switch_prepared(disk, dir)
 }
 
-/// Does the part of a switch that needs disk space. If it fails, nothing has changed.
+/// Prepares a switch to the generation `to`, by writing `CURRENT.new`. Only this step of a switch
+/// needs disk space. If it fails, the old generation is still current.
 pub fn prepare(disk: &dyn Disk, dir: &Path, to: &Path) -> io::Result<()> {
     let number = to.file_name().and_then(|name| parse_name(name.to_str()?));
     let number = number.ok_or_else(|| io::Error::other("not the directory of a generation"))?;
@@ -99,7 +101,8 @@ pub fn switch_prepared(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.sync_dir(dir)
 }
 
-/// Durably marks an unfinished generation as a resumable transfer, which `label` identifies.
+/// Durably marks a partly received snapshot, so that a restart keeps its directory and the transfer
+/// can resume. `label` identifies the transfer.
 pub fn set_label(disk: &dyn Disk, generation: &Path, label: &[u8]) -> io::Result<()> {
     let bytes = [&crc32c::crc32c(label).to_be_bytes(), label].concat();
     let file = disk.open(&generation.join(LABEL), OpenMode::Create)?;

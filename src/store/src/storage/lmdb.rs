@@ -98,7 +98,7 @@ pub(super) struct Lmdb {
     /// LMDB's list of tables.
     main: Db,
     tables: [Db; Table::COUNT],
-    /// The database for the layers of long keys.
+    /// The database for the nested rows (*layers*) of keys that are too long for LMDB.
     layers: Db,
     map: Map,
     pool: Mutex<Pool>,
@@ -174,8 +174,9 @@ impl Map {
         }
     }
 
-    /// Returns the number and the bytes of the page that contains a key from LMDB. Returns `None`
-    /// if the key is not in the map, because a write transaction has changed its page.
+    /// Returns the number and the bytes of the page into which `key`, a slice borrowed from LMDB,
+    /// points. Returns `None` if it points outside the map, as it does for a dirty page of a write
+    /// transaction.
     #[inline]
     pub(super) fn page_of(self, key: &[u8]) -> Option<(u64, &[u8])> {
         let offset = key.as_ptr().addr().wrapping_sub(self.start);
@@ -201,7 +202,8 @@ struct Pool {
 
 /// A consistent read-only view of the environment. It can move between threads.
 pub(super) struct ReadTxn {
-    /// A cache for the `packed` layer, which lives as long as this transaction.
+    /// The blocks that this transaction has looked up (`KnownBlocks` in `packed/tree.rs`). The type
+    /// is erased, because this module does not know the packed format.
     pub memo: OnceCell<Box<dyn Any + Send>>,
     txn: RoTxn<'static, WithoutTls>,
     /// The value of `Pool::commits` when this transaction began. It may also see later commits.
@@ -209,7 +211,7 @@ pub(super) struct ReadTxn {
     _begun: Begun,
 }
 
-/// Counts a read transaction from its beginning to its end.
+/// A guard that counts a read transaction in `Lmdb::begun` while it is open.
 struct Begun(Arc<AtomicUsize>);
 
 impl Begun {
@@ -227,7 +229,7 @@ impl Drop for Begun {
 
 /// The result of [`Lmdb::open`] for a directory that LMDB could open.
 pub(super) enum Found {
-    /// All tables.
+    /// The environment has all of Mainstay's tables.
     Tables(Box<Lmdb>),
     /// The environment has no database. It was created right before a crash.
     Empty(Blank),
@@ -320,7 +322,8 @@ impl Lmdb {
         self.map.opaque_rows
     }
 
-    /// Returns the tree of a table, or that of the layers of long keys for `None`.
+    /// Returns the LMDB tree of `table`. `None` selects the database that holds the nested rows of
+    /// all tables' long keys.
     fn tree<'t>(&self, table: Option<Table>, txn: &'t RoTxn<'_>) -> Tree<'t> {
         Tree::new(table.map_or(self.layers, |table| self.db(table)), txn, table, self.map)
     }
@@ -333,7 +336,8 @@ impl Lmdb {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a read transaction for the newest announced commit, or a newer one.
+    /// Returns a read transaction, from the pool if possible. It sees at least the commits before
+    /// the last call of `forget_old_readers`.
     pub(super) fn reader(&self) -> Result<ReadTxn, StorageError> {
         let idle = if mainstay_runtime::buggify!("store_begins_a_reader") {
             None
@@ -348,8 +352,8 @@ impl Lmdb {
 
     /// Returns a read transaction for the newest commit.
     pub(super) fn new_reader(&self) -> Result<ReadTxn, StorageError> {
-        // Read the counter before beginning the transaction. If a commit is announced in between,
-        // the transaction counts as outdated and will not return to the pool.
+        // Read the counter before beginning the transaction. If `forget_old_readers` runs in
+        // between, the transaction counts as outdated and will not return to the pool.
         let commits = self.pool().commits;
         let txn = self.env.clone().static_read_txn()?;
         Ok(ReadTxn { memo: OnceCell::new(), txn, commits, _begun: Begun::new(&self.begun) })
@@ -361,8 +365,8 @@ impl Lmdb {
         self.begun.load(Ordering::Relaxed).saturating_sub(idle)
     }
 
-    /// Puts a read transaction back into the pool, or ends it if a commit was announced since it
-    /// began.
+    /// Puts a read transaction back into the pool. It is ended instead if it may have missed a
+    /// commit, or if the pool is full.
     pub(super) fn give_back(&self, txn: ReadTxn) {
         let mut pool = self.pool();
         assert!(txn.commits <= pool.commits, "a reader of another environment is returned");
@@ -375,7 +379,8 @@ impl Lmdb {
         }
     }
 
-    /// Announces a commit. This ends all idle read transactions, so that the next ones see it.
+    /// Ends all pooled read transactions. Call it after a commit, so that later readers see that
+    /// commit.
     pub(super) fn forget_old_readers(&self) {
         let mut pool = self.pool();
         pool.commits += 1;
@@ -394,6 +399,8 @@ impl Lmdb {
         self.lookup(table, &txn.txn, key)
     }
 
+    /// Looks up a key of any length. On a miss, it verifies the neighbouring rows, to make sure
+    /// that damage does not hide the key.
     #[inline]
     fn lookup<'t>(
         &self,
@@ -432,7 +439,7 @@ impl Lmdb {
         RawTable { lmdb: self, txn: &txn.txn, table }
     }
 
-    /// Returns the content of a row of long keys.
+    /// Reads and verifies the row at `place`, which holds keys that are too long for LMDB.
     fn long_row<'t>(
         &self,
         table: Table,
@@ -526,7 +533,8 @@ impl Lmdb {
         Ok(unsafe { self.env.set_flags(EnvFlags::NO_SYNC, mode) }?)
     }
 
-    /// Writes the changed pages to the disk: in small steps, or else in the background. See
+    /// Writes the file's dirty pages to the disk, without a sync. With `is_stepwise`, it writes
+    /// them in small steps and waits for each. Otherwise, it only starts the writes. See
     /// `writeback.rs`.
     pub(super) fn writeback(&self, is_stepwise: bool) {
         if let Ok(file) = std::fs::File::open(super::data_file(self.dir())) {

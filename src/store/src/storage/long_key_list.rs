@@ -38,6 +38,7 @@ impl<'t> LongKeyList<'t> {
         self.ends.len() / 4
     }
 
+    /// Returns the offset in `entries` at which entry `at` ends.
     fn end(&self, at: usize) -> Result<usize, StorageError> {
         let bytes = self.ends.get(at * 4..).and_then(|ends| ends.first_chunk::<4>());
         bytes.copied().map(to_usize).ok_or_else(corruption)
@@ -100,7 +101,7 @@ pub(super) fn merge(
     Ok(out.finish())
 }
 
-/// Copies a part of a list. The part must not be empty.
+/// Encodes the entries in the index range `part` as a new list. The range must not be empty.
 pub(super) fn part(list: LongKeyList<'_>, part: Range<usize>) -> Result<Vec<u8>, StorageError> {
     let mut out = Builder::default();
     for at in part {

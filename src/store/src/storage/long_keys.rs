@@ -55,16 +55,19 @@ const LIST_BYTES_MAX: usize = 1500;
 /// The location of one row that holds long keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
-    /// Whether the row belongs to a layer. The others are in the table itself.
+    /// Whether this is a nested row, in the `long_keys` database. Otherwise, it is in the table
+    /// itself.
     pub(super) in_layer: bool,
-    /// The row's own key.
+    /// The LMDB key of the row.
     pub(super) key: Vec<u8>,
-    /// The number of bytes of a long key that this row and the rows above it represent.
+    /// How many leading bytes of a long key are consumed on the path to this row. The next layer is
+    /// keyed by the bytes that follow.
     depth: usize,
 }
 
 impl Place {
-    /// Returns the table that contains this row of `table`, or `None` if the row is in a layer.
+    /// Selects the database of this row: `Some(table)` for the table itself, or `None` for the
+    /// `long_keys` database.
     pub(super) fn table(&self, table: Table) -> Option<Table> {
         (!self.in_layer).then_some(table)
     }
@@ -83,7 +86,8 @@ impl Place {
     }
 }
 
-/// The content of a row that refers to a layer.
+/// A reference to a *layer*: a set of nested rows that divide long keys with a common prefix by
+/// their next bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Layer {
     pub(super) number: u64,
@@ -101,7 +105,7 @@ impl Layer {
     }
 }
 
-/// The content of a row.
+/// The content of a row of long keys: either the keys and values, or a reference to nested rows.
 pub(super) enum Node<'t> {
     List(LongKeyList<'t>),
     Layer(Layer),
@@ -152,8 +156,8 @@ pub(super) fn set(
     key: &[u8],
     value: Option<&[u8]>,
 ) -> Result<(), StorageError> {
-    // The layers on the way to the key's row. NB: This is a loop and not recursive, because a key
-    // can lead through thousands of layers.
+    // Descend to the key's row, and collect the layers on the way in `above`. NB: This is a loop
+    // and not recursive, because a key can lead through thousands of layers.
     let mut above = Vec::new();
     let mut place = Place::top(key);
     let (existed, list) = loop {

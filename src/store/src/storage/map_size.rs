@@ -20,17 +20,17 @@ use mainstay_runtime::address_bytes_max;
 
 use super::error::StorageError;
 
-/// A store gets one in this many parts of the address space.
+/// A store's map normally takes at most `1 / PARTS` of the address space.
 const PARTS: usize = 4;
 
 /// The smallest useful map. A batch may take several megabytes while the pages that it replaces are
 /// still in use.
 const MAP_BYTES_MIN: usize = 64 << 20;
 
-/// A multiple of every page size.
+/// The map's size is rounded down to a multiple of this, which suits every page size.
 const UNIT: usize = 64 << 10;
 
-/// Returns the size of the map for a store with this much data.
+/// Returns the size of the memory map for a store with `data_bytes` of data, capped at `most`.
 ///
 /// # Errors
 /// If this process has too little address space for any store.

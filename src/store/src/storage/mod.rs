@@ -123,12 +123,12 @@ pub type CrashPoint = Arc<dyn Fn(&'static str) + Send + Sync>;
 pub struct StorageOptions {
     /// The most address space to reserve for the map (see `map_size.rs`). It costs no memory.
     pub map_bytes: usize,
-    /// The size of the data that a new store will get, as far as it is known.
+    /// The expected size of a new store's data, or 0 if unknown. It is used to size the map.
     pub data_bytes: u64,
     /// The limit on dirty index pages in one transaction of a bulk load. LMDB keeps them in memory
     /// until the commit.
     pub dirty_bytes_max: usize,
-    /// Whether a new store is packed. An existing one keeps its format.
+    /// Whether a new store uses the packed (compressed) format. An existing one keeps its format.
     pub is_packed: bool,
     /// The memory of a packed store for decompressed rows and for its change buffer. Each gets
     /// half.
@@ -137,8 +137,8 @@ pub struct StorageOptions {
     pub max_readers: u32,
     /// Whether commits skip their sync. A power loss may then destroy the store.
     pub unsynced: bool,
-    /// Whether the values of `mvcc`'s tables may be any bytes, without its checksum. The tests of
-    /// storage use this.
+    /// Whether to skip verifying the checksums that `mvcc` puts into its values. This lets tests of
+    /// storage write arbitrary bytes to `mvcc`'s tables.
     pub opaque_rows: bool,
     /// A value to keep until the environment is closed, such as the lock on the data directory.
     pub keep: Option<Box<dyn Any + Send + Sync>>,
@@ -173,6 +173,7 @@ pub struct Storage {
 /// The open store behind all its handles, views and jobs.
 struct OpenStore {
     state: RwLock<State>,
+    /// The first fatal error. Once it is set, the store rejects all writes.
     poisoned: OnceLock<String>,
     /// The first error that has revealed damage.
     damage: OnceLock<Damage>,
@@ -194,20 +195,22 @@ struct Committed {
 
 /// The state that views read. A view takes the lock only while it is opened.
 struct State {
-    /// The changes that are not durable yet. The frozen memtables may already be in LMDB too.
+    /// The applied changes that are not durable yet. Just after a flush has committed, its
+    /// memtables are both here and in LMDB.
     overlay: Overlay,
     applied: LogPosition,
     durable: LogPosition,
-    /// The position of the commit before the durable one.
+    /// The position of the second-last commit, up to which the log may be trimmed.
     before: LogPosition,
     /// The position at which a bulk load completed this store, if there was one.
     loaded: Option<LogPosition>,
     used_bytes: u64,
-    /// `None` in a plain store. It is set before the first packed commit, because a view may see a
-    /// commit in LMDB before `announce` is called.
+    /// The state of the packed format, or `None` in a plain store. It is set before the first
+    /// packed commit, because a view may see that commit in LMDB before `announce` is called.
     packed: Option<Arc<Packed>>,
     lmdb: Arc<Lmdb>,
-    /// NB: Declared after `lmdb`, so that the environment is closed before the lock is released.
+    /// See `StorageOptions::keep`. NB: Declared after `lmdb`, so that the environment is closed
+    /// before a directory lock held here is released.
     keep: Option<Box<dyn Any + Send + Sync>>,
 }
 
@@ -217,12 +220,12 @@ impl State {
     fn announce(&mut self, committed: Committed) -> Option<Arc<Packed>> {
         self.used_bytes = committed.used_bytes;
         self.lmdb.forget_old_readers();
-        // After a plain commit, leave `self.packed` alone: `Storage::pack` may have set it while
-        // that commit was running.
+        // A commit in the plain format has no packed state. Do not clear `self.packed` then:
+        // `Storage::pack` may have set it while that commit was running.
         committed.packed.and_then(|packed| self.packed.replace(Arc::new(packed)))
     }
 
-    /// Asserts that a change set follows the applied position.
+    /// Asserts that `now`, the position of a new change set, directly follows the applied position.
     fn check_next(&self, now: LogPosition) {
         let was = self.applied;
         assert!(now.index == was.index.next(), "change set {now} after {was}: not the next");
@@ -243,8 +246,8 @@ pub enum Prepared {
 }
 
 impl Storage {
-    /// Makes the store a packed one with its next commit. From then on, each commit converts some
-    /// old rows. There is no way back.
+    /// Switches the store to the packed (compressed) format with its next commit. From then on,
+    /// each commit converts some old rows. There is no way back.
     pub fn pack(&self) {
         if self.shared.read().packed.is_none() {
             self.shared.write().packed.get_or_insert_with(|| Arc::new(Packed::wanted()));
@@ -292,7 +295,7 @@ impl Storage {
     }
 
     /// Returns the index up to which the log may be trimmed. It is the index of the second-last
-    /// commit.
+    /// commit. So the store can lose its last commit and still recover from the log.
     pub fn trim_floor(&self) -> Index {
         self.shared.read().before.index
     }
@@ -307,8 +310,8 @@ impl Storage {
         self.shared.read().loaded
     }
 
-    /// Compares a table with its digest (`lmdb/digests.rs`), unless it has more than `rows_max`
-    /// rows.
+    /// Recomputes the digest (sum of checksums) of `table` and compares it with the stored one. A
+    /// table with more than `rows_max` rows is skipped. See `lmdb/digests.rs`.
     pub(crate) fn verify_digest(&self, table: Table, rows_max: u64) -> Result<(), Damage> {
         self.verify(|lmdb| {
             if lmdb.rows(table)? <= rows_max {
@@ -319,13 +322,14 @@ impl Storage {
         .map(drop)
     }
 
-    /// Verifies the structure of LMDB's trees, as a start does. Returns `false` if the caller has
-    /// to try again.
+    /// Verifies the structure of LMDB's trees, as opening the store does. Returns `false` if a
+    /// concurrent commit prevented the check, so that the caller has to try again.
     pub(crate) fn verify_trees(&self) -> Result<bool, Damage> {
         self.verify(Lmdb::verify_trees)
     }
 
-    /// Runs `check` on the current environment. Only corruption counts as a failure.
+    /// Runs `check` on the current environment, and passes on its result (`false` means "try
+    /// again"). Only corruption counts as a failure.
     fn verify(
         &self,
         check: impl FnOnce(&Lmdb) -> Result<bool, StorageError>,
@@ -372,14 +376,14 @@ impl Storage {
         Deferred::new(&self.shared.unfinished, parts, bytes, Box::new(compute))
     }
 
-    /// Returns the number of deferred parts that nobody has computed yet.
+    /// Returns how many change sets have deferred writes (see `defer`) that are not computed yet.
     #[inline]
     pub fn unfinished(&self) -> usize {
         self.shared.unfinished.count()
     }
 
-    /// Tells whether a read between two keys would first have to compute a deferred part. This may
-    /// take seconds.
+    /// Tells whether a read of this key range would first have to compute deferred writes, such as
+    /// those of a large deletion. Computing them may take seconds.
     #[inline]
     pub fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         self.unfinished() > 0 && self.shared.read().overlay.is_deferred(table, from, to)
@@ -391,8 +395,9 @@ impl Storage {
         KeptView::new(&self.shared)
     }
 
-    /// Adds a prepared change set to the overlay, with its deferred part. Views that are opened
-    /// from now on see both. The set has the changes of all entries from `first` to its position.
+    /// Applies a prepared change set and its `deferred` writes, by adding them to the overlay.
+    /// Views that are opened from now on see both. The set covers the log entries from `first` to
+    /// its own position.
     ///
     /// # Panics
     /// If `first` does not follow the previous change set, or if a key is empty.
@@ -446,9 +451,9 @@ impl Storage {
         state.overlay.unwritten(state.lmdb.index_bytes() + key_bytes)
     }
 
-    /// Freezes the overlay and returns the job that writes it. Returns `None` if there is nothing
-    /// to write, or if the previous job is not finished. If the store is poisoned, the job returns
-    /// the error.
+    /// Freezes the memtables and returns the job that writes them to LMDB. Returns `None` if there
+    /// is nothing to write, or if the previous job is not finished. If the store is poisoned, the
+    /// job returns the error.
     pub fn begin_flush(&self) -> Option<FlushJob> {
         let batch = self.shared.write().overlay.freeze()?;
         Some(FlushJob::new(self.shared.clone(), batch))
@@ -526,7 +531,7 @@ impl Storage {
         self.shared.damage.get()
     }
 
-    /// Records damage, unless there is an earlier finding. This does not stop the store.
+    /// Records `damage`, unless other damage was recorded earlier. This does not stop the store.
     pub fn report_damage(&self, damage: Damage) {
         self.shared.report_damage(damage);
     }
@@ -623,8 +628,9 @@ impl OpenStore {
         }
     }
 
-    /// Drains the change buffer into the indexes in separate commits, until the commit of `layers`
-    /// can handle the remaining backlog within its own limit.
+    /// Catches up on buffered index changes before the memtables in `layers` are committed. One
+    /// commit may move only a limited number of changes from the change buffer into the indexes. So
+    /// if the backlog is too large, this reduces it in extra commits.
     fn sweep_before(&self, layers: &[&Memtable]) -> Result<(), StorageError> {
         loop {
             let state = self.read();
@@ -654,6 +660,7 @@ impl OpenStore {
             _ => self.poison(error),
         })?;
         let mut state = self.write();
+        // Publish the commit, unless the environment was replaced meanwhile.
         let old = Arc::ptr_eq(&state.lmdb, &lmdb).then(|| state.announce(committed));
         drop(state);
         drop(old);
@@ -683,8 +690,8 @@ impl OpenStore {
         Ok((result, Committed { used_bytes: lmdb.used_bytes()?, packed }))
     }
 
-    /// Removes the frozen part of the overlay. Every view that is opened from now on sees its
-    /// commit.
+    /// Completes a flush: removes `batch` from the overlay and advances the durable position. Views
+    /// that are opened from now on read its changes from LMDB.
     fn batch_is_durable(&self, batch: &Layers, position: LogPosition, committed: Committed) {
         let mut state = self.write();
         assert!(

@@ -23,11 +23,11 @@ use super::lmdb::{Db, Entry, LAYERS, Map, Order, corruption_in, has_checksum};
 use super::pages::Page;
 use super::schema::Table;
 
-/// One LMDB database in one transaction.
+/// One LMDB database in one transaction, with the checks that detect damage around a key.
 pub(super) struct Tree<'t> {
     pub db: Db,
     pub txn: &'t RoTxn<'t>,
-    /// `None` stands for the layers of long keys, which all tables share.
+    /// `None` for the `long_keys` database, which holds the nested rows of all tables' long keys.
     table: Option<Table>,
     map: Map,
     /// The number of the page that was verified last.
@@ -39,7 +39,8 @@ impl<'t> Tree<'t> {
         Self { db, txn, table, map, verified: Cell::new(0) }
     }
 
-    /// Verifies the place of a key: its row if it exists, and otherwise the rows on both sides.
+    /// Verifies the row of `key` if it exists. Otherwise, it verifies the rows on both sides, which
+    /// proves that damage does not hide the key.
     pub(super) fn check_place(&self, key: &[u8]) -> Result<(), StorageError> {
         let next = self.db.get_greater_than_or_equal_to(self.txn, key)?;
         self.check_neighbour(next, |next| next >= key)?;
@@ -60,7 +61,7 @@ impl<'t> Tree<'t> {
         self.check_neighbour(previous, |previous| previous < key)
     }
 
-    /// Verifies the place where a scan begins.
+    /// Verifies the rows around `start`, so that damage cannot make a scan skip its first rows.
     pub(super) fn check_start(
         &self,
         start: Bound<&[u8]>,
@@ -83,9 +84,9 @@ impl<'t> Tree<'t> {
         Ok(last)
     }
 
-    /// Verifies the pages on both sides of a key's page, unless that page is in `done`. A deletion
-    /// may make LMDB rebalance these pages. The result would look intact, but lack any rows that
-    /// damage had hidden.
+    /// Verifies the two pages next to the page of `key`, before `key` is deleted. A deletion may
+    /// make LMDB rebalance these pages. The result would look intact, but lack any rows that damage
+    /// had hidden. `done` collects the pages whose siblings are already verified.
     pub(super) fn check_siblings(
         &self,
         key: &[u8],
@@ -114,8 +115,8 @@ impl<'t> Tree<'t> {
         if is_in_order(key) { Ok(()) } else { Err(self.corruption("is out of order")) }
     }
 
-    /// Verifies the page that contains a key from LMDB. A page that this transaction has changed
-    /// was verified before.
+    /// Verifies the page into which `key`, a slice borrowed from LMDB, points. A dirty page of this
+    /// transaction is skipped, because it was verified before it was changed.
     #[inline]
     pub(super) fn check_page(&self, key: &[u8]) -> Result<(), StorageError> {
         match self.map.page_of(key) {
@@ -135,6 +136,7 @@ impl<'t> Tree<'t> {
         let is_valid = match self.table {
             Some(table) if has_checksum(table, key) => strip_checksum(table, key, stored).is_ok(),
             Some(_) => self.map.opaque_rows || has_own_checksum(key, stored),
+            // The checksum covers the table, which a nested row does not record, so try each.
             None => Table::ALL.into_iter().any(|table| strip_checksum(table, key, stored).is_ok()),
         };
         if is_valid {

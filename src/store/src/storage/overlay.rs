@@ -60,13 +60,13 @@ impl Write {
 /// stored together. If a key is written twice, the later write wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeSet {
-    /// The last entry.
+    /// The position of the last log entry that this set covers.
     pub position: LogPosition,
     /// The changes. The list may be empty.
     pub writes: Vec<Write>,
 }
 
-/// Checks a write from outside. The error says why it is invalid.
+/// Checks that the key of a write is neither empty nor reserved. The error says which it is.
 pub(super) fn check_write(write: &Write) -> Result<(), &'static str> {
     match (write.table, write.key.first()) {
         (_, None) => Err("an empty key"),
@@ -86,8 +86,10 @@ const SHRINK_WRITES: usize = 1 << 15;
 pub struct Memtable {
     tables: [BTreeMap<Bytes, Option<Bytes>>; Table::COUNT],
     bytes: usize,
+    /// The position of the newest change set.
     last: Option<LogPosition>,
-    /// If there is a deferred part, the memtable has nothing else. See [`Self::resolve`].
+    /// Writes that are computed on first use. If this is set, `tables` is empty, and readers must
+    /// go through [`Self::resolve`].
     deferred: Option<Arc<Deferred>>,
 }
 
@@ -97,7 +99,7 @@ impl Memtable {
         Self { bytes, last: Some(position), deferred, ..Self::default() }
     }
 
-    /// Computes a deferred part, if nobody has done that.
+    /// Computes this memtable's deferred writes, if it has any that are not computed yet.
     pub(super) fn complete(&self) -> Result<(), Damage> {
         self.deferred.as_ref().map_or(Ok(()), |deferred| deferred.writes().map(drop))
     }
@@ -117,7 +119,7 @@ impl Memtable {
         }
     }
 
-    /// Tells whether a read between two keys would have to compute a deferred part.
+    /// Tells whether a read of this key range would first have to compute deferred writes.
     pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         let deferred = self.deferred.as_ref();
         deferred.is_some_and(|it| !it.is_computed() && it.meets(table, from, to))
@@ -251,8 +253,9 @@ impl Memtable {
 /// The layers of an overlay, the oldest first.
 pub(super) type Layers = Arc<Vec<Arc<Memtable>>>;
 
-/// Two layers are merged only if both together have at most this size, or a sixteenth of the
-/// overlay. Merging may have to copy the older one, which takes about a millisecond.
+/// The limit on the combined size of two memtables that are merged. A sixteenth of the overlay is
+/// the limit instead if that is more. Merging may have to copy the older memtable, which takes
+/// about a millisecond at this size.
 const MERGED_BYTES_MAX: usize = 1 << 20;
 
 /// How many times `await_short_views` spins. One spin takes 10 to 50 ns, depending on the CPU.
@@ -264,12 +267,12 @@ pub(super) const INDEXES: [Table; 3] = [Table::Keys, Table::LeaseKeys, Table::Le
 /// The memory of the changes that are not durable yet, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unwritten {
-    /// All memtables, and the dirty pages of the largest batch. It does not include the deferred
-    /// parts.
+    /// All memtables, plus the dirty pages of the running or the next flush, whichever has more. It
+    /// does not include `deferred`.
     pub total: usize,
-    /// The memtables that are not frozen, and the pages that they will make dirty.
+    /// The memtables that wait for the next flush, plus the pages that it will dirty.
     pub next_batch: usize,
-    /// The deferred parts, once they are computed.
+    /// The estimated memory that the deferred writes take once they are computed.
     pub deferred: usize,
 }
 
@@ -277,7 +280,7 @@ pub struct Unwritten {
 #[derive(Default)]
 pub(super) struct Overlay {
     layers: Layers,
-    /// The number of frozen layers.
+    /// How many of the oldest layers are frozen, which means that a flush is writing them.
     frozen: usize,
 }
 
@@ -307,7 +310,7 @@ impl Overlay {
     /// of the [`INDEXES`] in LMDB.
     pub(super) fn unwritten(&self, index_bytes: usize) -> Unwritten {
         let mut deferred = 0;
-        let [frozen, open] =
+        let [(frozen_bytes, frozen_dirty), (open_bytes, open_dirty)] =
             [&self.layers[..self.frozen], &self.layers[self.frozen..]].map(|layers| {
                 let (mut bytes, mut pages) = (0, 0);
                 for layer in layers {
@@ -319,8 +322,9 @@ impl Overlay {
                 // while it writes them.
                 (bytes, bytes + pages.min(index_bytes))
             });
-        let total = frozen.0 + open.0 + frozen.1.max(open.1);
-        Unwritten { total, next_batch: open.0 + open.1, deferred }
+        // Only one flush runs at a time, so only the larger set of dirty pages counts.
+        let total = frozen_bytes + open_bytes + frozen_dirty.max(open_dirty);
+        Unwritten { total, next_batch: open_bytes + open_dirty, deferred }
     }
 
     /// Adds the next change set. The caller checks its position.
@@ -341,7 +345,8 @@ impl Overlay {
         }
     }
 
-    /// Gives the views of the newest layer a few microseconds to end. No view can begin meanwhile.
+    /// Spins for a few microseconds until no view shares the layers, so that the newest one can be
+    /// changed in place. The caller holds the write lock, so no new view can begin.
     ///
     /// Most views only look up one key. With many serving threads, one of them is nearly always
     /// open. Without this wait, each change set would start a layer, and all later lookups would
@@ -360,7 +365,7 @@ impl Overlay {
         self.push(Memtable::deferred(position, deferred));
     }
 
-    /// Tells whether a read between two keys would have to compute a deferred part.
+    /// Tells whether a read of this key range would first have to compute deferred writes.
     pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         self.layers.iter().any(|layer| layer.is_deferred(table, from, to))
     }
@@ -389,8 +394,8 @@ impl Overlay {
         layers.push(Arc::new(layer));
     }
 
-    /// Freezes all layers and returns them. Returns `None` if there are none, or if there are
-    /// frozen layers.
+    /// Freezes all layers for a flush, and returns them. Returns `None` if the overlay is empty, or
+    /// if the previous flush has not finished.
     pub(super) fn freeze(&mut self) -> Option<Layers> {
         if self.frozen > 0 || self.layers.is_empty() {
             return None;
@@ -399,7 +404,7 @@ impl Overlay {
         Some(self.layers())
     }
 
-    /// Tells whether these are the frozen layers.
+    /// Tells whether `layers` are exactly the layers that this overlay has frozen for a flush.
     pub(super) fn is_frozen(&self, layers: &Layers) -> bool {
         self.frozen == layers.len()
             && self.layers.iter().zip(&**layers).all(|(own, other)| Arc::ptr_eq(own, other))
@@ -416,8 +421,10 @@ impl Overlay {
 /// How many times [`outlive_views`] polls before it gives up.
 const OUTLIVE_TRIES: u32 = 1000;
 
-/// Waits briefly until no view shares a large value, so that the caller frees it and not a serving
-/// thread. Views on serving threads last far less than a millisecond, so a short wait is enough.
+/// Waits briefly until `is_shared` is false, that is, until views have dropped their references to
+/// a large value. The caller is then the last owner, and spares a serving thread the cost of
+/// freeing it. Views on serving threads last far less than a millisecond, so a short wait is
+/// enough.
 pub(super) fn outlive_views(is_shared: impl Fn() -> bool) {
     for _ in 0..OUTLIVE_TRIES {
         if !is_shared() {

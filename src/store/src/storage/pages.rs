@@ -32,9 +32,9 @@ const TREE: u16 = 2;
 /// The length of a node's header.
 const NODE_HEADER: usize = 8;
 
-/// The offsets in a meta page of the descriptions of the free list and of the tree that lists the
-/// tables.
+/// The offset in a meta page of the tree descriptor (`MDB_db`) of the free list.
 const FREE_LIST_AT: usize = HEADER + 24;
+/// The offset in a meta page of the tree descriptor of the list of tables.
 const TABLES_AT: usize = HEADER + 72;
 
 /// The mask of the flags that set a tree's key order and value type. Of these, the free list has
@@ -61,7 +61,7 @@ struct Node<'a> {
 }
 
 impl<'a> Page<'a> {
-    /// Tells whether this is an intact leaf of a table, with this page number.
+    /// Tells whether this is an intact leaf of a table, whose header has the page number `number`.
     pub(super) fn is_intact_leaf(self, number: u64) -> bool {
         self.is_intact(number, LEAF, LARGE) == Some(true)
     }
@@ -72,8 +72,9 @@ impl<'a> Page<'a> {
         Some((self.node(first)?.key, self.node(last)?.key))
     }
 
-    /// Tells whether the header is the expected one, and whether the nodes fill their part of the
-    /// page exactly. The nodes of a leaf may have `node_flags`.
+    /// Tells whether the header has the expected page `number` and `kind`, and whether the nodes
+    /// fill their part of the page exactly. `node_flags` are the flags allowed on a leaf's nodes.
+    /// `None` also means damage: an offset is out of bounds.
     fn is_intact(self, number: u64, kind: u16, node_flags: u16) -> Option<bool> {
         let upper = usize::from(u16_at(self.0, 14)?);
         // XOR the start and end offsets of all nodes. If the nodes tile the range from `upper` to
@@ -109,7 +110,7 @@ impl<'a> Page<'a> {
     }
 }
 
-/// The use of a page.
+/// What a page of the file is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PageUse {
     /// The walk has not reached the page. It may be an overflow page of a tree whose leaves are not
@@ -130,9 +131,9 @@ pub(crate) enum PageUse {
 /// [`StorageError::Corruption`], and errors of the file system.
 pub(crate) fn check_trees(path: &Path) -> Result<Vec<PageUse>, StorageError> {
     let Some(trees) = Trees::open(path, None)? else { return Ok(Vec::new()) };
-    // The digests record holds the id of the transaction that wrote it. An older release leaves the
-    // record unchanged, but the id never decreases. If it did, the page with the list of tables is
-    // stale.
+    // Detect a lost write of the page that lists the tables. Its digests record holds the id of the
+    // transaction that wrote the record. That id may stay the same, because older releases do not
+    // update it. But if it has decreased since the previous commit, the page is stale.
     let previous = trees.meta.transaction.saturating_sub(1);
     if trees.digests_of(previous) == Some(previous)
         && trees.digests_of(trees.meta.transaction) < Some(previous)
@@ -151,7 +152,8 @@ pub(super) struct Trees {
 }
 
 impl Trees {
-    /// Reads the meta page of a commit, or of the newest one. Returns `None` for another format.
+    /// Reads the meta page of transaction `commit`, or of the newest one if that is `None`. Returns
+    /// `None` if the file is not in LMDB's 64-bit format.
     pub(crate) fn open(path: &Path, commit: Option<u64>) -> Result<Option<Self>, StorageError> {
         let (file, path) = (File::open(path)?, path.to_owned());
         Ok(meta_of(&file, commit).map(|(meta, meta_page)| Self { path, file, meta, meta_page }))
@@ -160,9 +162,9 @@ impl Trees {
     /// Verifies the trees, and returns the use of each page.
     pub(crate) fn check(self) -> Result<Vec<PageUse>, StorageError> {
         let Self { path, file, meta, meta_page } = self;
-        // Cap the page count, which may be damaged, by the file's length in bytes. Its length in
-        // pages would be too low, because trailing free pages may be missing. But even those take
-        // eight bytes each in the free list.
+        // A damaged page count must not cause a huge allocation, so cap it. The file's length in
+        // pages would be too low a cap, because trailing free pages may be missing. Its length in
+        // bytes is safe, because even a missing page takes eight bytes in the free list.
         let pages = usize::try_from(meta.pages.min(file.metadata()?.len())).expect("64 bits");
         let mut walk = Walk { file, meta, uses: vec![PageUse::Unknown; pages], at: 0, freed_by: 0 };
         let intact = walk.claim(0, 2, PageUse::Other).and_then(|()| {
@@ -185,8 +187,8 @@ impl Trees {
     }
 }
 
-/// Returns the meta page of a commit, or of the newest one. LMDB alternates between two meta pages,
-/// by the parity of the transaction id.
+/// Returns the decoded and the raw meta page of transaction `commit`, or of the newest one if that
+/// is `None`. LMDB alternates between two meta pages, by the parity of the transaction id.
 fn meta_of(file: &File, commit: Option<u64>) -> Option<(Meta, Vec<u8>)> {
     if usize::BITS != 64 {
         return None;
@@ -211,14 +213,16 @@ struct Walk {
     file: File,
     meta: Meta,
     uses: Vec<PageUse>,
-    /// The latest page, for the error message.
+    /// The number of the page that is being checked, for the error message.
     at: u64,
-    /// The latest key of the free list, which is a transaction number.
+    /// The last key that was read from the free list. These keys are the ids of the transactions
+    /// that freed the pages, and must ascend.
     freed_by: u64,
 }
 
 impl Walk {
-    /// Records the owner of consecutive pages, which must not have one yet.
+    /// Records the `owner` of `count` pages from `first`. Returns `None` (damage) if one of them is
+    /// out of range or already has an owner.
     fn claim(&mut self, first: u64, count: u64, owner: PageUse) -> Option<()> {
         self.at = first;
         let pages = self.uses.get_mut(usize::try_from(first).ok()?..)?;
@@ -226,8 +230,8 @@ impl Walk {
         pages.iter().all(|page| *page == PageUse::Unknown).then(|| pages.fill(owner))
     }
 
-    /// Verifies a tree level by level. Its description has the flags, the depth, the numbers of
-    /// pages and rows, and the root.
+    /// Verifies a tree level by level, and returns `None` if it is damaged. `description` is LMDB's
+    /// `MDB_db`, with the flags, the depth, the numbers of pages and rows, and the root.
     fn tree(&mut self, description: &[u8], content: Content) -> Option<()> {
         let (flags, depth) = (u16_at(description, 4)?, u16_at(description, 6)?);
         let (leaves, rows) = (u64_at(description, 16)?, u64_at(description, 32)?);

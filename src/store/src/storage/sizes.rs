@@ -13,8 +13,8 @@ impl Storage {
         state.packed.as_ref().map_or(0, |packed| packed.row_bytes).max(state.used_bytes)
     }
 
-    /// Sets [`StorageOptions::cache_bytes`]. Call it regularly, because a snapshot replaces the
-    /// caches.
+    /// Sets [`StorageOptions::cache_bytes`] and resizes the row cache. Call it regularly, because
+    /// an installed snapshot brings a new cache with its own size.
     pub fn fit_caches(&self, bytes: usize) {
         self.shared.cache_bytes.store(bytes, Ordering::Relaxed);
         let cache = self.shared.read().packed.as_ref().map(|packed| packed.cache.clone());
@@ -26,8 +26,8 @@ impl Storage {
         self.shared.cache_bytes.load(Ordering::Relaxed)
     }
 
-    /// Sets the limits for the next commits. A conversion of rows waits while the disk is nearly
-    /// full.
+    /// Tells later commits the quota and whether the disk is nearly full. While it is, the
+    /// conversion of rows to the packed format pauses.
     pub fn fit_space(&self, space: Space) {
         *self.shared.space.lock().expect("it is only copied") = space;
     }
@@ -38,16 +38,16 @@ impl Storage {
         state.packed.as_ref().map_or(0, |it| it.cache.bytes() + it.buffer.memory() as u64)
     }
 
-    /// Returns the size of the tables that find keys and leases without compression, as of the last
-    /// commit.
+    /// Returns the uncompressed size of the key and lease indexes, as of the last commit.
     pub fn index_bytes(&self) -> usize {
         let state = self.shared.read();
         let packed = |it: &Packed| it.buffer.memory() + it.key_bytes.expanded as usize;
         state.lmdb.index_bytes() + state.packed.as_deref().map_or(0, packed)
     }
 
-    /// Turns the kernel's read-ahead off if the data does not fit into a page cache of this size.
-    /// Call it regularly, because the data grows, and a defragmentation replaces the file.
+    /// Turns the kernel's read-ahead off if the data does not fit into a page cache of
+    /// `cache_bytes`. Call it regularly, because the data grows, and a defragmentation replaces the
+    /// file.
     ///
     /// The kernel reads up to several megabytes around each missing page. That warms a large cache
     /// quickly. In a small cache, it evicts the pages that the same request needs next.

@@ -73,7 +73,8 @@ impl<'s> View<'s> {
     }
 
     /// Looks up a key. In a packed store, it may still find a row that
-    /// [`Storage::maintenance`](super::Storage) or a batch has deleted.
+    /// [`Storage::maintenance`](super::Storage) or a flush has deleted, because lookups ignore the
+    /// blocks' deletion bitmaps. Scans never return such a row.
     #[inline]
     pub fn try_get(&self, table: Table, key: &[u8]) -> Result<Option<Data<'_>>, Damage> {
         self.lookup(table, key).map_err(|error| self.failed(error))
@@ -129,11 +130,12 @@ impl<'s> View<'s> {
         Scan::new(self, table, from, to, Order::Descending)
     }
 
-    /// Returns the key of the next block after the row `after`. It is one byte, followed by the key
-    /// of the block's last row.
+    /// Returns the first block that ends after the row `after`, for sending in a snapshot. The
+    /// result is a key and an optional value. The key is a prefix byte followed by the key of the
+    /// block's last row. The value is the encoding that [`SentBlock`](super::SentBlock) parses.
     ///
-    /// If the block has only rows after `after` and up to `last`, it also returns the value that
-    /// [`SentBlock`](super::SentBlock) reads.
+    /// The value is `None` if the block cannot be sent whole, because it has rows outside
+    /// `(after, last]` or only deleted rows. The caller then sends the rows one by one.
     pub fn block_after(
         &self,
         after: &[u8],
@@ -204,7 +206,7 @@ impl KeptView {
         Self { shared: Arc::downgrade(shared), layers, packed, lmdb, applied, txn }
     }
 
-    /// Opens the view.
+    /// Calls `read` with a view of the captured state.
     ///
     /// # Panics
     /// If the store is closed.
@@ -238,9 +240,11 @@ pub struct Scan<'v> {
     view: &'v View<'v>,
     /// An error from opening the scan, which the first call of `next` returns.
     damage: Option<Damage>,
-    /// The sources above LMDB's tree that have further entries, the newest first.
+    /// The sources other than the table's LMDB tree, the newest first. Exhausted ones are removed.
     layers: Vec<Layer<'v>>,
+    /// The cursor over the table's LMDB tree.
     stored: Option<Cursor<'v>>,
+    /// The next key and value from `stored`.
     stored_head: Option<(&'v [u8], &'v [u8])>,
     order: Order,
 }
@@ -348,7 +352,7 @@ impl<'v> Scan<'v> {
         Ok(())
     }
 
-    /// Takes the head of a layer. It removes the layer after its last entry.
+    /// Takes the next entry of source `at`, and removes the source if that was its last one.
     #[inline]
     fn advance(&mut self, at: usize) -> Result<Head<'v>, StorageError> {
         let Layer { rest, head } = &mut self.layers[at];
@@ -385,8 +389,8 @@ impl<'v> Scan<'v> {
             if self.stored_head.is_some_and(|(stored, _)| before(stored, key)) {
                 return self.next_stored();
             }
-            // The order depends on the key of LMDB's current row. The caller does not get that row
-            // now and cannot verify it, so verify its checksum here.
+            // The comparison above relied on the key of LMDB's current row, which could be damaged.
+            // That row is not returned now, so the caller cannot verify it. Verify it here.
             if let Some(cursor) = &mut self.stored {
                 cursor.check_current()?;
             }
@@ -406,6 +410,7 @@ impl<'v> Scan<'v> {
         }
     }
 
+    /// Takes the next entry from the table's LMDB tree, ignoring the other sources.
     #[inline]
     fn next_stored(&mut self) -> Result<Option<Entry<'v>>, StorageError> {
         let Some((key, value)) = self.stored_head else { return Ok(None) };
@@ -447,7 +452,8 @@ pub(crate) fn is_crossed(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
 }
 
 impl OpenStore {
-    /// Returns the newest state: the overlay, and a transaction that sees everything below it.
+    /// Captures what a view needs under one lock: the memtables, the packed state, the environment,
+    /// the applied position, and a read transaction that sees everything flushed so far.
     fn now(&self) -> (Layers, Option<Arc<Packed>>, Arc<Lmdb>, LogPosition, ReadTxn) {
         let state = self.read();
         let txn = state.lmdb.reader().expect("there are more slots for readers than views");

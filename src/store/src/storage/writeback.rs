@@ -20,7 +20,7 @@ use std::cell::RefCell;
 use std::fs::File;
 use std::path::Path;
 
-/// The size of one step.
+/// How many bytes of the file one `sync_file_range` call covers.
 #[cfg(target_os = "linux")]
 const STEP_BYTES: u32 = 1 << 20;
 
@@ -29,8 +29,8 @@ thread_local! {
     static CHANGED: RefCell<Option<File>> = const { RefCell::new(None) };
 }
 
-/// Makes a commit that changes much of a file. The pages go to the disk in small steps before they
-/// are synced.
+/// Runs `commit`, a large LMDB commit to `file`. When LMDB syncs, `before_sync` first writes the
+/// dirty pages in small steps, so that they do not stall the WAL's syncs.
 pub(super) fn in_steps<T>(file: &Path, commit: impl FnOnce() -> T) -> T {
     CHANGED.set(File::open(file).ok());
     let result = commit();
@@ -38,15 +38,15 @@ pub(super) fn in_steps<T>(file: &Path, commit: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Writes the pages of a large commit, if this thread makes one. The program's `fdatasync` calls
-/// this.
+/// If this thread is inside `in_steps`, writes the commit's dirty pages in small steps. The
+/// server's replacement of `fdatasync` calls this before the real sync.
 pub fn before_sync() {
     CHANGED.with_borrow(|file| file.iter().for_each(writeback));
 }
 
 /// Writes the changed pages of a file in small steps. Other users of the disk then wait for one
-/// step at most. This consumes the handle's write errors, so do not pass a handle whose sync must
-/// report them.
+/// step at most. The kernel reports a write error only once per handle, and this function discards
+/// it. So do not pass a handle whose sync must report them.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 pub(super) fn writeback(file: &File) {

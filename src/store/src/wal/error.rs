@@ -46,7 +46,7 @@ pub enum WalError {
         /// The number of the segment.
         number: u64,
     },
-    /// No segment contains entries that must exist.
+    /// Entries are missing at the beginning of the log, although they were never trimmed.
     #[error("the log in {} lacks the entries from {from} to {upto}", dir.display())]
     MissingEntries {
         /// The log's directory.

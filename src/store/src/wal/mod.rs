@@ -128,8 +128,8 @@ impl Default for WalOptions {
     }
 }
 
-/// The data to append. The truncation comes before the entries. The hard state may be written in
-/// any order.
+/// The data for one `Wal::append`. The truncation takes effect before the entries are added. The
+/// hard state is independent of both.
 #[derive(Clone, Debug, Default)]
 pub struct WalBatch<'a> {
     /// The new hard state.
@@ -148,27 +148,31 @@ pub struct Wal {
     options: WalOptions,
     salt: u64,
     metadata: Metadata,
-    /// The state of the durable log, and the state after the pending batch.
+    /// The state as of the last sync.
     synced: Head,
+    /// The state including the pending batch.
     next: Head,
     /// All segments, the oldest first. The last one is being written.
     segments: VecDeque<SegmentInfo>,
     current: Current,
+    /// The sequence number of the last written batch.
     seq: u64,
+    /// The checksum of the last batch's header, which the next header repeats.
     chain: u32,
     /// Space for a batch header, followed by the records that were appended since the last sync.
     pending: Vec<u8>,
+    /// The number of records in `pending`.
     records: u32,
     /// The highest index of an entry in `pending`.
     pending_max: Index,
     spans: Spans,
-    /// Segments that contain this index or a later one are not recycled.
+    /// Lagging peers still need the entries from this index on, so a trim keeps their segments.
     retained: Option<Index>,
     /// The segments up to this number may be damaged, so a trim deletes them instead of retaining
     /// or recycling them ([`Wal::retire`]).
     retired: u64,
-    /// The first position of each term among the entries after the mark. The first element may be
-    /// before the mark.
+    /// The first position of each term in the log, from which a trim finds the term of an index.
+    /// The first element may refer to an entry that is already trimmed.
     terms: VecDeque<LogPosition>,
     preallocated: PreallocatedFiles,
     poisoned: Option<String>,
@@ -201,12 +205,13 @@ struct Current {
     file: Box<dyn DiskFile>,
     path: PathBuf,
     id: FileId,
+    /// The checksum of the segment's header, which seeds all other checksums in the file.
     seed: u32,
     /// The offset of the next batch.
     tail: u64,
     /// The offset at which the segment is full.
     end: u64,
-    /// The offset up to which old pages have left the page cache.
+    /// The offset up to which `write` has evicted the file's old content from the page cache.
     evicted: u64,
 }
 
@@ -251,9 +256,10 @@ impl Wal {
     /// Because of it, bytes from other logs or from clients are never mistaken for records of this
     /// log.
     ///
-    /// `begin` is for a store that already has entries. The log then begins after them and with
-    /// this hard state. Both are in the first batch, so a crash cannot leave a log that begins
-    /// elsewhere. An empty log beside such a store would look like a log that has lost its end.
+    /// `begin` is for a store that has already applied entries. It holds the position of the last
+    /// of them, after which the log begins, and the initial hard state. Both go into the first
+    /// batch, so that a crash cannot leave an empty log. Beside such a store, an empty log would
+    /// look as if it had lost its end.
     pub fn create(
         disk: &dyn Disk,
         dir: &Path,
@@ -375,7 +381,8 @@ impl Wal {
         self.metadata
     }
 
-    /// Returns the index of the last durable entry, or the index of the mark if there is none.
+    /// Returns the index of the last durable entry. If the log has no entries, it returns the index
+    /// after which the log begins.
     pub fn last(&self) -> Index {
         self.synced.last
     }
@@ -463,9 +470,9 @@ impl Wal {
         self.keep(result)
     }
 
-    /// Writes a seal (an empty batch) after the last batch, without a sync. The seal proves that
-    /// the last batch was durable (rule 2 in the module docs). The next batch overwrites it. Call
-    /// this when no data is waiting.
+    /// Writes a seal (an empty batch) after the last batch, without a sync. The seal proves to
+    /// recovery that the last batch was durable, so damage in it is not mistaken for a torn write.
+    /// The next batch overwrites the seal. Call this when no data is waiting.
     pub fn seal(&mut self) -> Result<(), WalError> {
         self.check_poison()?;
         if self.records > 0 || self.current.tail + SEAL_BYTES > self.current.end {
@@ -474,15 +481,16 @@ impl Wal {
         self.seal_at(self.current.tail)
     }
 
-    /// Closes the log. It writes and syncs two seals, one after the last batch and one at the very
-    /// end of the file. If sectors around the end of the log are damaged, the second seal is still
-    /// there.
+    /// Syncs and closes the log. It writes two seals (empty batches), which prove to recovery that
+    /// the last batch was durable. One follows that batch. The other is at the very end of the
+    /// file, where it survives damage to the sectors around the end of the log.
     pub fn close(mut self) -> Result<(), WalError> {
         self.sync()?;
         self.seal_durably()
     }
 
-    /// Writes and syncs the seals of [`Wal::close`], but not the pending batch.
+    /// Writes and syncs the seals (empty batches that mark a clean end), as [`Wal::close`] does.
+    /// The log stays open, and pending data is not written.
     pub fn seal_durably(&mut self) -> Result<(), WalError> {
         self.seal()?;
         let Current { tail, end, .. } = self.current;
@@ -502,10 +510,9 @@ impl Wal {
         self.keep(written)
     }
 
-    /// Drops the entries up to `upto`, which the store must have durably. It adds a mark to the
-    /// pending batch. It also recycles the segments without entries after the *durable* mark, which
-    /// is usually an earlier one. Returns the number of recycled segments. Each of them costs a
-    /// rename and a sync of the directory.
+    /// Drops the entries up to `upto`, which the store must have durably. The trim becomes durable
+    /// with the next sync. So this call recycles only the segments that earlier, synced trims have
+    /// freed. Returns their number. Each costs a rename and a sync of the directory.
     pub fn trim(&mut self, upto: Index) -> Result<usize, WalError> {
         self.check_poison()?;
         let upto = upto.min(self.next.last);
@@ -604,8 +611,8 @@ impl Wal {
         self.keep(found)
     }
 
-    /// Fails if the current segment was emptied in place, as log rotation does. A read error is
-    /// ignored, because it does not show that.
+    /// Fails if the current segment was emptied in place, as `logrotate` can do. A read error is
+    /// ignored, because it does not prove that the file was emptied.
     fn check_header(&self) -> Result<(), WalError> {
         let mut magic = [0; 8];
         if self.current.file.read_at(&mut magic, 0).is_ok() && magic == [0; 8] {
@@ -735,8 +742,8 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Lock, WalError> {
     })
 }
 
-/// Tells whether a file in the directory of a log has no entries: the lock, or a file that becomes
-/// a segment later.
+/// Tells whether `name` is a file in the WAL directory that holds no live entries: the lock file,
+/// or a preallocated file.
 pub fn is_without_data(name: &str) -> bool {
     name == "lock" || name.starts_with("new.") || name.starts_with("spare.")
 }

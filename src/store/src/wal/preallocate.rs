@@ -17,7 +17,7 @@ use super::error::{At, WalError};
 const PREALLOCATED_MAX: usize = 2;
 
 /// The chunk size for zero-filling. Each chunk is synced before the next, because a sync of the log
-/// waits for all pending disk writes. That cuts its wait from 24 ms to 3–10 ms.
+/// waits for all pending disk writes. Small chunks cut that wait from 24 ms to 3–10 ms.
 const ZEROS: usize = 1 << 20;
 
 /// The space that must remain free on the disk after a new preallocated file. A nearly full disk
@@ -32,7 +32,8 @@ const ATTEMPTS_PASSED_OVER: u32 = 1000;
 #[derive(Clone)]
 pub(super) struct PreallocatedFiles {
     pool: Arc<Mutex<Pool>>,
-    /// The directory of the log. A job holds this lock while it uses a name in the directory.
+    /// The directory of the log. A job holds this lock while it uses a path, so that the directory
+    /// is not renamed meanwhile.
     dir: Arc<Mutex<PathBuf>>,
 }
 
@@ -42,6 +43,7 @@ struct Pool {
     making: bool,
     /// The number of calls of `job` that are still to be ignored after a failed attempt.
     passed_over: u32,
+    /// The number in the name of the next file.
     next: u64,
 }
 
@@ -124,8 +126,8 @@ impl PreallocatedFiles {
         dir.join(format!("new.{}", pool.next - 1))
     }
 
-    /// Returns the job that preallocates a file. Returns `None` if a file is ready or a job is
-    /// running.
+    /// Returns the job that preallocates a file of `bytes`. Returns `None` if a file is ready, a
+    /// job is running, or an attempt has failed recently.
     pub(super) fn job(&self, disk: &dyn Disk, bytes: u64) -> Option<PreallocateJob> {
         let mut pool = self.pool();
         if pool.making || !pool.ready.is_empty() {

@@ -19,7 +19,7 @@ use mainstay_types::Index;
 use super::record::{BATCH_HEADER, BatchHeader, Record, WalRecord, take};
 use super::segment_path;
 
-/// A span ends with the batch that makes it this long.
+/// Batches are added to a `Span`, the unit of reading, until it has this many bytes.
 const SPAN_BYTES: u64 = 1 << 20;
 
 /// Consecutive batches of one segment.
@@ -35,11 +35,12 @@ struct Span {
 /// The file locations of the entries that can be read back.
 #[derive(Default)]
 pub(super) struct Spans {
-    /// The oldest is first. Their entries have no gap.
+    /// The written spans, oldest first. Their entries are consecutive.
     written: VecDeque<Span>,
     /// The first entry of the pending batch.
     pending: Option<Index>,
-    /// Whether the pending batch replaces entries.
+    /// Whether the pending batch truncates the log or installs a snapshot. It may then contain
+    /// replaced entries, so it gets no span.
     replaces: bool,
 }
 
@@ -69,7 +70,7 @@ impl Spans {
         }
     }
 
-    /// Forgets the spans of the oldest segment.
+    /// Forgets the spans in the segments up to number `segment`, whose files are gone.
     pub(super) fn recycled(&mut self, segment: u64) {
         let count = self.written.partition_point(|span| span.segment <= segment);
         self.written.drain(..count);
@@ -93,7 +94,7 @@ pub struct ReadJob {
 
 impl ReadJob {
     /// Returns the requested entry and some later ones, including at least its successor if that
-    /// exists. Returns nothing if the log does not have the entry, or cannot read it.
+    /// exists. The result is empty if the entry's location is unknown or the read fails.
     pub fn run(self) -> Vec<WalRecord> {
         let mut entries = Vec::new();
         for span in &self.spans {

@@ -69,7 +69,7 @@ pub struct Mark {
     pub installed: bool,
 }
 
-/// The owner of the log.
+/// The member that owns the log, and its boot counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metadata {
     /// The cluster.
@@ -101,7 +101,7 @@ pub(super) struct SegmentHeader {
     pub(super) first_seq: u64,
     /// The last entry before this segment.
     pub(super) last_index: Index,
-    /// The checksum of the batch header before this segment.
+    /// The checksum of the previous segment's last batch header. It links the two segments.
     pub(super) chain: u32,
     /// The length of the file in units of [`ALIGN`], rounded down. The file had this length before
     /// it was renamed to a segment.
@@ -117,7 +117,7 @@ pub(super) struct BatchHeader {
     pub(super) payload_crc: u32,
     pub(super) chain: u32,
     pub(super) records: u32,
-    /// The checksum of this header. It is the chain value for the next batch.
+    /// The checksum of this header. The next batch stores it as `chain`, which links the two.
     pub(super) crc: u32,
 }
 
@@ -148,7 +148,9 @@ impl SegmentHeader {
         (out, crc)
     }
 
-    /// Decodes a header. If the header has another format version, the error contains the version.
+    /// Decodes a header, and also returns its checksum, which seeds all other checksums in the
+    /// segment. The error is `Some(version)` for an intact header of another format version, and
+    /// `None` for an invalid header.
     pub(super) fn decode(bytes: &[u8]) -> Result<(Self, u32), Option<u32>> {
         let bytes: &[u8; SEGMENT_HEADER] = bytes.first_chunk().ok_or(None)?;
         let crc = u32_at(bytes, 12);
@@ -189,7 +191,7 @@ pub fn unreadable_segment() -> Vec<u8> {
 
 impl BatchHeader {
     /// Writes the header of a batch to the beginning of `batch`, which already contains the
-    /// records. Returns the chain value for the next batch.
+    /// records. Returns the header's checksum, which is the `chain` of the next batch.
     pub(super) fn fill(
         batch: &mut [u8],
         seed: u32,
@@ -212,7 +214,8 @@ impl BatchHeader {
         crc
     }
 
-    /// Decodes the header at `offset`. Returns `None` if there is no valid header of this segment.
+    /// Decodes the batch header in `bytes`, which were read at the file offset `offset`. Returns
+    /// `None` unless it is intact and matches both that offset and the segment's checksum `seed`.
     pub(super) fn decode(bytes: &[u8], seed: u32, offset: u64) -> Option<Self> {
         let bytes: &[u8; BATCH_HEADER] = bytes.first_chunk()?;
         if bytes[..4] != BATCH_MAGIC {
@@ -277,8 +280,8 @@ fn put(out: &mut Vec<u8>, kind: u8, sub: u8, numbers: &[u64], data: &[u8]) {
     out.resize(out.len().next_multiple_of(ALIGN), 0);
 }
 
-/// Decodes the first record of a payload and removes it. The checksum of the payload was correct,
-/// so `None` means that a bug wrote a wrong record. The function still checks every bound.
+/// Decodes the first record of `payload` and advances past it. The caller has verified the
+/// payload's checksum, so `None` means that a bug wrote a malformed record.
 pub(super) fn take(payload: &mut &[u8]) -> Option<Record> {
     let (head, rest) = payload.split_first_chunk::<8>()?;
     let (kind, sub) = (head[0], head[1]);

@@ -21,7 +21,7 @@ pub struct Recovered {
     pub metadata: Metadata,
     /// The newest hard state, or the default if there is none.
     pub hard_state: HardState,
-    /// The beginning of the log, or `None` if it begins with its first entry.
+    /// The position after which the log begins, or `None` if it begins at index 1.
     pub mark: Option<Mark>,
     /// The entries after the mark, without a gap.
     pub entries: Vec<WalRecord>,
@@ -39,7 +39,8 @@ pub struct TornTail {
 }
 
 impl Recovered {
-    /// Returns the position of the last entry, or of the mark if there is none.
+    /// Returns the position of the last entry. Without entries, it returns the position after which
+    /// the log begins.
     pub fn last(&self) -> LogPosition {
         let mark = self.mark.as_ref().map_or(LogPosition::default(), |mark| mark.position);
         self.entries.last().map_or(mark, |entry| LogPosition::new(entry.index, entry.term))
@@ -52,7 +53,7 @@ pub(super) struct Replay {
     pub(super) metadata: Option<Metadata>,
     pub(super) hard_state: Option<HardState>,
     pub(super) mark: Option<Mark>,
-    /// The index of the first of `entries`, or of the next entry.
+    /// The index of `entries[0]`, or of the next entry if `entries` is empty.
     pub(super) first: u64,
     pub(super) entries: VecDeque<WalRecord>,
     /// For each segment that was read: its number and the highest index in it.
@@ -138,14 +139,16 @@ impl Replay {
     }
 }
 
-/// The end of the log, where the next batch will be written.
+/// The position of a replay, just after the last valid batch. At the end of the log, the next batch
+/// will be written there.
 pub(super) struct Tail {
     pub(super) number: u64,
     pub(super) salt: u64,
     pub(super) seed: u32,
     pub(super) offset: u64,
-    /// The number of the last batch, and the checksum of its header.
+    /// The sequence number of the last batch.
     pub(super) seq: u64,
+    /// The checksum of the last batch's header.
     pub(super) chain: u32,
     pub(super) torn: Option<TornTail>,
     /// The offset of the last batch.
@@ -154,7 +157,8 @@ pub(super) struct Tail {
     pub(super) batch: Vec<u8>,
 }
 
-/// Reads all segments in ascending order. There must be at least one.
+/// Replays the segments `numbers`, which must be ascending and not empty. Returns the content of
+/// the log and the position of its end.
 pub(super) fn read_all(
     disk: &dyn Disk,
     dir: &Path,
@@ -217,8 +221,8 @@ pub(super) fn read_all(
 }
 
 /// Returns the entries that follow `after` without a gap, from a log that may be damaged. It
-/// changes nothing. Entries before the mark count as long as their segment exists. The segments of
-/// other clusters than `cluster` do not count.
+/// changes nothing. Trimmed entries are included if their segment still exists. Segments that do
+/// not belong to `cluster` are ignored.
 ///
 /// # Errors
 /// If the directory cannot be listed, or if a segment cannot be opened.
@@ -345,9 +349,9 @@ impl Segment {
         end == (self.header.first_seq, self.header.chain, self.header.salt)
     }
 
-    /// Replays the batches up to the first place without a valid batch. It also stops before batch
-    /// `until`, the first of the next segment, because this segment may still hold a seal or a
-    /// discarded batch with that number.
+    /// Passes the segment's records to `add`, up to the first invalid batch. It also stops at
+    /// sequence number `until`, with which the next segment begins. This segment may still hold an
+    /// obsolete batch with that number.
     fn replay(
         &mut self,
         add: impl FnMut(Record) -> Result<(), &'static str>,
@@ -384,8 +388,8 @@ impl Segment {
             if header.seq != tail.seq + 1 || until == Some(header.seq) {
                 break;
             }
-            // The header is valid, so a wrong chain value is not a torn write. It means that the
-            // previous batch has changed since this one was written.
+            // The header is valid, so a mismatch with the previous header's checksum is not a torn
+            // write. It means that the previous batch has changed since this one was written.
             if header.chain != tail.chain {
                 return Err(self.corruption(
                     tail.offset,
@@ -462,7 +466,8 @@ impl Segment {
     }
 
     /// Tells whether damage may hide a durable batch at `tail`, even though no later batch was
-    /// found.
+    /// found. That is so if the segment's first batch is missing, or if the rest of the file is
+    /// truncated or unreadable and there is no terminator at `tail`.
     pub(super) fn may_hide_more(&mut self, tail: &Tail) -> Result<bool, WalError> {
         let ends = self.window.bytes(tail.offset, TERMINATOR.len()).at(&self.path)? == TERMINATOR;
         let is_rest_lost = self.check_length().is_err()
@@ -470,8 +475,8 @@ impl Segment {
         Ok(tail.offset == SEGMENT_HEADER as u64 || (is_rest_lost && !ends))
     }
 
-    /// Returns the bytes of the last batch, which will be written again. It verifies them once
-    /// more.
+    /// Rereads and verifies the last batch before `tail`. Returns its bytes, which `reopen`
+    /// rewrites to make sure that they are durable.
     fn read_again(&mut self, tail: &Tail) -> Result<Vec<u8>, WalError> {
         let len = usize::try_from(tail.offset - tail.last).expect("a batch fits the address space");
         let bytes = self.window.bytes(tail.last, len).at(&self.path)?.to_vec();
@@ -485,7 +490,9 @@ impl Segment {
         }
     }
 
-    /// Returns the first batch that was written later than the one that is missing at `tail`.
+    /// Searches the rest of the file for the header of a batch that was written after the one
+    /// missing at `tail`. Such a header proves that the missing batch was durable, and not a torn
+    /// write.
     pub(super) fn later_batch(&mut self, tail: &Tail) -> Result<Option<BatchHeader>, WalError> {
         let mut from = tail.offset;
         while from < self.window.len {
@@ -500,9 +507,10 @@ impl Segment {
                 .filter_map(|(at, word)| word.starts_with(&BATCH_MAGIC).then_some(at))
                 .collect();
             for at in begins {
-                // NB: A batch with the next number also proves a loss if its chain value is wrong.
-                // For example, the disk may have lost a batch that overwrote a seal, so that the
-                // replay took the seal for that batch.
+                // NB: A batch with the next number also proves a loss if its `chain` does not match
+                // the last replayed header. For example, the disk may have lost a batch that
+                // overwrote a seal (an empty batch), so that the replay took the seal for that
+                // batch.
                 let proves = |header: &BatchHeader| {
                     let next = header.seq == tail.seq + 1;
                     header.seq > tail.seq + 1 || (next && header.chain != tail.chain)
@@ -523,8 +531,8 @@ struct Window {
     len: u64,
     start: u64,
     buffer: Vec<u8>,
-    /// The offset of the last block that the disk could not read. Such a block appears as bytes
-    /// that are neither a batch nor the end of the log.
+    /// The offset of the last block that the disk could not read. Such a block reads as `0xff`
+    /// bytes, which pass for neither a batch nor the end of the log.
     unreadable: Option<u64>,
 }
 

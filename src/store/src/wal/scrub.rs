@@ -21,8 +21,8 @@ pub struct ScrubJob {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
     pub(super) number: u64,
-    /// The sequence number and chain value of the segment's last batch. If `None`, the first step
-    /// reads them from the next segment's header.
+    /// The sequence number and header checksum of the segment's last batch. If `None`, the first
+    /// step reads them from the next segment's header.
     pub(super) end: Option<(u64, u32)>,
     pub(super) reading: Option<(Segment, Tail)>,
 }

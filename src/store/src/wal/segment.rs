@@ -21,14 +21,15 @@ pub(super) struct Begin<'a> {
     pub(super) head: &'a Head,
 }
 
-/// A new segment, and the chain value after its first batch.
+/// A new segment, and the checksum of its first batch's header (`chain`).
 pub(super) struct Begun {
     pub(super) current: Current,
     pub(super) chain: u32,
 }
 
-/// Writes the header and the first batch to a preallocated file, syncs it, and then renames it to a
-/// segment.
+/// Starts a new segment: writes its header and first batch to a preallocated or new file, syncs the
+/// file, and renames it. The batch repeats the state in `begin`, followed by the records in
+/// `pending`.
 pub(super) fn begin_segment(
     disk: &dyn Disk,
     dir: &Path,
@@ -38,8 +39,8 @@ pub(super) fn begin_segment(
     pending: &[u8],
     pending_records: u32,
 ) -> Result<Begun, WalError> {
-    // Encode the header after the records. It contains the length of the file, and all checksums
-    // depend on it.
+    // Reserve space for the headers, and fill them in last. The segment header contains the file's
+    // length, which depends on the size of the records.
     let mut bytes = vec![0; SEGMENT_HEADER + BATCH_HEADER];
     let mut records = pending_records + 1;
     record::put_metadata(&mut bytes, &begin.metadata);

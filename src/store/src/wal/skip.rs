@@ -43,8 +43,8 @@ pub struct Suffix<'a> {
 }
 
 impl<'a> Suffix<'a> {
-    /// Reads the suffix and changes nothing. Returns `None` if the damage may hide the owner, the
-    /// latest vote or the end of the log.
+    /// Reads the intact end of a damaged log, and changes nothing. Returns `None` if the damage may
+    /// hide the member's ids, the latest vote or the end of the log.
     pub fn read(disk: &'a dyn Disk, dir: &'a Path) -> Result<Option<Self>, WalError> {
         let _lock = lock(disk, dir)?;
         let open = |number| match Segment::open_any_length(disk, dir, number) {
@@ -80,13 +80,14 @@ impl<'a> Suffix<'a> {
         if !knows_end || hard_state.commit > replay.last() || segment.may_hide_more(&tail)? {
             return Ok(None);
         }
-        // Begin the repaired log as early as possible, because the store may have to fall back to
-        // its previous commit. If entries are missing after the mark, the first intact entry
-        // becomes the base.
+        // Choose `base`, after which the repaired log begins. It should be as early as possible,
+        // because the store may have to fall back to its previous commit. Keep the old beginning
+        // (the mark) if no entry after it is missing, and otherwise use the first intact entry.
         let mark = replay.mark.as_ref().map_or(LogPosition::default(), |mark| mark.position);
         let base = Some(mark).filter(|mark| mark.index.next().0 == replay.first);
         let base = base.or_else(|| replay.entries.pop_front().as_ref().map(position));
-        // Any batch of the last segment may have recorded a boot, so skip that many boot numbers.
+        // A boot number must never repeat, and a lost batch may have raised it. So add one for each
+        // batch of the last segment after the first.
         let boot = owner.boot.max(segment.header.boot) + (tail.seq - segment.header.first_seq);
         let metadata = Metadata { boot, ..owner };
         Ok(base.map(|base| Self { disk, dir, metadata, base, replay, tail, _lock }))
@@ -133,11 +134,12 @@ fn position(entry: &WalRecord) -> LogPosition {
     LogPosition::new(entry.index, entry.term)
 }
 
-/// The state after the records since the latest damage.
+/// A replay that starts over after each damaged place, so that it ends up with the intact suffix.
 #[derive(Default)]
 struct Scan {
     replay: Replay,
-    /// Whether the index of the next entry is known since the latest damage.
+    /// Whether the index of the next entry is known. After damage, it is unknown until a record or
+    /// a segment header reveals it.
     knows_end: bool,
 }
 
@@ -148,7 +150,8 @@ impl Scan {
         *self = Self { replay, knows_end: false };
     }
 
-    /// Reads a segment up to the batch `until`, and restarts after each damage.
+    /// Replays a segment up to sequence number `until`. At a damaged place, it discards the
+    /// replayed state and continues with the next intact batch.
     fn read(&mut self, segment: &mut Segment, until: Option<u64>) -> Result<Tail, WalError> {
         self.learn_end(segment.header.last_index.next().0);
         let mut tail = segment.beginning();
@@ -169,8 +172,8 @@ impl Scan {
                 self.learn_end(index.0);
             }
             Record::Mark(mark) if mark.installed => self.learn_end(mark.position.index.next().0),
-            // A trim does not reveal the next index, so `Replay::add` could not validate it. Just
-            // store the mark.
+            // This mark records a trim. `Replay::add` would check it against the end of the log,
+            // which is still unknown, so store it directly.
             Record::Mark(mark) if !self.knows_end => {
                 self.replay.mark = Some(mark.clone());
                 return Ok(());

@@ -25,19 +25,20 @@ use crate::command::KeyRange;
 /// API server.
 const WATCHERS_PER_PREFIX_MAX: usize = 32;
 
-/// At most this many reports wait for their revision.
+/// The maximum number of progress reports that wait for their revision to be published.
 const REPORTS_MAX: usize = 1024;
 
-/// The watchers that may get a report without a request, and the reports that wait for their
-/// revision.
+/// The state for unrequested progress reports, which speed up Kubernetes' consistent lists.
 #[derive(Default)]
 pub(super) struct Awaited {
-    /// The watchers, by the first key of their range.
+    /// The range watchers with `progress_notify`, by the start key of their range.
     watchers: BTreeSet<(Bytes, WatcherKey)>,
+    /// The pending reports, as (revision to wait for, watcher to notify).
     reports: BTreeSet<(Revision, WatcherKey)>,
 }
 
 impl Awaited {
+    /// Registers a watcher for unrequested progress reports, if it is eligible (see `prefix`).
     pub(crate) fn add(&mut self, spec: &WatchSpec, key: WatcherKey) {
         self.watchers.extend(prefix(spec).map(|prefix| (prefix, key)));
     }
@@ -48,12 +49,13 @@ impl Awaited {
         }
     }
 
-    /// Tells whether a report waits for this revision or an earlier one.
+    /// Tells whether a pending progress report can be sent, now that the hub has reached
+    /// `published`.
     pub(crate) fn is_due(&self, published: Revision) -> bool {
         self.reports.first().is_some_and(|(revision, _)| *revision <= published)
     }
 
-    /// Asserts the invariant.
+    /// Asserts that exactly the eligible ones among `watchers` are registered.
     pub(crate) fn check<'a>(&self, watchers: impl Iterator<Item = (WatcherKey, &'a WatchSpec)>) {
         let expected = watchers.filter_map(|(key, spec)| Some((prefix(spec)?, key)));
         assert_eq!(self.watchers, expected.collect());
@@ -69,9 +71,9 @@ fn prefix(spec: &WatchSpec) -> Option<Bytes> {
 }
 
 impl Hub {
-    /// Reports the progress of the watchers whose range begins at `key`, or at `key` and a slash,
-    /// as soon as `revision` is published. The revision may come from another member, so this
-    /// member's store may not have it yet.
+    /// Schedules a progress report for the watchers whose range starts at `key` or `key/`. It is
+    /// sent as soon as the hub has published `revision`. That revision may come from a read on
+    /// another member, so this member may not have it yet.
     ///
     /// Only synced watchers that asked for progress reports get one, and none gets the same
     /// revision twice.
@@ -87,9 +89,11 @@ impl Hub {
         }
     }
 
-    /// Queues the first waiting progress report, whose revision must be published. Call this only
-    /// when no sweep (`publish.rs`) is in progress, so that synced watchers have all published
-    /// events.
+    /// Moves the first pending progress report to its watcher's stream. Drops it if the watcher is
+    /// gone, is not synced, or already has such a report.
+    ///
+    /// The report's revision must be published. `self.sweep` must be `None`, because otherwise a
+    /// watcher that is marked as synced may still lack events.
     pub(super) fn report_awaited(&mut self) {
         let (awaited, key) = self.awaited.reports.pop_first().expect("a report is due");
         let revision = self.revision;

@@ -16,8 +16,8 @@ use crate::command::Event;
 /// A revision with at least this many events is encoded as one `Bulk`.
 const MANY_EVENTS: usize = 2000;
 
-/// Returns the event count at which a revision bypasses the ring. Watchers then read it from the
-/// history, as a [`Bulk`].
+/// Returns the event count from which a revision is too large to queue for watchers directly. They
+/// read it from the store's history instead, as a [`Bulk`].
 pub(super) fn many_events() -> usize {
     buggify!("hub_has_many_events", 1, MANY_EVENTS)
 }
@@ -36,8 +36,8 @@ pub struct CatchUpBatch {
     pub(super) cost: usize,
     /// The first revision that is not covered.
     pub(super) next: Revision,
-    /// The compact revision. Only watchers covered by a history guard (`guards.rs`) get older
-    /// events.
+    /// The store's compact revision. A watcher that needs older events is cancelled, unless it
+    /// holds a history guard (`guards.rs`).
     pub(super) compact: Revision,
 }
 
@@ -53,7 +53,8 @@ pub(super) struct Allowance {
     pub room: usize,
     /// Once a `Portion` (one queue item) has this many bytes, the next revision starts a new one.
     pub portion_bytes: usize,
-    /// The number of events that may still be examined. The last watcher may overshoot it.
+    /// The number of events that may still be examined. It is checked only between watchers, so it
+    /// is a soft limit.
     pub steps: usize,
 }
 
@@ -61,9 +62,10 @@ pub(super) struct Allowance {
 /// held as a `Vec<Event>`.
 pub struct BatchBuilder {
     batch: CatchUpBatch,
+    /// The event count from which a revision is encoded as one `Bulk`.
     many: usize,
-    /// The revision being added. Its events collect in `few`, and move to `bulk` once there are
-    /// `many`.
+    /// The revision being added. Its events collect in `few`, and move to `bulk` when their number
+    /// reaches the threshold `many`.
     revision: Revision,
     few: Vec<Event>,
     bulk: Option<Bulk<BytesMut>>,
@@ -127,20 +129,22 @@ impl CatchUpBatch {
         builder.finish(next)
     }
 
-    /// Notes the store's compact revision, for history that may begin before it.
+    /// Records the store's compact revision. The batch may start below it if the compacted rows
+    /// have not been deleted yet.
     #[must_use]
     pub fn compacted_at(self, compact: Revision) -> Self {
         Self { compact, ..self }
     }
 
-    /// Returns the events of a watcher from the revision `from` on, and the first revision that
-    /// they do not cover.
+    /// Selects the events that match `spec` from the revision `from` on, until `allowance` runs
+    /// out. Returns them grouped into queue items, and the revision at which the watcher continues.
     pub(super) fn select(
         &self,
         spec: &WatchSpec,
         from: Revision,
         allowance: &mut Allowance,
     ) -> (Vec<Portion>, Revision) {
+        // Find the events in the watched range by binary search, then restore revision order.
         let later = self.by_key.partition_point(|(it, _)| it.event().key() < spec.range.start());
         let later = &self.by_key[later..];
         let within =
@@ -161,6 +165,7 @@ impl CatchUpBatch {
                 break;
             }
             let cost = match (change, portions.last_mut()) {
+                // Extend the last portion, unless it is full and a new revision begins.
                 (Change::One(event), Some(Portion { events: Events::Few(events), cost, .. }))
                     if !begins || *cost < allowance.portion_bytes =>
                 {

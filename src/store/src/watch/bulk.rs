@@ -14,14 +14,15 @@ use super::event::{Encoded, append};
 use super::spec::WatchSpec;
 use crate::command::{Event, RowId};
 
-/// Encoded events of a watch response. `W` is [`BytesMut`] while events are added.
+/// The events of one very large revision, encoded back to back as in a watch response. The buffer
+/// type `W` is [`BytesMut`] while events are added.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Bulk<W = Bytes> {
     revision: Revision,
     wire: W,
     entries: Vec<Entry>,
-    /// False if all events are deletes in ascending key order. In that case, the events of any
-    /// watcher are contiguous.
+    /// Whether there is a put, or a key out of ascending order. If not, each watcher's events are
+    /// contiguous and can be found by binary search.
     is_mixed: bool,
     /// The memory of the puts in `entries`.
     puts_cost: usize,
@@ -35,7 +36,8 @@ struct Entry {
     key: Range<usize>,
     sub: u32,
     prev: Option<RowId>,
-    /// The whole event, unless it is a delete. The size of a request limits the number of puts.
+    /// A separate copy of the event if it is a put. That is affordable, because the request size
+    /// limits the number of puts. Deletes are rebuilt from the other fields.
     put: Option<Arc<Encoded>>,
 }
 
@@ -72,9 +74,9 @@ impl Bulk {
         self.wire.len() + self.entries.len() * size_of::<Entry>() + self.puts_cost
     }
 
-    /// Returns the events that match a watcher, and adds the number of examined events to `steps`.
-    /// A contiguous match of at least half of the events can share this bulk. Any other match is
-    /// copied, so that it does not keep the whole bulk in memory.
+    /// Returns the events that match `spec`, and adds the number of examined events to `steps`. The
+    /// result shares this buffer if all events match, or at least half of them for sorted deletes.
+    /// Otherwise, the matches are copied, so that they do not keep the whole buffer alive.
     pub(crate) fn part(self: &Arc<Self>, spec: &WatchSpec, steps: &mut usize) -> Part {
         let key = |entry: &Entry| &self.wire[entry.key.clone()];
         let is_wanted = |entry: &Entry| {
@@ -129,7 +131,7 @@ impl Part {
         self.part.is_empty()
     }
 
-    /// Returns the bytes that the part keeps in memory.
+    /// Returns the size of the whole underlying `Bulk`, because the part keeps all of it alive.
     pub fn cost(&self) -> usize {
         self.bulk.cost()
     }
@@ -153,7 +155,7 @@ impl Part {
         })
     }
 
-    /// Returns the first event, and all later puts.
+    /// Returns the first event and all later puts, for callers that do not need every delete.
     pub fn first_and_puts(&self) -> impl Iterator<Item = Arc<Encoded>> {
         let later = self.bulk.entries[self.part.clone()].iter().skip(1);
         self.events().take(1).chain(later.filter_map(|it| it.put.clone()))

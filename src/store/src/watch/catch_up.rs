@@ -35,12 +35,13 @@ use super::index::WatcherKey;
 use super::queue::{ITEM_BYTES, Item, Portion};
 use super::spec::{Need, WatchSpec};
 
-/// A read of the history usually has this many revisions. A plan leaves out the watchers that need
-/// later ones.
+/// The usual number of revisions in one read of the history. A plan skips watchers that start at
+/// least this far after the read does, because the read would not reach them.
 const READ_REVISIONS: i64 = 1000;
 
-/// A stream's sort key in the round-robin queue: `false` if it has only just fallen behind,
-/// followed by a sequence number.
+/// A stream's sort key in the round-robin queue: `(was_already_behind, sequence_number)`. `false`
+/// sorts first, so streams that have only just fallen behind come before all others. Each of the
+/// two classes is in FIFO order.
 pub(super) type QueuePosition = (bool, u64);
 
 /// The round-robin queue of the streams that are ready to receive history.
@@ -49,8 +50,9 @@ pub(super) struct CatchUpQueue {
     streams: BTreeMap<QueuePosition, StreamId>,
     /// The same streams by the lowest revision that they need.
     by_revision: BTreeSet<(Revision, StreamId)>,
+    /// The last sequence number used in a `QueuePosition`.
     tickets: u64,
-    /// The number of plans so far.
+    /// Counts the plans, so that `Hub::plan` can alternate between the two orders above.
     plans: u64,
 }
 
@@ -80,35 +82,37 @@ impl CatchUpQueue {
     }
 }
 
-/// A cached batch with a huge revision. The streams that need it get their memory one after the
-/// other, and reading it again for each of them would be costly.
+/// A cached batch of history that is very large. Streams are granted the memory for it one after
+/// the other, and without the cache each of them would cause another read.
 pub(super) struct Kept {
     batch: Arc<CatchUpBatch>,
     from: Revision,
-    /// The key of the first watcher registered after the batch was planned. Watchers from this key
-    /// on must not use the batch, because their clients may know of a later compaction.
+    /// Watchers with this key or a higher one were registered after the read was planned. They must
+    /// not use the batch, because their start revision may have been compacted in between.
     younger: WatcherKey,
 }
 
 impl Kept {
+    /// Returns the memory of the cached batch in bytes.
     pub(crate) fn cost(&self) -> usize {
         self.batch.cost
     }
 }
 
-/// The watchers that get history next.
+/// The unsynced watchers that the next read of the history will serve.
 #[derive(Debug)]
 pub struct Plan {
     /// The revision from which history is needed.
     pub from: Revision,
-    /// The streams in their order, each with the bytes that it may get and with its watchers.
+    /// The streams in serving order, as (stream, bytes that it may receive, its watchers).
     streams: Vec<(StreamId, usize, Vec<Planned>)>,
     portion_bytes: usize,
     steps: usize,
-    /// Whether the plan is part of the shared pass, in which streams keep their round-robin
-    /// position.
+    /// Whether the streams were chosen by the lowest needed revision instead of round-robin. They
+    /// then keep their round-robin position.
     is_shared: bool,
-    /// The key that the next registered watcher will get. See `Kept::younger`.
+    /// The key that the next registered watcher will get. If the batch is cached, only watchers
+    /// with lower keys may use it.
     younger: WatcherKey,
 }
 
@@ -119,7 +123,7 @@ struct Planned {
     spec: WatchSpec,
 }
 
-/// The history for the watchers of a plan.
+/// The events that `Plan::select` has found for each watcher, ready for `Hub::supply` to queue.
 #[derive(Debug)]
 pub struct Supply {
     streams: Vec<(StreamId, Vec<Share>)>,
@@ -134,13 +138,13 @@ struct Share {
     key: WatcherKey,
     from: Revision,
     portions: Vec<Portion>,
-    /// The first revision that is not covered.
+    /// The revision at which the watcher continues after `portions`.
     next: Revision,
 }
 
 impl Plan {
-    /// Finds the events of each watcher in the history that was read. If that history was
-    /// compacted, the error contains the compact revision.
+    /// Finds the events of each planned watcher in `history`. Pass `Err(compact_revision)` if the
+    /// read failed because `self.from` is compacted.
     pub fn select(self, history: Result<&CatchUpBatch, Revision>) -> Supply {
         let (compact, end) =
             history.map_or_else(|compact| (compact, compact), |it| (it.compact, it.next));
@@ -175,20 +179,22 @@ impl Hub {
         self.guards.source = Some(guard_history);
     }
 
-    /// Drops the history guards that already existed at the previous call, and the cached batch.
-    /// Call this at regular intervals.
+    /// Ends the compaction protection of watchers that have had it since before the previous call.
+    /// Also drops the cached batch of history. Call this at regular intervals.
     pub fn expire_guards(&mut self) {
         self.guards.expire();
         self.kept = None;
         self.forget_taken();
     }
 
-    /// Chooses the watchers that get history next. Returns `None` if no watcher can get any.
+    /// Chooses the unsynced watchers to serve next, and the revision from which to read history for
+    /// them. Returns `None` if no stream is ready for history.
     pub fn plan(&mut self) -> Option<Plan> {
         let CatchUpQueue { streams: turns, by_revision, plans, .. } = &mut self.turns;
         *plans += u64::from(!turns.is_empty()) + u64::from(buggify!("hub_serves_another_first"));
-        // Even plans continue the shared pass. Odd plans are round-robin, and start alternately at
-        // the streams that have just fallen behind and at the others.
+        // Even-numbered plans serve the streams that are furthest behind. Odd-numbered plans go
+        // round-robin, from the queue position `first`. That position alternates between the
+        // streams that have just fallen behind (`false`) and the others (`true`).
         let (is_shared, first) = (*plans % 2 == 0, (*plans % 4 == 3, 0));
         let order: &mut dyn Iterator<Item = &StreamId> = if is_shared {
             &mut by_revision.iter().map(|(_, id)| id)
@@ -198,11 +204,13 @@ impl Hub {
         let (mut from, mut streams, mut left) = (None, Vec::new(), self.options.slice);
         for id in order.take(self.options.slice) {
             let stream = &self.streams[id];
-            // The shared pass starts at the watcher that is furthest behind. But if the stream has
-            // `credit`, that memory was reserved for the watcher that `deepest_next` selects.
+            // Start at the stream's watcher that is furthest behind ("deepest"), or at the one that
+            // is least behind. A shared plan normally takes the deepest. But if memory was reserved
+            // for a watcher (`credit`), follow `deepest_next`, which selects that watcher.
             let is_deepest = stream.deepest_next || (is_shared && stream.credit.bytes() == 0);
             let due = if is_deepest { stream.unsynced.first() } else { stream.unsynced.last() };
             let (due, _) = *due.expect("the stream waits");
+            // The first stream decides where the read starts. Others join if it covers them.
             let from = *from.get_or_insert(due);
             let end = Revision(from.0 + READ_REVISIONS);
             if !(from..end).contains(&due) {
@@ -239,13 +247,14 @@ impl Hub {
     pub fn supply(&mut self, supply: Supply) {
         for (id, shares) in supply.streams {
             let Some(stream) = self.streams.get_mut(&id).filter(|it| !it.closed) else { continue };
+            // A shared plan uses up the stream's round-robin turn only if it spends `credit`.
             let is_turn = !supply.is_shared || stream.credit.bytes() > 0;
             stream.queue.charge.merge(stream.credit.split(usize::MAX));
             let before = stream.queue.items().len();
             let need = shares.into_iter().find_map(|share| self.hand_out(share, supply.compact));
             let stream = self.streams.get_mut(&id).expect("the stream is open");
-            // If nothing was queued for lack of memory, `deepest_next` must select the same watcher
-            // next time.
+            // Turns alternate between the watchers that are most and least behind. But if nothing
+            // was queued for lack of memory, make `deepest_next` pick the same one again.
             let is_served = need.is_none() || stream.queue.items().len() > before;
             if is_turn {
                 stream.deepest_next ^= is_served;
@@ -263,10 +272,12 @@ impl Hub {
         }
     }
 
-    /// Queues the history for one watcher, as far as the memory budget allows. If the budget runs
-    /// out, returns the memory that the next portion needs.
+    /// Queues the history for one watcher, or cancels the watcher if that history is compacted. If
+    /// the memory budget runs out, returns how much the next portion needs. Otherwise, returns
+    /// `None`.
     fn hand_out(&mut self, share: Share, compact: Revision) -> Option<Need> {
         let Share { key, from, portions, mut next } = share;
+        // Skip a watcher that was cancelled or has moved since the plan was made.
         let watcher =
             self.watchers.find(key).filter(|it| it.state == State::Unsynced && it.next == from)?;
         let stream = self.streams.get_mut(&watcher.stream).expect("the stream is open");
@@ -289,8 +300,8 @@ impl Hub {
             stream.push(Item::History { watcher: key, portion: Box::new(portion) }, &mut self.ring);
         }
         self.continue_at(key, next);
-        // A watcher that is synced now gets the rest from the ring, so it needs no memory for
-        // history.
+        // If `next` is beyond the hub's revision, the watcher is now synced and gets the remaining
+        // events when they are published. It then need not wait for memory.
         need.filter(|_| next <= self.revision)
     }
 
@@ -304,8 +315,8 @@ impl Hub {
         self.turns.file(*id, stream, false);
     }
 
-    /// Ends the watcher of a stream whose history cannot be read, and returns its id. Call this
-    /// after each [`Hub::take`].
+    /// Cancels the stream's watcher whose history is damaged, if there is one, and returns its
+    /// watch id. Call this after each [`Hub::take`].
     pub fn cancel_unreadable(&mut self, id: StreamId) -> Option<i64> {
         let key = self.streams.get_mut(&id)?.unreadable.take()?;
         self.after_taking(id);
@@ -313,8 +324,9 @@ impl Hub {
         self.cancel(id, watch_id).then_some(watch_id)
     }
 
-    /// Returns the cached batch if it can serve the plan, and removes from the plan the watchers
-    /// that are too new for it. Otherwise, drops the batch.
+    /// Returns the cached batch of history if it can serve the plan's first watcher. Otherwise,
+    /// clears the cache. On a hit, watchers that were registered after the batch was planned are
+    /// removed from `plan`.
     fn kept_for(&mut self, plan: &mut Plan) -> Option<Arc<CatchUpBatch>> {
         let kept = self.kept.take().filter(|it| (it.from..it.batch.next).contains(&plan.from))?;
         let (_, _, first) = plan.streams.first()?;
@@ -330,9 +342,10 @@ impl Hub {
 /// supply. Returns `false` if there was nothing to do. The caller loops until it gets `false`, and
 /// then sleeps until it is woken.
 ///
-/// `read` gets a revision and returns at least one whole revision of history from there on. If the
-/// compact revision is higher, it returns that instead. If the history is damaged, it returns a
-/// batch that ends where it begins. The watcher then ends, because it must not skip a revision.
+/// `read` gets a start revision, and must return at least one whole revision of history. If the
+/// start is compacted, it returns `Err(compact_revision)`. If the history is damaged, it returns an
+/// empty batch whose `next` is the start. The watcher is then cancelled, because it must not skip a
+/// revision.
 pub fn catch_up(
     hub: &Mutex<Hub>,
     read: impl FnOnce(Revision) -> Result<CatchUpBatch, Revision>,
@@ -352,6 +365,7 @@ pub fn catch_up(
     let supply = plan.select(history.as_deref().map_err(|compact| *compact));
     let mut locked = lock();
     locked.supply(supply);
+    // Cache a very large batch, so that it is not read again for each stream.
     if let Ok(batch) = &history
         && batch.cost > 2 * locked.options.stream_bytes
         && is_new

@@ -14,7 +14,7 @@ use crate::command::{Event, KeyValue};
 pub struct Encoded {
     event: Event,
     wire: Bytes,
-    /// The message with `prev_kv`, as long as a response needs it.
+    /// Caches the encoding that includes `prev_kv`, for as long as any response holds it.
     extended: Mutex<Weak<Bytes>>,
 }
 
@@ -41,15 +41,15 @@ impl Encoded {
     pub fn new(event: &Event) -> Self {
         let message = Message::new(event);
         let mut wire = BytesMut::with_capacity(message.len());
-        let places = message.write(&mut wire);
+        let (key_at, value_at) = message.write(&mut wire);
         let wire = wire.freeze();
         let mut event = event.clone();
         match &mut event {
             Event::Put { kv, .. } => {
-                kv.key = wire.slice(places.0..places.0 + kv.key.len());
-                kv.value = wire.slice(places.1..places.1 + kv.value.len());
+                kv.key = wire.slice(key_at..key_at + kv.key.len());
+                kv.value = wire.slice(value_at..value_at + kv.value.len());
             }
-            Event::Delete { key, .. } => *key = wire.slice(places.0..places.0 + key.len()),
+            Event::Delete { key, .. } => *key = wire.slice(key_at..key_at + key.len()),
         }
         Self { event, wire, extended: Mutex::default() }
     }
@@ -64,8 +64,8 @@ impl Encoded {
         &self.wire
     }
 
-    /// Returns the encoded message with `prev_kv`. It calls `extend` only if no other response
-    /// still holds these bytes, so that slow watchers of the event share one copy.
+    /// Returns the encoded message with `prev_kv`. If another response still holds that encoding,
+    /// it is shared. Otherwise, `extend` builds it. Returns `None` if `extend` does.
     pub fn extended(&self, extend: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
         let kept = || self.extended.lock().unwrap_or_else(PoisonError::into_inner);
         let known = kept().upgrade();
@@ -89,8 +89,8 @@ impl Encoded {
         self.wire.len() + 160
     }
 
-    /// Returns the bytes that are charged for the event in a stream. A previous value is probably
-    /// as large as the new one.
+    /// Returns the bytes that the event counts against a stream's memory budget. With `prev_kv`,
+    /// the cost doubles, on the assumption that the previous value is as large as the new one.
     pub fn charged(&self, prev_kv: bool) -> usize {
         self.cost() * (1 + usize::from(prev_kv))
     }
@@ -107,8 +107,10 @@ pub(super) fn append(event: &Event, to: &mut BytesMut) -> Range<usize> {
 
 /// An event before it is encoded.
 struct Message {
+    /// etcd's `EventType`: 0 for a put, 1 for a delete.
     kind: u8,
     kv: KeyValue,
+    /// The encoded length of `kv`.
     body: usize,
 }
 
@@ -124,6 +126,7 @@ impl Message {
         Self { kind, kv, body }
     }
 
+    /// Returns the encoded length. A put has no type field, because protobuf omits zeros.
     fn len(&self) -> usize {
         let kind = if self.kind == 0 { 0 } else { 2 };
         kind + 1 + encoded_len_varint(as_u64(self.body)) + self.body
@@ -154,6 +157,7 @@ fn numbers(kv: &KeyValue) -> ([(u8, i64); 3], (u8, i64)) {
     (before, (6 << 3, kv.lease.0))
 }
 
+/// Returns the protobuf-encoded length of `kv`. Empty and zero fields are omitted.
 fn body_len(kv: &KeyValue) -> usize {
     let field = |len: usize| if len == 0 { 0 } else { 1 + encoded_len_varint(as_u64(len)) + len };
     let number = |n: i64| {

@@ -15,22 +15,22 @@ use mainstay_types::Revision;
 /// compaction may already have deleted some of it.
 pub type GuardHistory = Box<dyn Fn(Revision) -> Option<Box<dyn Send>> + Send>;
 
-/// The number of the expiry interval in which a guard was made, and the first revision that it
-/// keeps.
+/// Identifies a guard: (`Guards::interval` at its creation, first revision that it protects).
 pub(super) type GuardKey = (u64, Revision);
 
-/// The guards of all watchers.
+/// The reference-counted guards that protect the history of unsynced watchers from compaction.
 #[derive(Default)]
 pub(super) struct Guards {
     pub source: Option<GuardHistory>,
     /// Each guard with the number of its watchers.
     held: BTreeMap<GuardKey, (Box<dyn Send>, usize)>,
+    /// A generation number, which each call of `expire` or `clear` increments.
     interval: u64,
 }
 
 impl Guards {
-    /// Takes a reference to this interval's guard for `from`, and creates the guard if needed.
-    /// Returns `None` if the history cannot be protected.
+    /// Protects the history from the revision `from` on for one watcher. Calls with the same `from`
+    /// share one guard until the next `expire`. Returns `None` if the history cannot be protected.
     pub(crate) fn acquire(&mut self, from: Revision) -> Option<GuardKey> {
         let key = (self.interval, from);
         match self.held.entry(key) {
@@ -40,6 +40,7 @@ impl Guards {
         Some(key)
     }
 
+    /// Releases one reference to a guard, and drops the guard with the last one.
     pub(crate) fn release(&mut self, key: Option<GuardKey>) {
         if let Some(Entry::Occupied(mut held)) = key.map(|key| self.held.entry(key)) {
             held.get_mut().1 -= 1;

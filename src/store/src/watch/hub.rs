@@ -22,10 +22,10 @@ use crate::command::KeyRange;
 /// The limits of the hub.
 #[derive(Clone, Copy, Debug)]
 pub struct HubOptions {
-    /// The maximum size of the ring in bytes.
+    /// The maximum bytes in the ring, the shared buffer of events that streams have not taken yet.
     pub ring_bytes: usize,
-    /// How far the hub works ahead of a client, in bytes per stream. The limit applies separately
-    /// to queued history and to queued references to the ring.
+    /// The maximum bytes queued for one stream. The limit applies separately to events from history
+    /// and to references to newly published events.
     pub stream_bytes: usize,
     /// The maximum number of queued progress reports for a whole stream. The hub drops further
     /// ones, as etcd does when it is busy.
@@ -75,7 +75,7 @@ pub(super) struct Watcher {
     pub stream: StreamId,
     /// The request, with the id that the watcher got.
     pub spec: WatchSpec,
-    /// The hub queues no more events before this revision.
+    /// The lowest revision that may still be queued. An unsynced watcher catches up from here.
     pub next: Revision,
     pub state: State,
     /// Whether no event was queued since the last progress interval.
@@ -84,15 +84,18 @@ pub(super) struct Watcher {
     pub reporting: bool,
     /// The revision of the last report that [`Hub::push_progress`] has caused.
     pub reported: Revision,
+    /// Protects the watcher's missing history from compaction after it has fallen behind.
     pub guard: Option<GuardKey>,
-    /// The number of the last delivery with its events: see [`Deliveries`].
+    /// The sequence number of the last message with events for this watcher, so that more events
+    /// can be appended to it. See [`Deliveries`].
     delivery: Option<u64>,
     _hold: Hold,
 }
 
 impl Watcher {
-    /// Returns the first revision for which a progress report is correct and useful, if the watcher
-    /// is synced.
+    /// Returns the lowest revision that a progress report for this synced watcher may carry. A
+    /// report must not be below the watcher's start revision, or below events that it already got
+    /// from history.
     pub(crate) fn first_report(&self) -> Revision {
         Revision(self.spec.start.max(self.next.0 - 1))
     }
@@ -107,7 +110,7 @@ pub(super) struct Watchers(
 );
 
 impl Watchers {
-    /// Returns the watchers from a key on, in the order of their keys.
+    /// Iterates over the watchers in registration order, starting at `first`.
     pub(crate) fn from(&self, first: WatcherKey) -> impl Iterator<Item = (&WatcherKey, &Watcher)> {
         self.1.range(first..).map(|key| (key, &*self.0[key]))
     }
@@ -136,7 +139,8 @@ pub(super) struct Stream {
     watchers: BTreeMap<i64, WatcherKey>,
     /// The unsynced watchers, ordered by the first revision that they need.
     pub unsynced: BTreeSet<(Revision, WatcherKey)>,
-    /// The synced watchers that began ahead of the hub, ordered by their [`Watcher::first_report`].
+    /// The synced watchers that could not get a progress report yet when they became synced, such
+    /// as those with a future start revision. They are ordered by [`Watcher::first_report`].
     ahead: BTreeSet<(Revision, WatcherKey)>,
     next_id: i64,
     /// Whether the stream was woken and has not called `take` since.
@@ -161,8 +165,8 @@ pub(super) struct Stream {
     /// If true, the stream's next round-robin catch-up starts at its watcher with the lowest
     /// `next`. Otherwise, it starts at the one with the highest.
     pub deepest_next: bool,
-    /// The oldest revision of the queued ring events. `Hub::heads` contains the stream under this
-    /// revision.
+    /// The revision of the oldest `Item::Live` in the queue. `Hub::heads` lists the stream under
+    /// this revision.
     pub head: Option<Revision>,
 }
 
@@ -180,7 +184,7 @@ impl Stream {
         }
     }
 
-    /// Tells whether the stream can get history now.
+    /// Tells whether the stream has unsynced watchers and is ready to receive history for them.
     pub(crate) fn waits(&self) -> bool {
         !self.unsynced.is_empty()
             && !self.full
@@ -197,8 +201,10 @@ pub struct Hub {
     pub(super) revision: Revision,
     /// The newest revision that the store is known to have.
     pub(super) stored: Revision,
-    /// The number of progress requests of each stream that wait until `stored` is published.
+    /// For each stream, the number of postponed progress requests. They are handled once the hub
+    /// has caught up with `stored`.
     pub(super) progress_requests: BTreeMap<StreamId, usize>,
+    /// The state for sending progress reports without a request.
     pub(super) awaited: Awaited,
     pub(super) ring: Ring,
     pub(super) watchers: Watchers,
@@ -207,15 +213,18 @@ pub struct Hub {
     next_stream: u64,
     next_delivery: u64,
     pub(super) synced: Index,
+    /// The streams that are waiting for history.
     pub(super) turns: CatchUpQueue,
     pub(super) guards: Guards,
+    /// A cached, very large batch of history.
     pub(super) kept: Option<Kept>,
     /// The streams with queued ring events, ordered by the oldest revision of these events.
     pub(super) heads: BTreeSet<(Revision, StreamId)>,
-    /// The search for the synced watchers that have missed revisions.
+    /// The unfinished scan that marks watchers as unsynced, after revisions were published without
+    /// queueing their events.
     pub(super) sweep: Option<Sweep>,
-    /// While an overfull ring is trimmed: the last revision whose events are evicted from the
-    /// queues.
+    /// Set while the ring is over its size limit. Events up to this revision are being evicted from
+    /// the queues of the streams.
     pub(super) cut: Option<Revision>,
     /// The closed streams that still have watchers.
     closing: VecDeque<StreamId>,
@@ -255,7 +264,7 @@ impl Hub {
         }
     }
 
-    /// Makes a hub whose ring keeps to the budget's pool for events.
+    /// Makes a hub whose event buffer is limited by, and reported to, `Pool::Events` of `budget`.
     pub fn with_budget(revision: Revision, budget: &Budget, catch_up: Arc<dyn Wake>) -> Self {
         let default = HubOptions::default();
         let ring_bytes = default.ring_bytes.min(budget.limit(Pool::Events));
@@ -269,14 +278,15 @@ impl Hub {
         self.revision
     }
 
-    /// Notes the store's revision, which may not be published yet. Call this before each request of
-    /// a client, because the client may have read that revision.
+    /// Records the store's revision, which can be ahead of the hub's. Call this before handling
+    /// each watch request. The client may already have read that revision, so the response must not
+    /// show an older one.
     pub fn note_stored(&mut self, revision: Revision) {
         self.stored = self.stored.max(revision);
     }
 
-    /// Returns the newest revision that a client may know. The responses to its requests contain it
-    /// in their header.
+    /// Returns the newest revision that a client may have seen, in an event or in a read. Use it in
+    /// the header of responses to watch requests.
     pub fn newest(&self) -> Revision {
         self.revision.max(self.stored)
     }
@@ -353,8 +363,8 @@ impl Hub {
 
     /// Registers a watcher on a stream.
     ///
-    /// The caller must tell the client about the watcher before it sends the result of a later
-    /// [`take`](Self::take). One task should do both.
+    /// The caller must send the "created" response before any result of a later
+    /// [`take`](Self::take). Doing both in one task ensures that order.
     pub fn register(
         &mut self,
         stream: StreamId,
@@ -417,16 +427,16 @@ impl Hub {
         (keys, watchers.next().map(|(id, _)| *id))
     }
 
-    /// Returns some watchers of a stream from an id on with their ranges, and the id for the next
-    /// call if there are more.
+    /// Lists one page of a stream's watchers as (watch id, key range), starting at the watch id
+    /// `from`. Also returns the `from` for the next page, if there is one.
     pub fn ranges(&self, stream: StreamId, from: i64) -> (Vec<(i64, KeyRange)>, Option<i64>) {
         let (keys, next) = self.slice_of(stream, from);
         let specs = keys.iter().map(|key| &self.watchers.0[key].spec);
         (specs.map(|spec| (spec.id, spec.range.clone())).collect(), next)
     }
 
-    /// Removes a watcher. Returns `false` if there was no such watcher. Nothing follows for this
-    /// watcher, so the client can be told at once.
+    /// Removes a watcher. Returns `false` if there was no such watcher. Its queued messages will be
+    /// skipped, so the caller can confirm the cancellation at once.
     pub fn cancel(&mut self, id: StreamId, watch_id: i64) -> bool {
         let stream = self.stream(id);
         let Some(key) = stream.watchers.remove(&watch_id) else { return false };
@@ -501,6 +511,7 @@ impl Hub {
             if let (Item::Live { .. }, Some(watcher)) = (front, &mut watcher) {
                 let (count, cost) = queue.weigh_first_live(&self.ring, watcher.spec.prev_kv);
                 if !queue.make_room(bytes + cost) {
+                    // Ask the caller to wait for memory only if there are no events to return.
                     need = (bytes == 0).then_some(Need { watch_id: watcher.spec.id, bytes: cost });
                     break;
                 }
@@ -531,18 +542,21 @@ impl Hub {
                 (Item::StreamProgress { revision, epoch }, _) if epoch == queue.epoch() => {
                     out.report(Delivery::StreamProgress { revision });
                 }
+                // Skip outdated reports and the items of cancelled watchers.
                 _void => {}
             }
             others += ITEM_BYTES;
         }
         self.next_delivery = out.next();
         let charge = queue.charge.split(bytes);
+        // Once the queued history is drained, retry the reservation for the next part.
         if queue.sums().history_bytes == 0 {
             stream.need.take_if(|need| stream.credit.try_cover(need.bytes));
         }
         if need.is_some() && queue.sums().live * ITEM_BYTES > 4 * SLACK_BYTES {
-            // Streams that keep long queues while they wait for memory could block each other. So
-            // drop the queued ring events, and let their watchers catch up from history.
+            // This stream must wait for memory while its long queue holds some. Several such
+            // streams could block each other. So drop the queued live events, and let their
+            // watchers catch up from history.
             need = None;
             self.give_up_live(id, self.revision);
         }
@@ -565,16 +579,16 @@ impl Hub {
         }
     }
 
-    /// Handles the end of a progress interval for some watchers of a stream, from an id on. Queues
-    /// a report for each synced watcher that asked for reports and had no event in the whole
-    /// interval. Returns the id for the next call if there are more.
+    /// Queues the periodic progress reports for one page of a stream's watchers, starting at the
+    /// watch id `from`. A watcher gets a report if it is synced, has `progress_notify`, and had no
+    /// event since the previous tick. Returns the `from` for the next page, if there is one.
     pub fn progress_tick(&mut self, id: StreamId, from: i64) -> Option<i64> {
         if buggify!("hub_skips_progress") {
             return None;
         }
         let (keys, next) = self.slice_of(id, from);
-        // During a sweep, a synced watcher may have missed the newest revisions. So report only the
-        // last revision before the sweep.
+        // While `sweep` is set, a watcher that is still marked as synced may lack the events from
+        // `sweep.first` on. So report the revision before that.
         let revision = self.sweep.as_ref().map_or(self.revision, |it| Revision(it.first.0 - 1));
         let stream = self.streams.get_mut(&id).expect("the stream is open");
         for key in keys {
@@ -699,6 +713,7 @@ impl Hub {
             self.heads.extend(head.map(|head| (head, id)));
         }
         stream.queue.shrink();
+        // A full stream accepts history again once its queue has drained to half the limit.
         stream.full &= stream.queue.sums().history_bytes > self.options.stream_bytes / 2;
         if self.turns.file(id, stream, false) {
             self.catch_up.wake();
@@ -706,14 +721,14 @@ impl Hub {
         stream
     }
 
-    /// Frees the ring events that no stream needs, and reports the remaining usage to the budget.
+    /// Frees the buffered events that all streams have taken. Then reports to the budget how much
+    /// memory the hub still uses for events.
     pub(super) fn forget_taken(&mut self) {
         self.ring.forget_taken();
         if let Some(budget) = &self.budget {
-            budget.report(
-                Pool::Events,
-                self.ring.size().0 + self.kept.as_ref().map_or(0, Kept::cost),
-            );
+            let (ring_bytes, _) = self.ring.size();
+            let cached_history_bytes = self.kept.as_ref().map_or(0, Kept::cost);
+            budget.report(Pool::Events, ring_bytes + cached_history_bytes);
         }
     }
 
@@ -738,13 +753,15 @@ impl Hub {
     }
 }
 
-/// The messages that [`Hub::take`] collects. Deliveries have sequence numbers, and each watcher
-/// remembers that of its last delivery, so that its further events can be appended there.
+/// The messages that one call of [`Hub::take`] collects. Each message has a sequence number. A
+/// watcher remembers the number of its last message, so that its next events can be appended to
+/// that message.
 struct Deliveries {
     list: Vec<Delivery>,
     /// The sequence number of `list[0]`.
     first: u64,
-    /// The deliveries before this number get no more events.
+    /// The sequence number of the first message that may still be extended. Appending to an earlier
+    /// one would move events ahead of a report.
     open: u64,
 }
 
@@ -757,8 +774,9 @@ impl Deliveries {
         self.first + self.list.len() as u64
     }
 
-    /// Returns the event list of the watcher's open delivery, and starts a new delivery if needed.
-    /// Raises its header revision to at least `known`.
+    /// Returns the list to which the watcher's next events should be appended. It reuses the
+    /// watcher's last message if that may still be extended, and otherwise starts a new one. The
+    /// message's header revision is raised to at least `known`.
     fn events(&mut self, watcher: &mut Watcher, known: Revision) -> &mut Vec<Arc<super::Encoded>> {
         let number = watcher.delivery.filter(|last| *last >= self.open).unwrap_or(self.next());
         if number == self.next() {
@@ -775,6 +793,7 @@ impl Deliveries {
         events
     }
 
+    /// Adds events from history. A part of a very large revision gets a message of its own.
     fn history(&mut self, watcher: &mut Watcher, portion: Portion) {
         let WatchSpec { id: watch_id, prev_kv, fragment, .. } = watcher.spec;
         let revision = portion.known;

@@ -27,7 +27,7 @@ use indexmap::IndexSet;
 
 use crate::command::{KeyRange, RangeEnd};
 
-/// The number of a watcher in the hub. It is never used again.
+/// A watcher's hub-wide id, assigned in ascending order and never reused.
 pub(super) type WatcherKey = u64;
 
 /// A cheap hasher for [`WatcherKey`]. Clients cannot choose the keys, so they cannot force
@@ -100,6 +100,8 @@ impl Watching {
 pub(super) struct Index {
     keys: BTreeMap<Bytes, Watching>,
     root: Tree,
+    /// The number of nodes created so far, from which each node's pseudo-random priority is
+    /// derived.
     drawn: u64,
 }
 
@@ -109,6 +111,7 @@ type Tree = Option<Box<Node>>;
 struct Node {
     start: Bytes,
     end: RangeEnd,
+    /// The greatest range end in this node's subtree.
     reach: RangeEnd,
     priority: u64,
     left: Tree,
@@ -161,8 +164,8 @@ impl Index {
         }
     }
 
-    /// Calls `found` with each watcher whose range contains `key`, until it breaks. The order only
-    /// depends on the earlier calls to this index.
+    /// Calls `found` with each watcher whose range contains `key`, until `found` returns `Break`.
+    /// The order is deterministic.
     pub(crate) fn matching(
         &self,
         key: &[u8],

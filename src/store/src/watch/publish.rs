@@ -24,7 +24,9 @@ use crate::command::{Event, KeyRange, RangeEnd};
 /// one step.
 const STEPS_PER_CHANGE: usize = 16;
 
-/// The search for the synced watchers that have missed the revisions from `first` on.
+/// An incremental scan over all watchers, after the revisions from `first` on were published
+/// without queueing their events. It marks the affected watchers as unsynced, so that they catch up
+/// from history.
 pub(super) struct Sweep {
     pub first: Revision,
     /// The keys that may have changed.
@@ -47,6 +49,8 @@ impl Hub {
     pub fn publish(&mut self, revision: Revision, events: &[Event]) -> usize {
         self.reach(revision);
         let mut steps = 0;
+        // If there are too many events or matches to queue, start a sweep instead. It marks the
+        // affected watchers as unsynced, and they read this revision from history.
         if !self.synced.is_empty()
             && (events.len() >= many_events() || self.queue_live(events, &mut steps).is_break())
         {
@@ -65,9 +69,9 @@ impl Hub {
         self.settle()
     }
 
-    /// Handles the installation of a snapshot at `revision`. This member has not published the
-    /// revisions up to there. So every watcher is unsynced, beginning with the first revision that
-    /// it has not got.
+    /// Moves the hub to `revision` after a snapshot was installed. The events of the skipped
+    /// revisions were never published. So the watchers that need them become unsynced, and catch up
+    /// from history.
     pub fn restore(&mut self, revision: Revision) {
         // A snapshot can lower the revision only on a member that was just imported from etcd, and
         // that member has no streams yet.
@@ -79,13 +83,14 @@ impl Hub {
         let first = self.sweep.as_ref().map_or(self.revision.next(), |unfinished| unfinished.first);
         self.revision = revision;
         self.stored = self.stored.min(revision);
-        // The guards belong to the old store.
+        // Drop the compaction guards, because they protect the store that the snapshot replaced.
         self.guards.clear();
         self.sweep = Some(Sweep { first, range: KeyRange::all(), guards: false, at: 0 });
         self.settle();
     }
 
-    /// Tells whether the published revisions have left no work for [`Hub::settle`].
+    /// Tells whether publishing has left no deferred work: no watchers to mark as unsynced, no
+    /// events to evict, and no progress reports to queue. [`Hub::settle`] does that work.
     pub fn is_settled(&self) -> bool {
         let may_report = self.revision >= self.stored && !self.progress_requests.is_empty();
         self.sweep.is_none()
@@ -135,6 +140,8 @@ impl Hub {
     /// there are too many matches.
     fn queue_live(&mut self, events: &[Event], steps: &mut usize) -> ControlFlow<()> {
         let (revision, steps_max) = (self.revision, self.steps_max());
+        // Each match is (watcher, stream, the event's sequence number in the ring). The number is
+        // filled in once the event has been pushed.
         let mut matched: Vec<(WatcherKey, StreamId, u64)> = Vec::new();
         let flow = events.iter().try_for_each(|event| {
             let found = matched.len();
@@ -155,7 +162,7 @@ impl Hub {
         });
         if flow.is_continue() {
             if events.len() > 1 {
-                // Put the events of each watcher next to each other, in the order of the ring.
+                // Group the matches by watcher. Each watcher's events stay in their original order.
                 matched.sort_unstable();
             }
             for group in matched.chunk_by(|a, b| a.0 == b.0) {
@@ -167,7 +174,9 @@ impl Hub {
         flow
     }
 
-    /// Queues the events of one watcher. If its stream has no room, the watcher becomes unsynced.
+    /// Queues one watcher's events of the newest revision. Each item of `group` is (watcher,
+    /// stream, sequence number in the ring). If the stream has no room, the watcher becomes
+    /// unsynced instead.
     fn queue_group(&mut self, group: &[(WatcherKey, StreamId, u64)]) {
         let (key, id, _) = group[0];
         let stream = self.streams.get_mut(&id).expect("the stream exists");
@@ -235,8 +244,9 @@ impl Hub {
         steps
     }
 
-    /// Removes the ring events up to `cut` from the next stream that has some. Returns the number
-    /// of work steps.
+    /// Does one step of shrinking an overfull ring: evicts the events up to the revision `cut` from
+    /// one stream's queue. Clears `self.cut` when no stream has any. Returns the number of work
+    /// steps.
     fn cut_ring(&mut self, cut: Revision) -> usize {
         if let Some(&(_, id)) = self.heads.first().filter(|(head, _)| *head <= cut) {
             return self.give_up_live(id, cut);
@@ -245,8 +255,9 @@ impl Hub {
         1
     }
 
-    /// Removes the ring events up to `cut` from a stream. Their watchers are then unsynced. Returns
-    /// the number of work steps.
+    /// Evicts the ring events up to the revision `cut` from a stream's queue. The watchers that
+    /// lose events become unsynced, and get them from history later. Returns the number of work
+    /// steps.
     pub(super) fn give_up_live(&mut self, id: StreamId, cut: Revision) -> usize {
         let lost = self.streams[&id].queue.live_up_to(cut, &self.ring);
         let mut first_lost: Option<Revision> = None;

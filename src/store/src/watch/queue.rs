@@ -20,7 +20,7 @@ use super::event::Encoded;
 use super::index::WatcherKey;
 use super::ring::Ring;
 
-/// The memory of an item, with the unused capacity of its queue.
+/// The bytes charged per queue item, including a share of the queue's spare capacity.
 pub(super) const ITEM_BYTES: usize = 64;
 
 /// A queue reserves this many extra bytes from the budget, so that most events need no reservation.
@@ -29,7 +29,7 @@ pub(super) const SLACK_BYTES: usize = 1 << 10;
 /// One item of a queue.
 #[derive(Debug)]
 pub(super) enum Item {
-    /// An event in the ring.
+    /// A newly published event. `place` is its sequence number in the hub's shared `Ring`.
     Live { watcher: WatcherKey, place: u64 },
     /// Events from history.
     History { watcher: WatcherKey, portion: Box<Portion> },
@@ -54,7 +54,7 @@ pub(super) struct Portion {
     pub cost: usize,
 }
 
-/// The two forms of events from history.
+/// Events from history: a list of single events, or a part of one very large revision.
 #[derive(Debug)]
 pub(super) enum Events {
     Few(Vec<Arc<Encoded>>),
@@ -72,7 +72,7 @@ impl Item {
         }
     }
 
-    /// Returns the revision of the first event.
+    /// Returns the revision of the item's first event, or `None` if the item carries no events.
     pub(crate) fn revision(&self, ring: &Ring) -> Option<Revision> {
         match self {
             Self::Live { place, .. } => Some(ring.revision(*place)),
@@ -82,7 +82,7 @@ impl Item {
     }
 }
 
-/// The totals of some items.
+/// Running totals over the items of a queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sums {
     /// The number of ring events.
@@ -91,14 +91,16 @@ pub(super) struct Sums {
     pub events: usize,
     /// The size of the events from history.
     pub history_bytes: usize,
-    /// The memory of the items, except for single-watcher reports, which `WatchSpec::cost` covers.
+    /// The memory of the items. `Progress` and `Compacted` items are excluded, because their memory
+    /// is reserved when the watcher is registered.
     pub bytes: usize,
     /// The number of stream-wide progress reports that are still valid.
     pub reports: usize,
 }
 
 impl Sums {
-    /// Adds or subtracts an item.
+    /// Updates the totals for `item`, with `change` either adding or subtracting. A stream-wide
+    /// report counts as valid only if it has the queue's current `epoch`.
     fn change(&mut self, item: &Item, epoch: u64, change: impl Fn(&mut usize, usize)) {
         match item {
             Item::Live { .. } => {
@@ -128,6 +130,7 @@ impl Sums {
 pub(super) struct Queue {
     items: VecDeque<Item>,
     sums: Sums,
+    /// Incremented to invalidate all queued `StreamProgress` items.
     epoch: u64,
     pub charge: Charge,
 }
@@ -214,8 +217,8 @@ impl Queue {
         first
     }
 
-    /// Returns the number and the bytes of the ring events at the front that belong to one watcher
-    /// and one revision.
+    /// Measures the leading `Live` items that have the same watcher and revision, because they must
+    /// be delivered together. Returns (count, bytes to charge). `prev_kv` is the watcher's option.
     pub(crate) fn weigh_first_live(&self, ring: &Ring, prev_kv: bool) -> (usize, usize) {
         let Some(&Item::Live { watcher: own, place: first }) = self.items.front() else {
             return (0, 0);
@@ -243,7 +246,8 @@ impl Queue {
         self.epoch
     }
 
-    /// Asserts the sums, and adds up the references to the ring.
+    /// Asserts that the totals match the items. Also counts this queue's references to each ring
+    /// event in `references`.
     pub(crate) fn check(&self, references: &mut BTreeMap<u64, u32>) {
         let mut sums = Sums::default();
         for item in &self.items {

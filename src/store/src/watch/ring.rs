@@ -82,7 +82,8 @@ impl Ring {
         }
     }
 
-    /// If the ring exceeds its limit, returns the last revision that must be removed.
+    /// If the ring exceeds its limit, returns the revision up to which events must be evicted. Only
+    /// whole revisions are evicted, and never the newest one.
     pub(crate) fn overfull(&self) -> Option<Revision> {
         let bytes_max = mainstay_runtime::buggify!("ring_is_small", 0, self.bytes_max);
         if self.bytes <= bytes_max {

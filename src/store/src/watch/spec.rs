@@ -12,7 +12,7 @@ use crate::command::{Event, KeyRange, RangeEnd};
 
 /// The memory of a watcher without its keys: its entries in all tables, and its queued reports.
 const WATCHER_BYTES: usize = 368;
-/// A watcher of a range also needs a node in the index.
+/// The extra memory of a range watcher, for its node in the interval tree.
 const RANGE_BYTES: usize = 128;
 
 /// A client's request for a watcher.
@@ -188,10 +188,10 @@ pub struct Taken {
     pub deliveries: Vec<Delivery>,
     /// Whether there are more messages. Take again before waiting to be woken.
     pub more: bool,
-    /// The memory of the events in the messages.
+    /// The budget reservation for the events in `deliveries`.
     pub charge: Charge,
-    /// The memory that the stream has to wait for. Reserve it, and pass it to
-    /// [`Hub::grant`](super::Hub::grant).
+    /// Set if the stream's next events did not fit in the memory budget. Reserve that much, and
+    /// pass it to [`Hub::grant`](super::Hub::grant).
     pub need: Option<Need>,
 }
 

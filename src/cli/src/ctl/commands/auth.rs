@@ -251,7 +251,8 @@ pub(super) async fn run_role_list(shell: &Shell, matches: &ArgMatches) -> Outcom
     shell.print(&shell.client()?.role_list(AuthRoleListRequest {}, None).await?)
 }
 
-/// Reads the range of a permission. An empty key begins at the smallest possible key.
+/// Builds a permission's `(key, range_end)` from the arguments `key [endkey]` in `words`, and from
+/// `--prefix` and `--from-key`. An empty key becomes `\0`, the smallest possible key.
 fn range(matches: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)> {
     let (prefix, from_key) = (matches.flag("prefix"), matches.flag("from-key"));
     let (key, end) = match words {

@@ -43,7 +43,7 @@ const SLOWEST_MAX: f64 = 0.5;
 const DEVIATION_MAX: f64 = 0.1;
 const THROUGHPUT_MIN: f64 = 0.9;
 
-/// How much a check writes. A load has a short name and a long one.
+/// A workload size that `--load` can select, by either of its `names`.
 struct Load {
     names: [&'static str; 2],
     clients: usize,
@@ -92,13 +92,14 @@ struct Check<'s> {
 /// The results of all writes.
 #[derive(Default)]
 struct Report {
-    /// In seconds.
+    /// The latency of each successful write, in seconds.
     latencies: Vec<f64>,
     errors: BTreeMap<String, usize>,
     took: Duration,
 }
 
 impl Report {
+    /// Returns the completed writes per second, including the failed ones.
     fn rate(&self) -> f64 {
         let errors: usize = self.errors.values().sum();
         (self.latencies.len() + errors) as f64 / self.took.as_secs_f64().max(f64::EPSILON)
@@ -124,7 +125,8 @@ impl Report {
         format!("FAIL: too many errors\n{}", self.errors.iter().map(line).collect::<String>())
     }
 
-    /// Returns what `check perf` prints, and whether the cluster passes.
+    /// Returns the output of `check perf`, and whether the cluster has passed. `rate` is the
+    /// target, in writes per second.
     fn verdict(&self, rate: u32) -> (String, bool) {
         let writes = self.rate() as u64 + 1;
         let checks = [
@@ -220,6 +222,8 @@ impl<'s> Check<'s> {
         let runtime = &self.shell.runtime;
         let mut signal = self.shell.signal()?;
         let begun = runtime.now();
+        // The clients share this counter. Each write takes the next number, which sets its start
+        // time.
         let tickets = Arc::new(AtomicU64::new(0));
         let (tell, mut results) = mpsc::unbounded_channel();
         let value = Bytes::from(vec![0; value_bytes]);
@@ -231,7 +235,8 @@ impl<'s> Check<'s> {
                 let runtime = client.runtime().clone();
                 loop {
                     let ticket = tickets.fetch_add(1, Ordering::Relaxed);
-                    // A paced load ends with its schedule, even if a slow cluster is far behind.
+                    // With a rate limit (a nonzero `pause`), stop when the planned duration is
+                    // over, even if a slow cluster has not received all writes yet.
                     let is_over = !pause.is_zero()
                         && runtime.now().saturating_since(begun) > pause.mul_f64(most as f64);
                     if ticket >= most || is_over {
@@ -303,7 +308,8 @@ impl<'s> Check<'s> {
         Ok(())
     }
 
-    /// Returns how much memory the first endpoint uses.
+    /// Returns the resident memory of the first endpoint, from its metrics. `when` is "before" or
+    /// "after", for the error message.
     async fn resident_bytes(&self, when: &str) -> Outcome<f64> {
         let first = self.shell.globals.endpoints.iter().take(1).cloned().collect();
         let page = self.shell.client_of(first)?.page("/metrics", self.shell.limit()).await;

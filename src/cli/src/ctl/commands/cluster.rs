@@ -167,8 +167,9 @@ pub(super) async fn run_promote(shell: &Shell, matches: &ArgMatches) -> Outcome 
     shell.print(&Changed(id, response))
 }
 
-/// Only the leader can transfer leadership. So this asks all endpoints at the same time whether
-/// they lead. It only waits for the response of the leader, because another endpoint may be frozen.
+/// Runs `move-leader`. The request must go to the current leader, so this first asks all endpoints
+/// for their status concurrently. It proceeds as soon as the leader responds, because another
+/// endpoint may hang.
 pub(super) async fn run_move_leader(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let args = matches.arguments();
     let [target] = args.as_slice() else {

@@ -20,7 +20,7 @@ use crate::ctl::cli::{Args, arguments, command, integer, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::text::quote;
 
-/// The TTL of a candidate's lease, unless `--ttl` says something else.
+/// The TTL of the session's lease for `elect`, and for `lock` if `--ttl` is not positive.
 const TTL_SECONDS: i64 = 60;
 
 pub(super) fn lock() -> Command {
@@ -35,7 +35,7 @@ pub(super) fn elect() -> Command {
         .arg(switch("listen", "observation mode").short('l'))
 }
 
-/// A candidate's lease. It is renewed as long as this value exists.
+/// The lease of a candidate for a lock or an election. It is renewed as long as this value exists.
 struct Session {
     client: Client,
     lease: i64,
@@ -44,6 +44,7 @@ struct Session {
 }
 
 impl Session {
+    /// Grants a lease, and spawns a task that keeps it alive until the session is dropped.
     async fn start(shell: &Shell, ttl: i64) -> Outcome<Self> {
         let client = shell.client()?;
         let ttl = if ttl > 0 { ttl } else { TTL_SECONDS };
@@ -102,7 +103,8 @@ impl Session {
         }
     }
 
-    /// Keeps the ownership until a signal comes. `lost` is the error if the lease ends before that.
+    /// Holds the lock or the leadership until a signal arrives, and then releases it. If the lease
+    /// ends first, fails with the message `lost`.
     async fn hold(
         mut self,
         shell: &Shell,

@@ -17,7 +17,8 @@ pub(super) fn definition() -> Command {
         .arg(switch("cluster", "use all endpoints from the cluster member list"))
 }
 
-/// Defragments one member after the other. Without a limit, it waits as long as each one takes.
+/// Defragments one member after the other. `limit` is the timeout for each member, and `None` waits
+/// indefinitely.
 pub(super) async fn run(shell: &Shell, matches: &ArgMatches, limit: Option<Duration>) -> Outcome {
     members(shell, endpoints(shell, matches.flag("cluster")).await?, limit).await
 }

@@ -138,7 +138,8 @@ pub(super) async fn run_hashkv(shell: &Shell, all: bool, matches: &ArgMatches) -
     ended(last.map(Failure::from))
 }
 
-/// Errors were already printed, but the exit code must still report that there was one.
+/// Fails with `last`, the most recent failure of any endpoint, if there is one. The errors were
+/// already printed, but the exit code must reflect them too.
 fn ended(last: Option<Failure>) -> Outcome {
     last.map_or(Ok(()), Err)
 }

@@ -237,7 +237,8 @@ pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     if let Some(decoder) = decoder {
         return decoder.print_values(shell, &response.kvs);
     }
-    // As in etcdctl, these two errors come after the request.
+    // As in etcdctl, check these two flags against the output format only after sending the
+    // request.
     if matches.flag("count-only") && shell.style.format != Format::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
@@ -256,7 +257,7 @@ pub(super) async fn run_put(shell: &Shell, matches: &ArgMatches) -> Outcome {
     shell.print(&response)
 }
 
-/// The time in which a user can interrupt the deletion of a range.
+/// How long `del` pauses before deleting a range, so that the user can interrupt it.
 const RANGE_PAUSE: Duration = Duration::from_secs(2);
 
 pub(super) async fn run_del(shell: &Shell, matches: &ArgMatches) -> Outcome {

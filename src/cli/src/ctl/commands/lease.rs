@@ -29,7 +29,8 @@ pub(super) fn group() -> Command {
         )
 }
 
-/// Parses the only argument as an id.
+/// Parses the only argument as a lease id in hex. `missing` is the error message for a wrong number
+/// of arguments.
 fn id(matches: &ArgMatches, missing: &str) -> Outcome<i64> {
     let args = matches.arguments();
     let [id] = args.as_slice() else { return Err(Failure::bad_args(missing)) };

@@ -98,7 +98,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         }
     }));
     let mut keys = Keys::new();
-    // As in etcdctl, revision 1 means the same as no revision.
+    // As in etcdctl, `--rev=1` is the same as no `--rev`: the mirror starts with a full copy.
     let first = matches.number("rev");
     if first > 1 {
         return mirror.follow(first, &mut keys).await;
@@ -144,8 +144,9 @@ fn connect(shell: &Shell, matches: &ArgMatches, endpoint: &str) -> Outcome<Clien
     shell.connect(vec![endpoint.to_owned()], credentials, security)
 }
 
-/// The keys that the mirror has written to the destination and not deleted, with their names at the
-/// source.
+/// The keys that the mirror has written to the destination and not yet deleted. They are stored
+/// with the source's prefix. A repeated copy uses them to find the keys that the source has
+/// deleted.
 type Keys = BTreeSet<Vec<u8>>;
 
 /// A mirror of all keys with a prefix.
@@ -166,8 +167,9 @@ impl Mirror {
         [self.dest_prefix.as_bytes(), rest].concat().into()
     }
 
-    /// Copies all keys at the present revision, and returns this revision. It deletes the keys of
-    /// an earlier copy that do not exist any more.
+    /// Copies all keys at the source's current revision, and returns that revision. `keys` tracks
+    /// what has been mirrored. Any of them that the source no longer has are deleted at the
+    /// destination.
     async fn copy(&self, keys: &mut Keys) -> Outcome<i64> {
         let (mut key, range_end) = prefix_range(&self.prefix);
         let mut revision = 0;
@@ -201,7 +203,8 @@ impl Mirror {
         }
     }
 
-    /// Copies the changes from a revision on. Only an error ends this.
+    /// Watches the source from `revision` on, and applies each change to the destination and to
+    /// `keys`. Returns only on an error.
     async fn follow(&self, revision: i64, keys: &mut Keys) -> Outcome {
         let (key, range_end) = prefix_range(&self.prefix);
         // Progress notifications let the watch resume at a recent revision after a reconnect, so it
@@ -292,16 +295,15 @@ fn missing(keys: &Keys, first: &[u8], page: &[KeyValue], more: bool) -> Vec<Vec<
     covered.filter(is_missing).cloned().collect()
 }
 
-/// Tells whether a request can succeed later without an operator. A cluster without a leader
-/// returns the code `Unavailable` or `DeadlineExceeded`, depending on the moment. A busy one has
-/// too many requests.
+/// Tells whether an error is transient, so that the request is worth retrying. A cluster without a
+/// leader returns `Unavailable` or `DeadlineExceeded`, and an overloaded one "too many requests".
 fn is_temporary(error: &Error) -> bool {
     matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)
         || error.rejection() == Some(Rejection::TooManyRequests)
 }
 
-/// Cuts events into transactions. A transaction has events of one revision, at most `ops_max`, and
-/// no key twice.
+/// Splits events into batches, one for each transaction. A batch has at most `ops_max` events, all
+/// of the same revision and with distinct keys.
 fn batches(events: &[Event], ops_max: usize) -> Vec<&[Event]> {
     let mut batches = Vec::new();
     let (mut begin, mut revision, mut keys) = (0, 0, BTreeSet::new());

@@ -227,7 +227,8 @@ fn decimal(text: &[u8]) -> Result<i64, String> {
     parse_like_go(text, "ParseInt", str::parse)
 }
 
-/// Returns the end of the range of all keys with this prefix.
+/// Returns the `range_end` that selects all keys with `prefix`. If there is no upper bound, it is
+/// `[0]`, which etcd reads as "to the end of the key space".
 pub(super) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else { return vec![0] };
     let mut end = prefix[..=last].to_vec();
@@ -241,7 +242,8 @@ fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
     (key.into(), end.into())
 }
 
-/// Returns a key and the end of its range according to `--prefix` and `--from-key`.
+/// Returns the `(key, range_end)` of a request. `end` is an explicit range end, and `prefix` and
+/// `from_key` are the flags of those names. With either flag, an empty key selects all keys.
 fn range(key: Vec<u8>, end: Option<Vec<u8>>, prefix: bool, from_key: bool) -> (Vec<u8>, Vec<u8>) {
     match (key.is_empty(), prefix, from_key) {
         (true, true, _) | (true, _, true) => (vec![0], vec![0]),

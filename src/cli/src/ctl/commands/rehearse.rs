@@ -41,17 +41,19 @@ pub(super) fn definition() -> Command {
         .arg(text("backup", "the file for the backup").default_value("before-mainstay.db"))
 }
 
-/// The way in which the server will be started.
+/// The flags and environment with which Mainstay will be started in place of etcd.
 struct Launch {
     args: Vec<String>,
     environment: BTreeMap<String, String>,
-    /// The directory in `/proc`, which has the user, the working directory and the cgroup.
+    /// The `/proc/PID` directory of the process whose user, working directory and cgroup Mainstay
+    /// will have.
     process: PathBuf,
 }
 
 impl Launch {
-    /// Reads the flags and `ETCD_*` variables of the running etcd from `/proc`. Flags given after
-    /// `--` replace etcd's, and without `--pid`, this process then stands in for etcd.
+    /// Reads the flags and `ETCD_*` variables of the running etcd from `/proc`. Flags after `--`
+    /// replace etcd's. If such flags are given without `--pid`, everything else is read from this
+    /// process instead.
     fn find(matches: &ArgMatches) -> Outcome<Self> {
         let given: Vec<String> = matches.arguments().iter().map(|it| lossy(it)).collect();
         let process = match matches.number("pid") {
@@ -75,7 +77,8 @@ impl Launch {
         Ok(Self { args, environment, process })
     }
 
-    /// Changes to the working directory, and lets the server check its settings as etcd's user.
+    /// Runs `mainstay check-config` with these settings, as etcd's user, and returns the parsed
+    /// configuration. NB: It leaves this process in etcd's working directory.
     fn check(&self) -> Outcome<Config> {
         let beside = std::env::current_exe().ok().map(|tool| tool.with_file_name(PROGRAM));
         let server = beside.filter(|path| path.exists()).unwrap_or_else(|| PROGRAM.into());
@@ -96,7 +99,7 @@ impl Launch {
     }
 }
 
-/// Returns the directory of the one process that is called `etcd`.
+/// Returns the `/proc` directory of the process named `etcd`. Fails unless there is exactly one.
 fn only_etcd() -> Outcome<PathBuf> {
     let all = std::fs::read_dir("/proc").map_err(failed)?.flatten().map(|entry| entry.path());
     let is_etcd = |dir: &PathBuf| std::fs::read(dir.join("comm")).is_ok_and(|it| it == b"etcd\n");
@@ -114,7 +117,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     print(report.map_err(|it| it.with_context("not ready: ", ". etcd is unchanged"))?.as_bytes())
 }
 
-/// Does the rehearsal that the module docs describe, and returns the report to print.
+/// Checks etcd's settings, saves a backup, converts it to Mainstay's format, and compares the
+/// hashes. Returns the report to print.
 async fn rehearse(shell: &Shell, matches: &ArgMatches) -> Outcome<String> {
     let (runtime, disk) = (&shell.runtime, &*shell.runtime.disk());
     let (launch, here) = (Launch::find(matches)?, std::env::current_dir().map_err(failed)?);
@@ -136,8 +140,8 @@ async fn rehearse(shell: &Shell, matches: &ArgMatches) -> Outcome<String> {
     let (endpoint, client, id) = connect(shell, &config).await?;
     let (backup, unfinished) = (Path::new(matches.string("backup")), Unfinished::new(runtime)?);
     let owner = KeepOwner::of(&paths);
-    // Dropping `owner` hands root's new files to the data directory's owner. Move it into a cleanup
-    // step, so that it is also dropped on a signal.
+    // When `owner` is dropped, it chowns the files that root has created to the data directory's
+    // owner. This no-op cleanup step only takes ownership of it, so that a signal drops it too.
     unfinished.hold().add(move || Ok::<_, ()>(_ = &owner));
     let _lock = datadir::take(disk, &paths).map_err(failed)?;
     snapshot::measure(shell, &client, backup).await?;

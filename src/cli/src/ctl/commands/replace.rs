@@ -51,22 +51,24 @@ pub(super) fn definition() -> Command {
 /// The next step of the replacement.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Remove this member, if it is still there, and add its successor.
+    /// Remove the old member `id`, and add its successor with `name` and `urls`. `id` is `None` if
+    /// the old member was already removed.
     Replace { id: Option<u64>, name: String, urls: Vec<String> },
     /// The successor has to be started.
     Start { id: u64 },
     /// Promote the successor.
     Promote { id: u64 },
-    /// The successor votes.
+    /// The successor is already a voter, so nothing is left to do.
     Done { id: u64 },
 }
 
-/// What the operator wants.
+/// The arguments of `member replace`.
 struct Wanted {
-    /// An id in hex, or a name.
+    /// The member to replace: its id in hex, or its name.
     old: String,
-    /// The name of the successor, or an empty string.
+    /// The successor's name. If empty, the old member's name is reused.
     name: String,
+    /// The successor's peer URLs. If empty, the old member's URLs are reused.
     urls: Vec<String>,
 }
 
@@ -80,7 +82,8 @@ impl Wanted {
     }
 }
 
-/// Decides about the next step. `alive` has the members that respond.
+/// Chooses the next step of the replacement, or explains why none is safe. `alive` has the ids of
+/// the members that respond.
 fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Result<Step, String> {
     let id = hex_id(wanted.old.as_bytes()).ok();
     let is_old = |member: &&Member| Some(member.id) == id || member.name == wanted.old;
@@ -255,8 +258,8 @@ fn planned(step: &Step) -> String {
     }
 }
 
-/// Returns the members that respond at one of their client URLs and know a leader.
-/// The second set has the read replicas among them.
+/// Returns two sets of ids: the members that respond to clients and know a leader, and the read
+/// replicas among them.
 pub(super) async fn alive(
     shell: &Shell,
     members: &[Member],

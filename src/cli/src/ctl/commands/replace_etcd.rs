@@ -43,10 +43,11 @@ const PROBE: Duration = Duration::from_secs(2);
 /// The minimum timeout for HashKV.
 const HASH_LIMIT: Duration = Duration::from_secs(60);
 
-/// The number of log entries by which a member may be behind the newest one.
+/// A member counts as unhealthy if its applied index is more than this many entries behind the
+/// longest log.
 const LAG_MAX: u64 = 5_000;
 
-/// The versions of etcd whose members can be replaced.
+/// The minor versions of etcd 3 whose members can be replaced.
 const MINORS: std::ops::RangeInclusive<u32> = 5..=7;
 
 pub(super) fn definition() -> Command {
@@ -57,16 +58,16 @@ pub(super) fn definition() -> Command {
     )
     .arg(arguments("name or ID of the next member"))
     .arg(metrics_flag())
-    // Scripts for release 0.2.0 may still pass it.
+    // `--replaced` is accepted only because scripts for release 0.2.0 may still pass it.
     .arg(list("replaced", "has no effect").hide(true))
 }
 
-/// The program of a member.
+/// Which server a member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Program {
     Etcd,
     Mainstay,
-    /// The member does not respond anywhere.
+    /// The member does not respond, so its server could not be identified.
     Unknown,
 }
 
@@ -78,7 +79,7 @@ struct Seen {
     program: Program,
     /// Its status, if it responds to clients.
     status: Option<StatusResponse>,
-    /// Why it does not serve a linearizable read.
+    /// The error of a linearizable test read at this member, if that failed.
     error: Option<String>,
 }
 
@@ -91,8 +92,8 @@ impl Seen {
         self.status.as_ref().is_some_and(|status| status.leader == self.member.id)
     }
 
-    /// Returns why this member does not serve as it should. `newest` is the last index of the
-    /// cluster's log.
+    /// Returns why this member is unhealthy, or `None` if it is healthy. `newest` is the highest
+    /// Raft index in the cluster, for measuring the member's lag.
     fn problem(&self, newest: u64) -> Option<String> {
         let Some(status) = &self.status else { return Some("it does not respond".to_owned()) };
         let lag = newest.saturating_sub(status.raft_applied_index);
@@ -111,17 +112,17 @@ impl Seen {
 /// The next step. The numbers are indexes in the list of members.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Replace these members, one right after the other. `pauses` tells whether writes wait
-    /// meanwhile.
+    /// Replace these members, one right after the other. `pauses` means that the cluster has no
+    /// quorum meanwhile, so reads and writes wait.
     Replace { members: Vec<usize>, pauses: bool },
-    /// These members run Mainstay and get the state of the cluster.
+    /// Wait for these members. They run Mainstay, but are still fetching the cluster's state.
     Wait { members: Vec<usize> },
     /// All members are replaced.
     Done,
 }
 
-/// Decides about the next step, or says what is wrong. `wanted` is the name or the id of a member,
-/// or empty.
+/// Chooses the next step, or explains why none is safe. `wanted` is the name or id of the member
+/// that the user wants to replace next. If it is empty, this function picks one.
 fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
     for Seen { member, .. } in seen {
         if member.name.is_empty() {
@@ -145,6 +146,8 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
     let has_moved =
         replaced.len() >= quorum || replaced.iter().any(|place| seen[*place].status.is_some());
     if has_moved {
+        // Mainstay stops the remaining etcd members, so assume that the unresponsive ones still
+        // need replacing.
         etcds.extend(of(Program::Unknown));
     } else if let Some(lost) = of(Program::Unknown).first().map(|place| seen[*place].name()) {
         return Err(format!(
@@ -167,8 +170,8 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
     }
     check_versions(seen, &etcds)?;
     let mut order = etcds.clone();
-    // The leader comes last, because etcd drops the writes that reach it while it passes its
-    // leadership on.
+    // Replace the leader last (`false` sorts first), because etcd drops the writes that arrive
+    // while it transfers its leadership.
     order.sort_by_key(|place| seen[*place].leads());
     if !wanted.is_empty() {
         let id = hex_id(wanted.as_bytes()).ok();
@@ -191,7 +194,7 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
     Ok(Step::Replace { members: order, pauses })
 }
 
-/// Checks that these members serve, and that they have one leader.
+/// Checks that `members`, which are indexes into `seen`, are healthy and agree on the leader.
 fn check(seen: &[Seen], members: &[usize]) -> Result<(), String> {
     let statuses = || members.iter().filter_map(|place| seen[*place].status.as_ref());
     let newest = statuses().map(|status| status.raft_index).max().unwrap_or(0);
@@ -208,7 +211,8 @@ fn check(seen: &[Seen], members: &[usize]) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that all members of etcd have the same version, and that it is a known one.
+/// Checks that the etcd members all run the same minor version, and that it is supported. `etcds`
+/// are their indexes in `seen`.
 fn check_versions(seen: &[Seen], etcds: &[usize]) -> Result<(), String> {
     let mut first = None;
     for one in etcds.iter().map(|place| &seen[*place]) {
@@ -329,7 +333,7 @@ async fn compare_data(shell: &Shell, seen: &[Seen]) -> Outcome {
     Ok(())
 }
 
-/// Describes a step.
+/// Returns the operator's instructions for `step`.
 fn advice(command: &CommandLine, seen: &[Seen], step: &Step) -> String {
     let names = |places: &[usize]| {
         Vec::from_iter(places.iter().map(|place| seen[*place].name())).join(" and ")
@@ -360,7 +364,8 @@ fn advice(command: &CommandLine, seen: &[Seen], step: &Step) -> String {
     text + &format!("Then ask again:\n    {}\n", command.at(&endpoints, "replace-etcd"))
 }
 
-/// Says what clients get while these members are replaced.
+/// Describes how clients are affected while `members` (indexes into `seen`) are replaced. `pauses`
+/// means that the cluster has no quorum meanwhile.
 fn outlook(seen: &[Seen], members: &[usize], pauses: bool) -> String {
     if pauses {
         return match members.len() {

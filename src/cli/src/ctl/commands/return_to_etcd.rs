@@ -48,6 +48,8 @@ struct Source<'s> {
     client: Client,
 }
 
+/// Fences the cluster so that it stops serving, saves its final state, and marks that state as
+/// released to etcd. Only then does the file get its final name.
 pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     if matches.flag("abort") {
         return abort(shell, matches.flag("etcd-has-not-served")).await;
@@ -70,6 +72,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     eprintln!("The cluster is fenced. After an interruption, repeat this command or add --abort.");
     if let Err(failure) = snapshot::fetch(shell, source.endpoint, path, &unfinished).await {
         drop(unfinished);
+        // The download failed, so lift the fence again, unless the cluster was already fenced
+        // before this command.
         let serves = before.is_none() && source.replace(Some(fence), None).await.is_ok();
         return Err(failure
             .with_context("", if serves { ". Mainstay serves again" } else { MAY_BE_FENCED }));
@@ -80,8 +84,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     print(advice.as_bytes())
 }
 
-/// Lifts the fence. Once the saved state is released, the user must confirm that no etcd has served
-/// it.
+/// Lifts the fence, so that the cluster serves again. If the final state was already released to
+/// etcd, this requires `is_confirmed`: the user's assurance that no etcd has served from it.
 async fn abort(shell: &Shell, is_confirmed: bool) -> Outcome {
     let (source, fence) = Source::find(shell).await?;
     if fence.is_some_and(|fence| fence.is_released) && !is_confirmed {
@@ -95,7 +99,8 @@ async fn abort(shell: &Shell, is_confirmed: bool) -> Outcome {
 }
 
 impl<'s> Source<'s> {
-    /// Returns the first endpoint that works, and the current fence.
+    /// Connects to the first endpoint that confirms a quorum. Also returns the cluster's fence,
+    /// which is `None` while the cluster serves normally.
     async fn find(shell: &'s Shell) -> Outcome<(Self, Option<Fence>)> {
         let mut failure = Failure::bad_args("there are no endpoints");
         for endpoint in &shell.globals.endpoints {
@@ -114,7 +119,8 @@ impl<'s> Source<'s> {
         Err(failure)
     }
 
-    /// Changes the cluster's fence from `expected` to `new` with a compare-and-swap.
+    /// Changes the cluster's fence from `expected` to `new` with a compare-and-swap. `None` means
+    /// "not fenced".
     async fn replace(&self, expected: Option<Fence>, new: Option<Fence>) -> Outcome {
         match self.client.change_fence(FenceChange { expected, new }, self.shell.limit()).await {
             Ok(response) if response.fence == new => Ok(()),

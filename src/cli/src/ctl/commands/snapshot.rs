@@ -15,7 +15,7 @@ use crate::ctl::text::size;
 use crate::ctl::unfinished::Unfinished;
 use crate::ctl::{Shell, print};
 
-/// How many bytes the hash at the end has.
+/// The length of the SHA-256 checksum at the end of a backup.
 const HASH_BYTES: usize = 32;
 
 /// A backup is a multiple of this size, followed by the hash.
@@ -75,7 +75,7 @@ pub(super) async fn run_save(
     print(text.as_bytes())
 }
 
-/// Returns the name of a backup while it is being fetched.
+/// Returns `PATH.part`, the temporary name of a backup while it is being downloaded.
 pub(super) fn part_of(path: &Path) -> PathBuf {
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
@@ -93,6 +93,7 @@ pub(super) fn publish(shell: &Shell, path: &Path) -> Outcome {
 /// Returns the size of a member's backup in bytes. It checks that the backup can be saved at `path`
 /// without filling the disk, which may be the member's own.
 pub(super) async fn measure(shell: &Shell, client: &Client, path: &Path) -> Outcome<u64> {
+    // Read only the first chunk of a backup, which reports how many bytes remain.
     let first = client.snapshot(shell.globals.command_timeout).await?.next().await?;
     let bytes = first.map_or(0, |piece| piece.blob.len() as u64 + piece.remaining_bytes);
     let (disk, dir) = (shell.runtime.disk(), directory(path));
@@ -115,7 +116,8 @@ fn directory(path: &Path) -> &Path {
     }
 }
 
-/// Prints a progress line on the same stream as etcdctl.
+/// Prints a JSON log line on standard error, as etcdctl does. `facts` is an object with extra
+/// fields.
 fn log(message: &str, facts: serde_json::Value) {
     let mut line = serde_json::json!({ "level": "info", "msg": message });
     if let (Some(line), serde_json::Value::Object(facts)) = (line.as_object_mut(), facts) {

@@ -35,7 +35,7 @@ pub(super) fn definition() -> Command {
 #[derive(Debug, PartialEq)]
 enum Step<'a> {
     Add(&'a Wanted),
-    /// If the member leads, it first transfers its leadership to the successor.
+    /// Remove `member`. If it is the leader, first transfer the leadership to `successor`.
     Remove {
         member: &'a Member,
         successor: u64,
@@ -45,7 +45,9 @@ enum Step<'a> {
     Done,
 }
 
-/// Chooses the next step. `alive` has the members that respond and know a leader.
+/// Chooses the next step from the current `members` towards the `wanted` ones. `alive` has the ids
+/// of those that respond and know a leader. With `waits_for_all`, the result is `Done` only once
+/// all wanted members are healthy voters.
 fn next_step<'a>(
     members: &'a [Member],
     alive: &BTreeSet<u64>,
@@ -63,8 +65,8 @@ fn next_step<'a>(
             Some(_) => unhealthy.push(entry.0.as_str()),
         }
     }
-    // Pick the unwanted member to remove next. Learners and dead voters go first, because they do
-    // not help the quorum.
+    // Pick the unwanted member to remove next. Learners and then dead voters go first (`false`
+    // sorts first), because they do not help the quorum.
     let surplus = members
         .iter()
         .filter(|member| !wanted.iter().any(|entry| is_same(member, entry)))
@@ -154,6 +156,7 @@ async fn add(shell: &Shell, (name, urls): &Wanted) -> Outcome {
     )
 }
 
+/// Removes `member`. If it is the leader, first transfers the leadership to `successor`.
 async fn remove(shell: &Shell, member: &Member, successor: u64) -> Outcome {
     let (client, limit) = (shell.client()?, shell.limit());
     if client.status(StatusRequest {}, limit).await?.leader == member.id {

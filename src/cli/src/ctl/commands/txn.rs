@@ -41,7 +41,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     shell.print(&response)
 }
 
-/// Reads the three parts.
+/// Reads a transaction's compares, success operations and failure operations. With `interactive`,
+/// prints a prompt before each section.
 fn read(stdin: &mut dyn BufRead, interactive: bool) -> Outcome<TxnRequest> {
     let prompt = |text: &str| if interactive { print(text.as_bytes()) } else { Ok(()) };
     let mut request = TxnRequest::default();
@@ -60,8 +61,8 @@ fn read(stdin: &mut dyn BufRead, interactive: bool) -> Outcome<TxnRequest> {
     Ok(request)
 }
 
-/// Reads a line. Returns `None` for an empty line, which ends a part. If the input ends before
-/// that, it is an error.
+/// Reads a line. Returns `None` for an empty line, which ends a section of the transaction.
+/// Reaching the end of the input is an error.
 fn next_line(stdin: &mut dyn BufRead) -> Outcome<Option<Vec<u8>>> {
     let mut line = Vec::new();
     stdin.read_until(b'\n', &mut line).map_err(|error| invalid(error.to_string()))?;
@@ -76,7 +77,7 @@ fn invalid(text: impl Into<String>) -> Failure {
     Failure::new(exit::INVALID_INPUT, text)
 }
 
-/// Parses a compare.
+/// Parses a comparison, such as `mod("key1") > "0"`.
 fn compare(line: &[u8]) -> Outcome<Compare> {
     let shown = lossy(line);
     let malformed = || invalid(format!("malformed comparison: {shown}"));
@@ -93,7 +94,7 @@ fn compare(line: &[u8]) -> Outcome<Compare> {
         b"c" | b"create" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
         b"m" | b"mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
         b"val" | b"value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
-        // etcdctl crashes in this case, with the same exit code.
+        // etcdctl panics on a lease comparison. Use the exit code of a Go panic, which is 2.
         b"lease" => return Err(Failure::new(2, "a lease cannot be compared")),
         other => {
             let target = lossy(other);
@@ -118,8 +119,8 @@ fn compare(line: &[u8]) -> Outcome<Compare> {
     })
 }
 
-/// Parses `"key") op "value"`. If this fails, returns the key and the operator as far as they could
-/// be parsed.
+/// Parses `"key") op "value"` into `(key, operator, value)`. The error has the key and the operator
+/// as far as they could be parsed, for the error message.
 fn operands(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>, Vec<u8>), (Vec<u8>, Vec<u8>)> {
     let Some((key, rest)) = quoted(text) else { return Err((Vec::new(), Vec::new())) };
     let Some(rest) = rest.strip_prefix(b")") else { return Err((key, Vec::new())) };
@@ -132,7 +133,8 @@ fn operands(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>, Vec<u8>), (Vec<u8>, Vec<u8
     }
 }
 
-/// Parses one operation. Its line has the syntax of the command with the same name.
+/// Parses one operation, which has the syntax of the command `get`, `put` or `del`. A `put` without
+/// a value reads it from `stdin`.
 fn op(line: &[u8], stdin: &mut dyn BufRead) -> Outcome<RequestOp> {
     let words = words(line);
     let shown = lossy(line);

@@ -40,7 +40,8 @@ pub(super) fn definition() -> Command {
         .arg(switch("progress-notify", "get periodic watch progress notification from server"))
 }
 
-/// A requested watch.
+/// A watch that the user has requested. `exec` is the command to run for each event, and may be
+/// empty.
 struct Wanted {
     spec: WatchSpec,
     exec: Vec<OsString>,
@@ -49,7 +50,8 @@ struct Wanted {
 const KEY: &str = "ETCDCTL_WATCH_KEY";
 const RANGE_END: &str = "ETCDCTL_WATCH_RANGE_END";
 
-/// Reads key and range from the environment, which can replace the arguments.
+/// Returns the key and the range end, as far as they are set, from `ETCDCTL_WATCH_KEY` and
+/// `ETCDCTL_WATCH_RANGE_END`. These variables are an alternative to the arguments.
 fn keys_of(environment: &BTreeMap<String, String>) -> Result<Vec<Vec<u8>>, String> {
     let variable = |name| environment.get(name).filter(|value| !value.is_empty());
     match (variable(KEY), variable(RANGE_END)) {
@@ -60,7 +62,8 @@ fn keys_of(environment: &BTreeMap<String, String>) -> Result<Vec<Vec<u8>>, Strin
     }
 }
 
-/// Returns the keys from the command line, or those from the environment.
+/// Returns the key and optional range end to watch. They must come either from the arguments or
+/// from `environment`, not both. `words` is the raw command line, for detecting a trailing `--`.
 fn keys(
     matches: &ArgMatches,
     words: &[OsString],
@@ -128,8 +131,8 @@ async fn interactive(shell: &Shell, environment_keys: &[Vec<u8>]) -> Outcome<u8>
     while let Some(line) = lines.recv().await {
         let words: Vec<OsString> = words(&line).into_iter().map(OsString::from_vec).collect();
         match words.first().map(|word| word.as_bytes()) {
-            // NB: The request goes to all existing watches. One that is still being created may
-            // miss it.
+            // NB: The progress request goes to all existing watches. A watch that is still being
+            // created may miss it.
             Some(b"progress") => drop(ask.send(())),
             Some(b"watch") => match wanted_by_line(&words, environment_keys)? {
                 Ok(wanted) => start(shell, &client, wanted, ask.subscribe()),
@@ -193,7 +196,8 @@ fn lines_of_stdin(runtime: &Runtime) -> mpsc::Receiver<Vec<u8>> {
     lines
 }
 
-/// Prints a watch until the server ends it.
+/// Prints a watch's responses until the server cancels it. Each message on `progress` requests a
+/// progress notification. `worker` runs the user's command for each event.
 async fn watch(
     client: &Client,
     wanted: Wanted,
@@ -237,6 +241,7 @@ async fn watch(
     }
 }
 
+/// Returns the error message that etcd's client gives for a canceled watch.
 fn why_canceled(response: &WatchResponse) -> String {
     if response.compact_revision != 0 {
         return "etcdserver: mvcc: required revision has been compacted".to_owned();
@@ -248,7 +253,8 @@ fn why_canceled(response: &WatchResponse) -> String {
     }
 }
 
-/// Runs the command for each event, one after the other.
+/// Runs the user's command `exec`, if any, once for each event in `response`. Exits the process if
+/// the command fails.
 async fn execute(exec: &[OsString], response: &WatchResponse, worker: &Worker) -> Outcome {
     let [program, args @ ..] = exec else { return Ok(()) };
     let revision = response.header.as_ref().map_or(0, |header| header.revision);
@@ -265,7 +271,8 @@ async fn execute(exec: &[OsString], response: &WatchResponse, worker: &Worker) -
             .env("ETCD_WATCH_VALUE", quote(&kv.value))
             .stdin(Stdio::null());
         let (tell, ended) = oneshot::channel();
-        // This runs on a separate thread, so that the connection is still served in the meantime.
+        // Wait for the child on a worker thread, so that this thread can keep serving the
+        // connection.
         worker.run(move || drop(tell.send(child.status())));
         let why = match ended.await {
             Ok(Ok(status)) if status.success() => continue,

@@ -11,8 +11,8 @@ use serde_json::Value;
 use super::{Lines, Object, Printable, Style, encoded, quote};
 use crate::ctl::commands::prefix_end;
 
-/// A change, with the message that reports it. The responses to all changes have a header and
-/// nothing else.
+/// The result of changing a user or a role, with the sentence that reports it. One type serves for
+/// all these commands, because their responses contain only a header.
 pub(crate) struct Done {
     pub sentence: Vec<u8>,
     pub header: Option<ResponseHeader>,
@@ -154,6 +154,7 @@ impl Printable for RolePermissions {
             key: Default::default(),
             range_end: vec![0].into(),
         };
+        // The role root has access to all keys, even if it lists no permissions.
         let implied = name == "root" && response.perm.is_empty();
         let permissions = if implied { std::slice::from_ref(&everything) } else { &response.perm };
         let mut text = format!("Role {name}\n").into_bytes();
@@ -176,7 +177,7 @@ impl Printable for RolePermissions {
             let access = Type::try_from(permission.perm_type);
             let access = access
                 .map_or(permission.perm_type.to_string(), |access| access.as_str_name().to_owned());
-            // Two spaces, as etcdctl prints them.
+            // The extra leading space matches etcdctl, which prints two spaces after this colon.
             lines
                 .put("PermType", format!(" {access}"))
                 .put("Key", quote(&permission.key))

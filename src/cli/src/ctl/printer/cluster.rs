@@ -10,7 +10,8 @@ use serde_json::Value;
 use super::{Lines, Object, Printable, Style, encoded, quote};
 use crate::ctl::text::table;
 
-/// A member in JSON. With `hex`, its id is a string and is always included.
+/// Converts a member to JSON. With `--hex`, its id is a hex string, and is included even if it is
+/// zero.
 fn member(member: &Member, style: &Style) -> Value {
     let object = if style.hex {
         Object::default().always("ID", format!("{:x}", member.id))
@@ -26,7 +27,8 @@ fn member(member: &Member, style: &Style) -> Value {
         .done()
 }
 
-/// A response about members in JSON: the header, a member if there is one, and all members.
+/// Converts a membership response to JSON. `one` is the new member in a response to `member add`,
+/// and `all` is the member list.
 fn members_response(
     header: Option<&ResponseHeader>,
     one: Option<&Member>,
@@ -134,7 +136,7 @@ impl Printable for MemberAddResponse {
     }
 }
 
-/// The response to a change of an existing member, with its id.
+/// A member's id, and the response to removing, updating or promoting that member.
 pub(crate) struct Changed<T>(pub u64, pub T);
 
 macro_rules! changed {

@@ -15,7 +15,7 @@ pub(crate) struct Health {
 }
 
 impl Printable for Vec<Health> {
-    /// Only contains healthy endpoints. The others are errors and are printed on stderr.
+    /// Lists only the healthy endpoints. The caller reports the unhealthy ones on stderr.
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let line = |it: &Health| {
             format!(
@@ -93,8 +93,7 @@ impl EndpointStatus {
     fn row(&self) -> Vec<String> {
         let it = &self.status;
         let bytes = |value: i64| size(u64::try_from(value).unwrap_or(0));
-        // These are whole numbers. The share of used space is rounded down, so the share of unused
-        // space is rounded up.
+        // Integer division rounds the used percentage down, so the unused percentage is rounded up.
         let unused = match it.db_size {
             0 => 0,
             all => 100 - it.db_size_in_use.saturating_mul(100) / all,

@@ -161,6 +161,7 @@ impl Printable for TxnResponse {
     }
 }
 
+/// Returns the response to one operation of a transaction, whatever its type.
 fn inner(op: &ResponseOp) -> Option<&dyn Printable> {
     Some(match op.response.as_ref()? {
         Response::ResponseRange(response) => response,

@@ -10,10 +10,12 @@ use serde_json::Value;
 
 use super::{Lines, Object, Printable, Style, encoded};
 
+/// Starts a JSON object with the header's fields at the top level, as etcdctl prints lease results.
 fn flat(header: Option<&ResponseHeader>) -> Object {
     Object::default().flat_header(header.unwrap_or(&ResponseHeader::default()))
 }
 
+/// Encodes only the header, which is all that etcdctl's protobuf format has for a lease result.
 fn header_bytes(header: Option<&ResponseHeader>) -> Result<Vec<u8>, String> {
     encoded(header.unwrap_or(&ResponseHeader::default()))
 }

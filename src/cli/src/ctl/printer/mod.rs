@@ -26,7 +26,7 @@ use serde_json::{Map, Value};
 use super::failure::{Failure, Outcome, exit};
 use super::text::{base64, hex, quote};
 
-/// A format.
+/// An output format, as chosen with `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     Simple,
@@ -57,7 +57,8 @@ pub(crate) struct Style {
     pub hex: bool,
 }
 
-/// A result that can be printed. `None` means that it does not support the format.
+/// A result that can be printed, with one method for each output format. A method returns `None` or
+/// an error if the result does not support its format.
 pub(crate) trait Printable {
     fn simple(&self, style: &Style) -> Vec<u8>;
 
@@ -117,6 +118,7 @@ fn encoded(message: &impl Message) -> Result<Vec<u8>, String> {
 pub(crate) struct Object(Map<String, Value>);
 
 impl Object {
+    /// Adds a field even if its value is zero or empty.
     pub(crate) fn always(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.0.insert(name.to_owned(), value.into());
         self
@@ -208,6 +210,7 @@ impl Lines {
         self.put("RaftTerm", header.raft_term)
     }
 
+    /// Adds the fields of a key-value pair. `prefix` goes before each field name, as in `PrevKey`.
     fn kv(&mut self, prefix: &str, kv: &KeyValue, style: &Style) -> &mut Self {
         let name = |field: &str| format!("{prefix}{field}");
         self.put(&name("Key"), quote(&kv.key))

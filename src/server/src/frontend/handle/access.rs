@@ -30,11 +30,11 @@ pub(crate) struct Caller {
 /// The properties of a request that are checked before its content.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
-    /// Learners reject the method, unless they are read replicas.
+    /// Whether learners must reject this method. Read replicas serve it anyway.
     pub voters_only: bool,
-    /// The client version in the request's header is not readable text.
+    /// Whether the `client-api-version` header is invalid UTF-8.
     pub garbled_version: bool,
-    /// The client prefers an error to a response from a member without a leader.
+    /// Whether the client has set `hasleader`, asking for an error if this member has no leader.
     pub wants_leader: bool,
     /// The client's credentials.
     pub credentials: Credentials,
@@ -65,7 +65,8 @@ impl Handle {
         }
         let authentication = self.local.resources().authentication();
         let (credentials, auth) = (&request.credentials, || self.local.reader().auth());
-        // Use the driver's applied index. The store's may be ahead, but a token is known only once
+        // Check whether the token is newer than this member's state. Compare with the driver's
+        // applied index, not the store's: the store may be ahead, but a token is known only once
         // the driver has processed its entry.
         let finished = || self.local.context().status.borrow().applied.index;
         let is_new = authentication.made_at(credentials).is_some_and(|at| at > finished())
@@ -82,12 +83,13 @@ impl Handle {
         })
     }
 
-    /// Waits for a new leader, until one election timeout has passed since this member lost the
-    /// last one.
+    /// Waits for a running election, and returns whether it has produced a leader. Gives up one
+    /// election timeout after this member lost the previous leader.
     ///
-    /// NB: A leader that stops sends its clients away just before it transfers leadership. So they
-    /// arrive at the other members during that election. If its watch is rejected, kube-apiserver
-    /// drops its cache and ends the watches of all its clients.
+    /// NB: This spares `hasleader` requests a rejection during a planned handover. A stopping
+    /// leader disconnects its clients just before it transfers leadership, so they reach the other
+    /// members during the election. A rejected watch would make kube-apiserver drop its cache and
+    /// end the watches of all its clients.
     async fn election_succeeds(&self) -> bool {
         let mut status = self.watch_status();
         let Some(lost) = status.borrow().leader_lost else { return false };
@@ -100,7 +102,7 @@ impl Handle {
             }
             true
         };
-        // The box keeps the future of every other request small.
+        // Box this rare path to keep the future of `admit` small, because every request has one.
         Box::pin(mainstay_runtime::timeout(self.runtime(), left, elected)).await.unwrap_or(false)
     }
 
@@ -123,8 +125,8 @@ impl Handle {
         let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
         let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
-        // Do not pin a caller with a certificate: a password change invalidates a pinned user, but
-        // must not affect a certificate.
+        // Keep certificate credentials as they are. `Credentials::Known` becomes invalid when the
+        // user's password changes, which must not affect a client with a certificate.
         let known = known.filter(|_| !matches!(caller.credentials, Credentials::Certificate(_)));
         let credentials = known.map_or_else(|| caller.credentials.clone(), Credentials::Known);
         Ok(Caller { credentials, ..caller.clone() })
@@ -143,9 +145,11 @@ impl Handle {
         Ok(auth)
     }
 
-    /// Checks the caller again after a read if users or roles have changed since the first check.
-    /// The read may have returned data that was written after the change. A caller who has the
-    /// permission now could read the same data again, so the read need not be repeated.
+    /// Repeats `check` after a read, if users or roles differ from `auth`, which the first check
+    /// used. The read may have returned data that was written after a permission was revoked.
+    ///
+    /// If the check passes, the result can be used as it is, because the caller could read the same
+    /// data now.
     pub(super) fn recheck_permission(
         &self,
         caller: &Caller,
@@ -180,13 +184,13 @@ impl Handle {
         Ok(auth.principal(who.user))
     }
 
-    /// Authorises an administrator's operation that does not go through the log. The result is that
-    /// of [`Handle::permit`].
+    /// Authorises an administrative operation that does not go through the log, such as a backup.
+    /// Returns the users and roles that the decision is based on.
     ///
-    /// The read barrier makes the check see every acknowledged change of users. But an operator
-    /// must be able to examine and back up a cluster that has lost its quorum. So a member with
-    /// authentication off continues if no leader responds. Until that member learns of a change,
-    /// anybody can read its keys with a serializable request anyway.
+    /// A read barrier makes the check see every acknowledged change of users. With authentication
+    /// off, the barrier is best effort, so that an operator can examine and back up a cluster that
+    /// has lost its quorum. The member may then miss that authentication was just enabled. That
+    /// exposes nothing new, because it would still serve serializable reads to anybody.
     pub(in crate::frontend) async fn permit_local_admin(
         &self,
         caller: &Caller,
@@ -201,7 +205,8 @@ impl Handle {
         self.permit(caller, Auth::permits_admin)
     }
 
-    /// Returns a guard for a response that is sent in many messages.
+    /// Returns a guard with which a streaming response rechecks the caller's permission before each
+    /// message.
     ///
     /// # Errors
     /// When the caller's token is not valid.
@@ -215,7 +220,8 @@ impl Handle {
         self.local.reader().is_auth_enabled()
     }
 
-    /// Returns the user of credentials, as far as this member knows. Use it only for accounting.
+    /// Returns the name of the user that `credentials` identify. This member's view may be stale,
+    /// so use the result only for memory accounting.
     pub(crate) fn user(&self, credentials: &Credentials) -> Option<String> {
         let (auth, authentication) =
             (self.local.reader().auth(), self.local.resources().authentication());
@@ -265,8 +271,8 @@ impl StreamGuard {
         if auth.verify(&self.user).and_then(|who| check(&auth, &who)).is_ok() {
             return Ok(());
         }
-        // Fall back to the caller's credentials. A certificate may identify a user even if
-        // authentication was off when the response began.
+        // The saved user has failed the check, so identify the caller afresh. No user was saved if
+        // authentication was off when the response began, but a certificate may identify one now.
         self.handle.permit(&self.caller, check).map(drop)
     }
 }

@@ -21,8 +21,8 @@ use crate::common::authentication::Credentials;
 use crate::common::error::ServeError;
 use crate::frontend::proposing;
 
-/// A transaction that reads at most this many keys takes a few milliseconds, so it runs on the
-/// threads for chunks. A larger one runs as a job.
+/// A transaction that reads at most this many keys takes only a few milliseconds, so it runs
+/// through `Handle::chunk`. A larger one runs through `Handle::job`.
 const CHUNK_KEYS: u64 = 4096;
 
 impl Handle {
@@ -53,7 +53,8 @@ impl Handle {
         loop {
             let read = match store.try_read(range).transpose() {
                 Some(read) => read,
-                // A deferred deletion must be completed first, which is too slow for this thread.
+                // The store must first finish the deferred work of a large range deletion. That is
+                // too slow for this thread, so read on a background thread.
                 None => {
                     charge.cover(CHUNK_BYTES).await?;
                     let (store, range) = (store.clone(), range.clone());
@@ -85,8 +86,8 @@ impl Handle {
     /// Kubernetes then waits for its watcher to reach that revision, so push a progress report at
     /// once. All members do so, because the watcher may be connected to any of them.
     ///
-    /// The read asks for one missing key with a limit of 1. Other clients set no limit for one key,
-    /// so their reads cost nothing extra.
+    /// That read is recognisable: it asks for a single, nonexistent key with a limit of 1. Other
+    /// clients set no limit when they read a single key, so they do not trigger a push.
     fn push_progress(&self, range: &Range, outcome: &RangeOutcome) {
         const KEY_BYTES_MAX: usize = 512;
         if let Range { range: KeyRange::One(key), limit: 1, revision: ..=0, .. } = range
@@ -99,7 +100,8 @@ impl Handle {
     }
 
     /// Carries out a transaction. A transaction that only reads uses this member's store and does
-    /// not go through the log.
+    /// not go through the log. The returned charge covers the results of such a read-only
+    /// transaction.
     ///
     /// # Errors
     /// As for [`Handle::propose`] and [`Handle::range`].
@@ -120,12 +122,14 @@ impl Handle {
             self.read_barrier(caller).await?;
         }
         self.check_serves_keys()?;
-        // A transaction without writes does not affect leases, so the check needs no lease keys.
+        // The last argument of `permits_txn` looks up the keys of a lease. Only writes need that,
+        // so a stub will do.
         let txn = Arc::new(txn);
         let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
         let auth = self.permit(caller, check)?;
         let store = self.local.reader().store();
         let reading = || (store.clone(), txn.clone());
+        // Reject the transaction if its comparisons would scan too much.
         let walk = CostWalk::of_compares(&txn);
         if !walk.is_done() {
             Box::pin(proposing::afford(&self.local, caller, walk)).await?;
@@ -164,6 +168,7 @@ impl Handle {
                 charge.set(bytes);
                 return Ok((outcome, charge));
             }
+            // The result does not fit into the budget. Free it, wait for memory, and read again.
             drop(outcome);
             charge.cover(bytes).await?;
         }

@@ -14,10 +14,10 @@ use super::Handle;
 use super::access::Caller;
 use crate::common::error::ServeError;
 
-/// The memory for listing a lease.
+/// The memory reserved per lease when a client lists all leases.
 const LEASE_BYTES: usize = 64;
 
-/// The serving thread reads at most this many keys of leases for a request.
+/// A permission check that looks up more attached keys than this runs on a background thread.
 const LEASE_KEYS_MAX: usize = 100;
 
 /// The keys of a lease are read on another thread if they need more memory than this.
@@ -63,11 +63,11 @@ impl Handle {
         self.local.cluster().lease_renew(id).await
     }
 
-    /// Rejects a caller without permission for all keys of some leases. The result is that of
-    /// [`Handle::permit`].
+    /// Runs the permission `check` on the keys attached to each of `leases`. Returns the users and
+    /// roles that the decision is based on.
     ///
-    /// The check of a lease reads one key for each permission of the user. If these are many keys,
-    /// another thread reads them in chunks.
+    /// Checking a lease takes about one key lookup per permission of the user. If that adds up to
+    /// many lookups, they run in chunks on a background thread.
     async fn permit_leases(
         &self,
         caller: &Caller,
@@ -109,16 +109,16 @@ impl Handle {
     ) -> Result<Option<(LeaseInfo, u64)>, ServeError> {
         self.require_user(caller)?;
         let left = self.local.cluster().lease_remaining(id).await?;
-        // The remaining time came from the leader's clock. This member reads the lease itself, so
-        // its state must be at least as new.
+        // The remaining time came from the leader, but the lease's other data is read locally. So
+        // catch up first, or this member might not know the lease yet.
         self.read_barrier(caller).await?;
         self.require_user(caller)?;
         self.check_not_fenced()?;
         Ok(left.and_then(|millis| Some((self.local.reader().lease(id)?, millis))))
     }
 
-    /// Returns the keys that are attached to a lease, in byte order, and the charge for a response
-    /// with them. Returns `None` if the lease has ended meanwhile.
+    /// Returns the keys attached to `lease`, in byte order, and a charge that covers them and their
+    /// encoding. Returns `None` if the lease has ended in the meantime.
     ///
     /// # Errors
     /// When the caller may not read them, or gets no memory for them.
@@ -151,8 +151,8 @@ impl Handle {
         let found = if is_short { read() } else { self.job(caller, read).await? };
         let found = found.map_err(|rejection| self.rejected(rejection))?;
         if self.local.reader().auth().version() != version {
-            // Permissions have changed, and the result may have a key that was attached afterwards.
-            // So check again.
+            // Permissions changed during the read, so the check above used outdated ones. The
+            // result may include a key that was attached after the change, so check again.
             self.permit_leases(caller, &[id], Auth::permits_lease_read).await?;
         }
         // The keys are valid only if the lease still exists. Comparing `mark`, the log index of the

@@ -36,6 +36,8 @@ impl Handle {
                 return Err(self.rejected(Rejection::AuthFailed));
             }
             let who = Identity { user: user.clone(), revision: auth.revision() };
+            // A JWT is signed locally. A simple token goes through the log, so that all members
+            // learn it.
             let (token, revision) = match authentication.signed(&who, &auth, runtime) {
                 Some(token) => (token?, reader.auth().revision()),
                 None => {

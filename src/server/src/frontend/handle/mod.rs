@@ -61,6 +61,7 @@ impl Handle {
         self.check_not_corrupt()
     }
 
+    /// Fails if the cluster is fenced, which means that it has stopped serving to return to etcd.
     fn check_not_fenced(&self) -> Result<(), ServeError> {
         let is_fenced = self.local.context().status.borrow().is_fenced;
         if is_fenced { Err(self.rejected(Rejection::Fenced)) } else { Ok(()) }
@@ -120,7 +121,7 @@ impl Handle {
         self.local.watch_status()
     }
 
-    /// See [`NodeStatus::is_ending`].
+    /// Tells whether this member is shutting down or has stopped, so that streams must end.
     pub(crate) fn is_ending(&self) -> bool {
         self.local.context().status.borrow().is_ending()
     }
@@ -211,7 +212,8 @@ impl Handle {
         self.propose(caller, Op::Alarm { action: AlarmAction::Activate, member, alarm: kind }).await
     }
 
-    /// Returns the users and roles, if `check` permits it.
+    /// Waits for a read barrier, and returns the current users and roles if the caller passes
+    /// `check`.
     ///
     /// # Errors
     /// When `check` rejects the caller, or no leader responds in time.
@@ -271,11 +273,11 @@ impl Handle {
 /// The state of a member, as the Status method reports it.
 #[derive(Debug)]
 pub(crate) struct Status {
-    /// Role, term and positions.
+    /// The member's Raft role, term and log indexes.
     pub node: NodeStatus,
     /// All alarms that are on.
     pub alarms: Vec<Alarm>,
-    /// The members, and the state that they share.
+    /// The membership, including cluster-wide state such as the cluster version.
     pub members: Arc<Membership>,
     /// The size of the store's file.
     pub file_bytes: u64,

@@ -80,7 +80,8 @@ where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<axum::BoxError>,
 {
-    // Base64 makes bytes a third longer. The rest of the limit is for names and white space.
+    // Allow twice the gRPC limit for JSON: base64 adds a third, and the rest is for field names and
+    // white space.
     let text_bytes_max = message_bytes_max.saturating_mul(2);
     let gateway = JsonGateway {
         grpc,
@@ -115,6 +116,7 @@ where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<axum::BoxError>,
 {
+    /// Serves one HTTP request by calling the gRPC method that its path maps to.
     async fn respond(self, request: Request) -> Response {
         let path = request.uri().path();
         let path = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
@@ -136,7 +138,8 @@ where
         }
     }
 
-    /// Calls a method. `headers` gets the headers of the gRPC response.
+    /// Calls the gRPC `method` in this process, translating the request from JSON and the response
+    /// to JSON. Stores the gRPC response's headers in `headers`.
     async fn call(
         mut self,
         method: &MethodDescriptor,

@@ -23,7 +23,7 @@ pub struct Translator {
 }
 
 impl Translator {
-    /// Creates a translator. The text of a message may have `text_bytes_max` bytes.
+    /// Creates a translator. `text_bytes_max` limits the JSON text of one message.
     pub fn new(text_bytes_max: usize) -> Self {
         Self { methods: paths::methods(), text_bytes_max }
     }
@@ -50,7 +50,7 @@ impl Translator {
         Ok(messages)
     }
 
-    /// Turns a message for the method of a path back into JSON.
+    /// Converts a protobuf request for `path` back into JSON. This is the inverse of `read`.
     ///
     /// # Errors
     /// If there is no such path, or if the bytes are not such a message.

@@ -36,7 +36,7 @@ const DEPTH_MAX: usize = 2 * TXN_DEPTH_MAX + 1;
 /// The maximum nesting depth of objects and arrays in the value of an unknown field.
 const BRACKETS_MAX: usize = 10_000;
 
-/// Reads a message.
+/// Parses `json` as a protobuf message of the type `kind`.
 ///
 /// NB: Errors may quote the input. Auth requests can contain passwords, so their errors give only
 /// the line and column.
@@ -64,10 +64,11 @@ enum Token<'a> {
 struct Reader<'a> {
     text: &'a str,
     at: usize,
+    /// Whether the text may contain a password, so that errors must not quote it.
     is_secret: bool,
 }
 
-/// Returns the token at the start of a text.
+/// Returns the raw JSON token at the start of `text`. A string includes its quotes.
 fn first(text: &str) -> &str {
     let length = match text.as_bytes().first() {
         Some(b'"') => {
@@ -75,6 +76,7 @@ fn first(text: &str) -> &str {
             loop {
                 let Some(quote) = text[end..].find('"') else { break text.len() };
                 end += quote + 1;
+                // A quote ends the string unless an odd number of backslashes precedes it.
                 let before = text[1..end - 1].bytes().rev();
                 if before.take_while(|byte| *byte == b'\\').count() % 2 == 0 {
                     break end;
@@ -110,6 +112,7 @@ impl<'a> Reader<'a> {
         Ok(token)
     }
 
+    /// Strips the quotes from the string token `raw`, and resolves its escapes.
     fn string(&self, raw: &'a str) -> Result<Cow<'a, str>, Status> {
         let inside = &raw[1..raw.len() - 1];
         if !inside.contains('\\') {
@@ -120,8 +123,8 @@ impl<'a> Reader<'a> {
         string.map_err(|_| self.error(self.at, "syntax error ", "invalid escape code in string"))
     }
 
-    /// Returns an error with the line and column of byte offset `at`. In the message, `before`
-    /// precedes that position.
+    /// Builds a parse error with the line and column of byte offset `at`. `before` is a prefix for
+    /// the message, such as "syntax error ".
     fn error(&self, at: usize, before: &str, reason: &str) -> Status {
         let read = &self.text[..at];
         let line = read.matches('\n').count() + 1;
@@ -162,6 +165,8 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads a JSON object as a message of the type `kind`. `depth` is the number of nesting levels
+    /// still allowed.
     fn message(
         &mut self,
         kind: &MessageDescriptor,
@@ -248,7 +253,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns the name of a type in an error.
+/// Returns the name of a protobuf type, for error messages.
 fn type_name(kind: &Kind) -> String {
     match kind {
         Kind::Enum(_) => "enum".to_owned(),
@@ -256,7 +261,8 @@ fn type_name(kind: &Kind) -> String {
     }
 }
 
-/// Decodes base64 by the rules in the module docs.
+/// Decodes base64 as etcd does: in the standard or the URL-safe alphabet, with full padding or
+/// none, and ignoring line breaks.
 fn bytes(text: &str) -> Option<Vec<u8>> {
     let is_padded = text.len().is_multiple_of(4);
     let padding = if is_padded {

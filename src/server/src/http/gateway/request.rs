@@ -31,18 +31,19 @@ use super::reader::from_json;
 /// Finds the end of a JSON object whose bytes arrive in pieces. It reads each byte only once.
 #[derive(Debug, Default)]
 struct Scanner {
-    /// The number of bytes that were read.
+    /// The offset up to which the text has been scanned.
     at: usize,
     /// The number of braces that are open.
     depth: usize,
     in_string: bool,
     escaped: bool,
-    /// An upper bound for the number of values and fields.
+    /// An upper bound on the JSON values seen so far, used to estimate the cost of parsing.
     values: usize,
 }
 
 impl Scanner {
-    /// Continues to read. Returns the length of the object if it is complete.
+    /// Scans the bytes that were appended to `text` since the last call. Returns the length of the
+    /// first JSON object once it is complete.
     ///
     /// If the text does not begin with an object, the function treats it as complete, so that the
     /// parser can reject it.
@@ -73,9 +74,9 @@ impl Scanner {
     }
 }
 
-/// The memory for a value of JSON after it was parsed, in addition to its text.
+/// The estimated memory of one parsed JSON value, in addition to its text.
 const VALUE_BYTES: usize = 256;
-/// The serving thread parses a text with at most this many values.
+/// A JSON object with more values than this is parsed on a background thread.
 const INLINE_VALUES_MAX: usize = 4096;
 
 /// Runs long work on another thread.
@@ -94,8 +95,9 @@ pub(super) struct Requests {
     text_bytes_max: usize,
     text: BytesMut,
     scanner: Scanner,
-    /// Whether the last message was passed on.
+    /// Whether no further message will be read from `body`.
     ended: bool,
+    /// Passes a read or parse error to the response side, which reports it to the client.
     failed: Option<oneshot::Sender<Status>>,
     /// The memory for `text`. Twice its length is charged, because it grows by doubling.
     charge: Charge,
@@ -107,8 +109,8 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Reads the messages for a method. The text of a message may have at most `text_bytes_max`
-    /// bytes. If the body cannot be read, the receiver gets the reason.
+    /// Wraps the JSON `body` of a call to `method`. `text_bytes_max` limits the JSON text of one
+    /// message. If the body cannot be read or parsed, the returned receiver gets the error.
     pub(super) fn new(
         body: Body,
         method: &MethodDescriptor,
@@ -131,7 +133,8 @@ impl Requests {
         (requests, reason)
     }
 
-    /// Charges the text and its parsing to a request, and lets another thread parse long texts.
+    /// Charges the memory for buffering and parsing to `claim`, and parses large objects through
+    /// `offload`.
     pub(super) fn within(self, claim: &Claim, offload: Offload) -> Self {
         Self { charge: claim.charge(0), offload: Some(offload), ..self }
     }
@@ -155,6 +158,7 @@ impl Requests {
             if let Some(end) = self.scanner.end(&self.text) {
                 let text = self.text.split_to(end).freeze();
                 if self.text.is_empty() {
+                    // Release the old allocation, so that an idle stream does not keep it.
                     self.text = BytesMut::new();
                 }
                 self.parse(text);
@@ -193,10 +197,12 @@ impl Requests {
         }
     }
 
-    /// Starts to turn a text into a message.
+    /// Starts converting one JSON object to a gRPC message, and stores that future in
+    /// `self.parsing`.
     fn parse(&mut self, text: Bytes) {
         self.ended |= !self.method.is_client_streaming();
         let values = std::mem::take(&mut self.scanner).values;
+        // Take over the buffer's whole charge, unless the buffer still holds further text.
         let mut charge = self.charge.split(if self.text.is_empty() { usize::MAX } else { 0 });
         let (kind, offload) = (self.method.input(), self.offload.clone());
         self.parsing = Some(Box::pin(async move {

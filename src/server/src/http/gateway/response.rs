@@ -31,7 +31,7 @@ pub(super) struct Messages {
     text: Vec<u8>,
     /// Receives the reason if the body of the request could not be read.
     failed: oneshot::Receiver<Status>,
-    /// Pays for what has arrived and is not translated yet.
+    /// The request's memory claim, which is charged for the bytes in `arrived`.
     pub(super) claim: Claim,
 }
 
@@ -43,13 +43,14 @@ pub(super) struct Piece {
 }
 
 impl Messages {
-    /// Reads the response of this method.
+    /// Wraps the gRPC `response` of `method`. An error from `failed`, which reports an unreadable
+    /// request body, takes precedence over the response's own status.
     pub(super) fn new(
         response: http::Response<Body>,
         method: &MethodDescriptor,
         mut failed: oneshot::Receiver<Status>,
     ) -> Result<Self, Status> {
-        // If the headers contain a status, there is no message.
+        // A status in the headers means that the call ended before sending any message.
         if let Some(status) = Status::from_header_map(response.headers()) {
             return Err(failed.try_recv().unwrap_or(status));
         }
@@ -65,7 +66,7 @@ impl Messages {
         })
     }
 
-    /// Returns the next piece, or `None` after the last message of a successful call.
+    /// Returns the next chunk of JSON, or `None` after the last message of a successful call.
     pub(super) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
@@ -136,7 +137,7 @@ pub(super) struct Pieces {
 }
 
 impl Pieces {
-    /// Continues after the first piece.
+    /// Creates a body that yields `first`, and then the rest of `messages`.
     pub(super) fn new(messages: Messages, first: Piece) -> Self {
         Self { messages, first: Some(first), ended: false }
     }
@@ -186,7 +187,8 @@ fn error_json(status: &Status) -> serde_json::Value {
     json.into()
 }
 
-/// Returns the response to a call that failed before its first message.
+/// Returns the response to a call that failed before its first message. `streams` selects the error
+/// format of server-streaming methods.
 pub(super) fn error(status: &Status, streams: bool) -> Response {
     let body = if streams { failure(status) } else { error_json(status).to_string().into_bytes() };
     let mut response = json(body);

@@ -48,10 +48,10 @@ use crate::frontend::LocalMember;
 /// protocol.
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// The size of the buffer for reads. Every connection has one, also if it only watches.
+/// The size of the read buffer. It is small because every connection has one, even an idle watch.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
-/// The memory for the frames that a client has not read.
+/// The memory charged for buffered output while a frame is being sent.
 const UNWRITTEN_BYTES: usize = 128 << 10;
 
 /// Tells whether a client asks for a WebSocket connection.
@@ -188,8 +188,10 @@ impl http_body::Body for Messages {
     }
 }
 
-/// Adapts hyper's I/O traits to tokio's. It also counts the bytes read since the last complete
-/// message, and charges for the peak, because the WebSocket library never shrinks its buffers.
+/// Adapts hyper's I/O traits to tokio's, and accounts for the WebSocket library's read buffers.
+///
+/// Field 1 counts the bytes read since the last complete message. Field 2 is the charge for the
+/// buffers. It follows the peak of that count, because the library never shrinks them.
 struct Socket(Upgraded, Arc<AtomicUsize>, Charge);
 
 impl AsyncRead for Socket {

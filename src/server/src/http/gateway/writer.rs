@@ -31,7 +31,7 @@ pub(super) const PIECE_BYTES: usize = 8 << 10;
 /// The maximum size of two varints: a field's tag, and the value or length that follows it.
 const FIELD_HEAD_BYTES: usize = 20;
 
-/// Writes a message that is in memory.
+/// Converts a complete protobuf message of the type `kind` to JSON.
 pub(super) fn write_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let (mut json, mut piece) = (Vec::new(), Vec::new());
     let mut writer = Writer::new(kind, message.len(), &mut piece);
@@ -49,7 +49,7 @@ pub(super) fn write_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<
     }
 }
 
-/// The bytes that have arrived and were not translated yet.
+/// A queue of protobuf bytes that have been received but not yet translated to JSON.
 #[derive(Default)]
 pub(super) struct Arrived {
     pieces: VecDeque<Bytes>,
@@ -89,20 +89,20 @@ impl Buf for Arrived {
 
 /// An incremental protobuf-to-JSON translator for one message.
 pub(super) struct Writer {
-    /// The messages that are not complete, from the outermost to the innermost one.
+    /// The stack of nested messages that are being written, outermost first.
     open: Vec<Open>,
-    /// The value of the last field, if it is not complete.
+    /// The field value that is partly written, if any.
     value: Option<Value>,
 }
 
-/// A message that is not complete.
+/// A message whose JSON object has been opened but not yet closed.
 struct Open {
     kind: MessageDescriptor,
     /// How many of the message's bytes are still to be read.
     left: usize,
     /// The field number that was written last, or 0.
     last: u32,
-    /// Whether the last field is a list.
+    /// Whether field `last` is repeated, so that its JSON array is still open.
     in_list: bool,
 }
 
@@ -119,7 +119,7 @@ fn broken(reason: impl std::fmt::Display) -> Status {
 }
 
 impl Writer {
-    /// Begins a message with this number of bytes.
+    /// Starts translating a message whose encoded length is `bytes`, and writes the opening brace.
     pub(super) fn new(kind: MessageDescriptor, bytes: usize, into: &mut Vec<u8>) -> Self {
         into.push(b'{');
         let open = Open { kind, left: bytes, last: 0, in_list: false };
@@ -151,7 +151,8 @@ impl Writer {
         Ok(self.open.is_empty())
     }
 
-    /// Writes the name of the next field, and its value if that is a number.
+    /// Reads the next field's tag, and writes its name. A varint is written at once. For other
+    /// values, this sets up `self.open` or `self.value`, and `write` continues from there.
     fn begin_field(&mut self, from: &mut Arrived, into: &mut Vec<u8>) -> Result<(), Status> {
         let message = self.open.last_mut().expect("the caller has a message");
         let before = from.remaining();
@@ -168,6 +169,7 @@ impl Writer {
         message.left = left.ok_or_else(|| broken("a field is longer than its message"))?;
         let kind = field.kind();
         let is_message = matches!(kind, Kind::Message(_));
+        // Protobuf's JSON omits fields with default values.
         if content == 0 && !is_message && !field.is_list() && !field.supports_presence() {
             return Ok(());
         }
@@ -243,8 +245,8 @@ impl Value {
         Ok(true)
     }
 
-    /// Writes bytes as base64 text up to its closing quotation mark. Returns `false` like
-    /// [`Self::write`].
+    /// Writes the remaining bytes as base64, and then the closing quote. Returns `false` if `into`
+    /// reaches `PIECE_BYTES` or `from` runs out first.
     fn write_base64(&mut self, from: &mut Arrived, into: &mut Vec<u8>) -> bool {
         while self.left > 0 {
             // Encode multiples of three bytes, so that base64 padding appears only at the end.
@@ -256,6 +258,7 @@ impl Value {
             let here = from.chunk().len().min(most);
             let count = if here == self.left { here } else { here - here % 3 };
             if count == 0 {
+                // The next group spans several input buffers, so it must be copied.
                 append_base64(&from.copy_to_bytes(group), into);
                 self.left -= group;
             } else {

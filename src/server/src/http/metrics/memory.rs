@@ -12,6 +12,7 @@ const IDENTITIES_MAX: usize = 5;
 /// Identity names are truncated to this length.
 const NAME_CHARS_MAX: usize = 64;
 
+/// Writes the usage of each memory pool, and the clients that use the most.
 pub(super) fn budget(page: &mut Page, budget: &Budget) {
     page.gauge(
         "mainstay_memory_budget_bytes",
@@ -45,6 +46,7 @@ pub(super) fn budget(page: &mut Page, budget: &Budget) {
         |it| it.rejections,
     );
 
+    // Sanitising and truncating can make two names equal, so sum their bytes.
     let mut heaviest = BTreeMap::<_, u64>::new();
     for (pool, usage) in &pools {
         for (name, bytes) in usage.identities.iter().take(IDENTITIES_MAX) {

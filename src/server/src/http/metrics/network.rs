@@ -108,7 +108,8 @@ fn pairs(
 
 type Peers<'p> = [(String, &'p PeerMetrics)];
 
-/// Writes one counter for each member for which it is not 0.
+/// Writes a counter with one sample per peer, omitting zeros. `of` selects the counter, and `label`
+/// is the name of the label for the peer's id.
 fn each(
     page: &mut Page,
     (name, label, help): (&str, &str, &str),
@@ -182,7 +183,8 @@ fn snapshots(page: &mut Page, peers: &Peers<'_>, of_nobody: u64) {
     );
 }
 
-/// Writes the numbers of current transfers, for the members that ever had one.
+/// Writes a gauge of the snapshot transfers in progress, for each peer that has ever had a
+/// transfer.
 fn running(
     page: &mut Page,
     (name, label, help): (&str, &str, &str),
@@ -208,7 +210,7 @@ fn took(
 }
 
 pub(super) fn grpc(page: &mut Page, metrics: &Metrics) {
-    // As in etcd, the methods of locks and elections appear after their first call.
+    // As in etcd, list the methods of `v3lockpb` and `v3electionpb` only after their first call.
     let shown = |method: &&Method| !method.service.starts_with("v3") || method.started.get() > 0;
     let methods: Vec<&Method> = metrics.calls.methods().iter().filter(shown).collect();
     let name = "grpc_server_handled_total";

@@ -105,7 +105,8 @@ impl Page {
     }
 }
 
-/// Formats the bound of a bucket like Go. The bound is a label, so Prometheus compares the text.
+/// Formats a bucket's upper bound exactly as Go does. Prometheus compares the `le` label as text,
+/// so it must match etcd's.
 fn number(bound: f64) -> String {
     if bound < 1e6 {
         return bound.to_string();

@@ -20,7 +20,7 @@ impl Sending {
         Self(pages.clone())
     }
 
-    /// Makes the body of the response.
+    /// Wraps `text` in a response body that holds this guard until the body is dropped.
     pub(super) fn body(self, text: String) -> Body {
         Body::new(Counted { text: Full::from(text), _sending: self })
     }

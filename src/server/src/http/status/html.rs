@@ -16,8 +16,9 @@ use crate::http::health::alarm_name;
 /// The number of prefixes in each of the two tables.
 const PREFIXES_SHOWN: usize = 8;
 
-/// Makes the whole page. `verdict` is `None` until the keys are compared. `busiest` is `None` if
-/// the page must not show keys.
+/// Renders the whole page. `verdict` is the result of comparing the members' key hashes, or `None`
+/// if there is none yet. `busiest` lists the most written key prefixes, or is `None` if the page
+/// must not show keys.
 pub(super) fn page(
     local: &LocalMember,
     stats: &Stats,
@@ -167,6 +168,7 @@ fn cards(it: &Stats) -> String {
     tables.map(|table| card("numbers", &table)).concat()
 }
 
+/// Renders the tables of the most written key prefixes. `None` means that keys must stay hidden.
 fn prefixes(busiest: Option<Vec<Busy>>) -> String {
     let mut rows = match busiest {
         None => {
@@ -217,6 +219,7 @@ fn table<const N: usize>(heads: [&str; N], rows: impl IntoIterator<Item = [Strin
     format!("<table>{}{body}</table>", row(heads.map(|text| element("th", "", text))))
 }
 
+/// Renders an HTML element, and escapes `text`.
 fn element(tag: &str, class: &str, text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     match class {

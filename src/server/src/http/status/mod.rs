@@ -113,7 +113,8 @@ impl Observations {
     }
 }
 
-/// Samples the writes after one revision, up to another one.
+/// Samples the writes in the revisions `(after, upto]` by key prefix. If the sample fills up early,
+/// its counts are extrapolated to the whole interval.
 fn sample(store: &Store, after: Revision, upto: Revision) -> Prefixes {
     let mut sample = Prefixes::default();
     let first = after.next().max(store.compact_revision().unwrap_or_default());

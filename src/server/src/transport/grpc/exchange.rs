@@ -120,8 +120,8 @@ impl Dialer {
         });
     }
 
-    /// Waits for `work`. Until then, this member has no connection of its own to the peer. So it
-    /// sends messages on the stream that the peer has opened, if there is one.
+    /// Awaits `work`, which is a dial or the pause before one. In the meantime, sends queued
+    /// messages on the stream that the peer has opened, if there is one.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -235,8 +235,8 @@ impl Dialer {
         }
     }
 
-    /// Handles messages from the peer on the stream that this member has opened. Each such batch
-    /// has a hello.
+    /// Handles a batch that the peer has sent on the response side of this member's stream. Each
+    /// such batch must carry a valid handshake, or it is dropped.
     fn hear(&self, mut batch: wire::PeerBatch) {
         // NB: A member that lost its data is rejected when it dials. Reject its messages here too.
         if let Some(hello) = batch.hello.take()
@@ -248,8 +248,8 @@ impl Dialer {
     }
 }
 
-/// Waits until a stream has room and there are messages for it. Returns `None` if the stream or the
-/// queue has ended. Cancel-safe.
+/// Waits until `stream` has room and messages are queued. Returns the permit to send, and the
+/// encoded batch. Returns `None` if the stream or the queue has ended. Cancel-safe.
 async fn next_batch<'a, T>(
     messages: &mut queue::Receiver,
     stream: &'a mpsc::Sender<T>,
@@ -265,7 +265,7 @@ async fn next_batch<'a, T>(
 /// A running measurement of the round-trip time. Returns `None` if there was no response.
 type Probe = Pin<Box<dyn Future<Output = Option<Duration>> + Send>>;
 
-/// Sends a small request to a peer over the connection that also transports the messages.
+/// Measures the round-trip time to a peer with a small request on the control connection.
 fn probe(runtime: &Runtime, mut client: PeerClient<Channel>, cluster_id: ClusterId) -> Probe {
     let runtime = runtime.clone();
     Box::pin(async move {

@@ -67,7 +67,7 @@ pub(crate) const REDIAL: (Duration, Duration) = (Duration::from_millis(50), Dura
 /// The time limit for a call to another member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for the lookup of a member's name, before a call that is not repeated.
+/// The time limit for the DNS lookup in `describe`.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often the log repeats a problem with a peer.
@@ -113,8 +113,8 @@ struct Inner {
     metrics: Arc<Metrics>,
     /// Limits the rate of log lines about peers that do not follow the protocol.
     problems: LogLimit,
-    /// Counts membership changes. When it moves, open streams check again that their peer is
-    /// allowed.
+    /// Counts membership changes. After each one, open streams check again whether their peer is
+    /// still allowed.
     changes: AtomicU64,
     inbox: Arc<dyn Inbox>,
     queues: Arc<Queues>,
@@ -122,11 +122,13 @@ struct Inner {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     /// Members that have connected but are not yet in a configuration that this member knows.
     introduced: Mutex<BTreeMap<NodeId, PeerAddress>>,
-    /// The opposite direction of the streams that peers have opened.
+    /// The response streams of the connections that peers have opened. They carry this member's
+    /// messages while it cannot dial the peer.
     backs: Mutex<BTreeMap<(NodeId, Lane), BackLink>>,
 }
 
-/// The opposite direction of a stream that a peer has opened.
+/// The response stream of a connection that a peer has opened. It is the fallback for sending to
+/// that peer.
 struct BackLink {
     since: Instant,
     batches: mpsc::Sender<Result<wire::PeerBatch, Status>>,
@@ -145,7 +147,7 @@ impl Inner {
             .filter(|back| !back.is_closed())
     }
 
-    /// Returns the hello for a stream to a peer.
+    /// Builds the handshake message that identifies this member to the peer `to`.
     fn hello(&self, to: NodeId) -> wire::PeerHello {
         let (own, to_store_id) = (&self.own, self.inbox.store_of(to));
         wire::PeerHello {
@@ -164,8 +166,8 @@ impl Inner {
         }
     }
 
-    /// Decides whether the sender of a hello may send messages to this member, and notes its
-    /// release. Returns its id.
+    /// Checks a peer's handshake, and returns the peer's id if it may send messages. Stops this
+    /// member if the handshake reveals a rolled-back WAL or an unsupported format level.
     fn admit(&self, wire: &wire::PeerHello) -> Result<NodeId, Status> {
         let hello = read_hello(wire);
         self.inbox.admit(&hello).map_err(Status::failed_precondition)?;
@@ -188,7 +190,8 @@ impl Inner {
         Ok(hello.member_id)
     }
 
-    /// Reports a broken stream.
+    /// Reports a broken stream to the driver. Only a broken control lane suggests that the peer has
+    /// crashed. A broken bulk lane just means lost messages.
     fn broken(&self, peer: NodeId, lane: Lane) {
         match lane {
             Lane::Control => self.inbox.connection_lost(peer),
@@ -196,7 +199,7 @@ impl Inner {
         }
     }
 
-    /// Reports a message that has not fitted into its queue.
+    /// Tells the driver about an outgoing message that was dropped because its queue is full.
     fn refused(&self, envelope: Envelope) {
         let Envelope { from, to, term, message } = envelope;
         let Message::Propose { proposals } = message else { return self.inbox.unreachable(to) };
@@ -326,9 +329,8 @@ impl Transport {
         }
     }
 
-    /// Stores the address of an accepted member if it is unknown. A new member has an empty
-    /// configuration. Without this, it could not respond to its leader, not even to ask for a
-    /// snapshot.
+    /// Adds a peer that has connected but is not in this member's configuration. A new member
+    /// starts with an empty configuration, and could otherwise not respond to its leader.
     fn introduce(&self, id: NodeId, urls: Vec<String>) {
         let mut peers = lock(&self.inner.peers);
         if urls.is_empty() || peers.contains_key(&id) {
@@ -367,10 +369,12 @@ impl Transport {
         Some(limited(PeerClient::new(channel)))
     }
 
-    /// Returns a client with a connection of its own.
+    /// Returns a client for the peer `id` on a new connection, separate from those for Raft
+    /// messages.
     pub(crate) fn dial_again(&self, id: NodeId) -> Result<Client, Status> {
         let Inner { runtime, tls, silence, peers, .. } = &*self.inner;
-        // Prefer the URL that the control lane is connected to. If it is down, use the first one.
+        // Prefer the URL that the control lane is connected to. Without a connection, use the
+        // peer's first URL.
         let url = lock(peers).get(&id).and_then(|peer| {
             let working = lock(&peer.link).as_ref().map(|link| link.url.clone());
             working.or_else(|| peer.address.urls.first().cloned())
@@ -475,7 +479,8 @@ fn limited(client: Client) -> Client {
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
 }
 
-/// Asks the member at a URL for the members of its cluster, and what has become of `subject`.
+/// Asks the member at `url` to describe its cluster. If `subject` is given, the response also tells
+/// whether that member was removed.
 pub(crate) async fn describe(
     runtime: &Runtime,
     url: &str,

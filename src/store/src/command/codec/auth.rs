@@ -121,7 +121,8 @@ impl AuthOp {
     }
 }
 
-/// Reads the hash of a password.
+/// Decodes the base64 password hash `hashed`. Fails if the request only has the plaintext password
+/// `plain`.
 ///
 /// NB: etcd before 3.5 logged the password itself, and each member hashed it with a salt of its
 /// own. Members of one cluster must store the same bytes, so such an entry cannot be applied.
@@ -135,13 +136,13 @@ pub(super) fn hashed(plain: &str, hashed: &str) -> Result<Secret, DecodeError> {
 }
 
 impl Permission {
-    /// Makes etcd's message.
+    /// Converts to etcd's protobuf message.
     pub fn to_wire(&self) -> authpb::Permission {
         let (key, range_end) = self.range.to_wire();
         authpb::Permission { perm_type: self.access.number(), key, range_end }
     }
 
-    /// Converts etcd's message. Every message is valid.
+    /// Converts from etcd's protobuf message.
     pub fn from_wire(permission: authpb::Permission) -> Self {
         Self {
             access: Access::from_number(permission.perm_type),

@@ -21,7 +21,7 @@ impl Put {
         }
     }
 
-    /// Converts etcd's message. Every message is valid.
+    /// Converts from etcd's protobuf message, without validating it.
     pub fn from_wire(put: pb::PutRequest) -> Self {
         Self {
             key: put.key,
@@ -40,7 +40,7 @@ impl DeleteRange {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.prev_kv }
     }
 
-    /// Converts etcd's message. Every message is valid.
+    /// Converts from etcd's protobuf message, without validating it.
     pub fn from_wire(delete: pb::DeleteRangeRequest) -> Self {
         let range = KeyRange::from_wire(delete.key, delete.range_end);
         Self { range, prev_kv: delete.prev_kv }
@@ -78,7 +78,7 @@ impl Range {
         }
     }
 
-    /// Returns the order of a request's response.
+    /// Decodes the sort order and sort target of a range request.
     ///
     /// # Errors
     /// [`DecodeError::Sort`] for an order or target that does not exist.
@@ -208,7 +208,7 @@ impl Compare {
         }
     }
 
-    /// Converts etcd's message. Every message is valid.
+    /// Converts from etcd's protobuf message. Unknown enum values are preserved.
     pub fn from_wire(compare: pb::Compare) -> Self {
         use pb::compare::TargetUnion;
         Self {

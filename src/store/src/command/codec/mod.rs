@@ -88,6 +88,8 @@ impl Command {
         };
         let mut request = pb::InternalRaftRequest { header: Some(header), ..Default::default() };
         self.op.to_wire(&mut request);
+        // A client may send undefined enum values. Record that the proposer did not know them
+        // either, or `decode` would reject them as coming from a newer release.
         let knows_enums = !self.op.has_unknown_enum();
         if member.0 != 0 || !knows_enums {
             let origin = internal::RequestOrigin { member: member.0, boot, sequence, knows_enums };
@@ -104,9 +106,9 @@ impl Command {
         request.encode_to_vec().into()
     }
 
-    /// Tells, without decoding it, whether an entry is a put, a delete or a transaction (fields 4
-    /// to 6). Fields are encoded in numeric order, so the operation comes first. Entries that etcd
-    /// wrote can give a false negative.
+    /// Tells whether the encoded command `stored` is a put, a delete or a transaction (protobuf
+    /// fields 4 to 6). It reads only the first tag, which is the operation's because fields are
+    /// encoded in numeric order. Entries that etcd wrote can give a false negative.
     pub fn writes_keys(stored: &[u8]) -> bool {
         matches!(prost::encoding::decode_key(&mut &*stored), Ok((4..=6, _)))
     }
@@ -122,6 +124,7 @@ impl Command {
         request.merge(stored.clone()).map_err(|error| DecodeError::Malformed(error.to_string()))?;
         let mut knows_enums = true;
         if let Some(extension) = &request.mainstay {
+            // An operation of a newer release decodes as `None`, but `command_number` reveals it.
             let number = extension.command_number;
             if number != extension.command.as_ref().map_or(0, command_number) {
                 return Err(DecodeError::UnknownPart(format!("operation {number}")));
@@ -146,8 +149,8 @@ impl Command {
     pub(super) fn from_wire(request: &mut pb::InternalRaftRequest) -> Result<Self, DecodeError> {
         let header = request.header.take().unwrap_or_default();
         let origin = request.mainstay.as_ref().and_then(|extension| extension.origin.as_ref());
-        // An origin with member 0 only carries `knows_enums`. Treat the id as anonymous, as in
-        // etcd's entries.
+        // `encode` writes an origin with member 0 only to store `knows_enums`. It names no
+        // proposer, so treat the id as anonymous, as in etcd's entries.
         let origin = origin.filter(|origin| origin.member != 0);
         let id = match origin {
             Some(origin) => RequestId {
@@ -301,6 +304,8 @@ impl Op {
         }
     }
 
+    /// Takes the operation out of `request`. Fails unless there is exactly one, and it is
+    /// supported.
     fn from_wire(request: &mut pb::InternalRaftRequest) -> Result<Self, DecodeError> {
         if let Some(name) = unknown(request) {
             return Err(DecodeError::Unknown(name));
@@ -397,8 +402,8 @@ impl Op {
     }
 }
 
-/// Returns the field number of an operation in the extension. The number is also stored beside the
-/// operation. So a program that does not know the field still notices that there is an operation.
+/// Returns the protobuf field number of a Mainstay-specific operation. Entries also store this
+/// number in a separate field, so that an older release notices an operation that it cannot decode.
 fn command_number(command: &extension::Command) -> u32 {
     use extension::Command as Ours;
     match command {
@@ -412,7 +417,8 @@ fn command_number(command: &extension::Command) -> u32 {
     }
 }
 
-/// Returns the name of the first operation in a request that only etcd knows.
+/// Returns the field name of the first operation in `request` that etcd logs but Mainstay does not
+/// apply, such as a range.
 fn unknown(request: &pb::InternalRaftRequest) -> Option<&'static str> {
     let pb::InternalRaftRequest {
         id: _,

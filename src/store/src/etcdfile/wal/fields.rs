@@ -22,12 +22,13 @@ impl<'a> Fields<'a> {
         Self(bytes)
     }
 
-    /// Reads a number. It is 0 if the field is missing.
+    /// Reads the varint field `field`. Returns 0 if it is absent, and `None` if it is malformed.
     pub(super) fn number(&mut self, field: u64) -> Option<u64> {
         if self.skip_tag(field, VARINT)? { self.varint() } else { Some(0) }
     }
 
-    /// Reads bytes, or `None` in the inner value if the field is missing.
+    /// Reads the bytes field `field`. Returns `Some(None)` if it is absent, and `None` if it is
+    /// malformed.
     pub(super) fn bytes(&mut self, field: u64) -> Option<Option<&'a [u8]>> {
         if !self.skip_tag(field, LENGTH_DELIMITED)? {
             return Some(None);
@@ -43,7 +44,8 @@ impl<'a> Fields<'a> {
         self.0.is_empty().then_some(())
     }
 
-    /// Skips the tag of a field. Returns whether the field is there.
+    /// Consumes the next tag if it belongs to `field`, and returns whether it did. Returns `None`
+    /// if the tag is malformed, or if the field's wire type is not `kind`.
     fn skip_tag(&mut self, field: u64, kind: u64) -> Option<bool> {
         let mut ahead = Self(self.0);
         if ahead.0.is_empty() {

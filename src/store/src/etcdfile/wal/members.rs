@@ -31,7 +31,7 @@ pub struct MemberLog {
     changes: BTreeMap<Index, Bytes>,
 }
 
-/// The part of a change's context that matters here.
+/// The part of a `ConfChange`'s JSON context that tells a promotion from an addition.
 #[derive(Default, Deserialize)]
 struct Context {
     #[serde(default, rename = "isPromote")]
@@ -80,11 +80,12 @@ impl MemberLog {
         self.snapshot.as_ref().map_or(0, |(index, _)| index.0.saturating_add(1))
     }
 
-    /// Returns the configuration after an entry. Returns `None` if the log does not determine it.
+    /// Returns the configuration as of the index `applied`, or `None` if the log does not determine
+    /// it.
     ///
     /// etcd checks a change when it applies the entry, and may reject it. An addition was accepted
-    /// if the database lists the member now. The outcome of the other changes follows from the
-    /// configuration alone.
+    /// if the database lists the member now (`is_listed`). The outcome of the other changes follows
+    /// from the configuration alone.
     pub fn at(&self, applied: Index, is_listed: impl Fn(NodeId) -> bool) -> Option<RaftMembers> {
         let (begin, mut members) = self.snapshot.clone()?;
         let later = self.changes.iter().filter(|(index, _)| **index > begin && **index <= applied);

@@ -44,7 +44,7 @@ const STATE: u64 = 3;
 const CHECKSUM: u64 = 4;
 const SNAPSHOT: u64 = 5;
 
-/// A type that etcd does not know. An etcd that meets it refuses to start and changes nothing.
+/// A record type that etcd does not know. On reading it, etcd refuses to start and changes nothing.
 const UNKNOWN_TO_ETCD: u64 = 0x4d53;
 
 /// The number of bytes that the reader reads at a time.
@@ -77,8 +77,8 @@ pub struct EtcdWal {
     pub vote: Option<NodeId>,
     /// An index that is committed. etcd does not sync it each time, so it may be too low.
     pub commit: Index,
-    /// The position before the first of the entries, or `None` if the log does not contain the
-    /// requested index.
+    /// The position just before `entries`. `None` if the log lacks the entry after which reading
+    /// was to begin.
     pub begin: Option<LogPosition>,
     /// The entries after the requested index, without a gap. If the member has received a snapshot
     /// since then, only the entries after the snapshot.
@@ -91,7 +91,7 @@ pub struct EtcdWal {
     pub last_v2_write: Index,
     /// The number of the last segment.
     pub last_segment: u64,
-    /// The checksum over everything.
+    /// The running CRC after the last record. It covers the data of the whole log.
     pub checksum: u32,
 }
 
@@ -101,11 +101,13 @@ pub struct ReadOptions {
     /// Whether to go back to the last snapshot record. Only then are [`EtcdWal::members`] and
     /// [`EtcdWal::last_v2_write`] complete.
     pub since_snapshot: bool,
-    /// Whether etcd is still writing. Any bad record of the last segment then ends the log.
+    /// Whether etcd is still writing. A bad record in the last segment then counts as the end of
+    /// the log, and not as damage.
     pub is_live: bool,
 }
 
-/// The name of a segment.
+/// The two parts of a segment's file name: its sequence number, and the entry index at which it
+/// began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SegmentName {
     number: u64,
@@ -143,9 +145,8 @@ impl EtcdWal {
     ) -> Result<Self, FileError> {
         let shown = || dir.display().to_string();
         let names = segments(disk, dir)?;
-        // A segment may contain older entries again, because a new leader overwrites the end of the
-        // log. So the last segment that began at `after` or before has this entry or an earlier
-        // version of it.
+        // Start at the last segment that began at or before `after`. A new leader may have
+        // overwritten that entry in a later segment, but those segments are read too.
         let Some(mut first) = names.iter().rposition(|name| name.index <= after.0) else {
             let why = "the log begins after the last entry in the database";
             return Err(FileError::Damaged { path: shown(), offset: 0, why });
@@ -239,7 +240,7 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, FileError> 
 }
 
 /// Tells whether the record at `offset` is a torn write: the file has only zeros from a sector
-/// boundary within the record onwards.
+/// boundary within the record onwards. Returns `None` if the file cannot be read.
 fn is_torn(disk: &dyn Disk, path: &Path, offset: u64) -> Option<bool> {
     /// Enough bytes for a record's length prefix and its fields before the data.
     const HEAD_BYTES: usize = 24;
@@ -258,7 +259,8 @@ fn is_torn(disk: &dyn Disk, path: &Path, offset: u64) -> Option<bool> {
     Some(cut > offset && window.is_zero_from(cut).ok()?)
 }
 
-/// Tells whether an entry is a request of the v2 API that writes a key of a client.
+/// Tells whether `request` is a v2 request that writes a client's key. Those keys are below `/1`.
+/// Returns `None` if it is not a v2 request.
 fn writes_v2_key(request: &[u8]) -> Option<bool> {
     let mut fields = Fields::new(request);
     fields.number(1)?;
@@ -266,7 +268,7 @@ fn writes_v2_key(request: &[u8]) -> Option<bool> {
     Some(matches!(method, b"PUT" | b"POST") && path.starts_with(b"/1"))
 }
 
-/// Encodes a record with its length.
+/// Encodes a record as etcd does: with a length prefix, and padded to a multiple of 8 bytes.
 fn frame(kind: u64, checksum: u32, data: Option<&[u8]>) -> Vec<u8> {
     let mut record = Vec::new();
     put_number(&mut record, 1, kind);
@@ -347,7 +349,8 @@ impl Reading {
         Ok(())
     }
 
-    /// Reads a record. `place` is its number in the segment.
+    /// Verifies and processes a record. `place` is its zero-based index in the segment, which must
+    /// begin with a checksum record and a metadata record.
     fn record(&mut self, record: &[u8], place: u64) -> Result<(), Why> {
         let mut fields = Fields::new(record);
         let kind = fields.number(1).ok_or(FORM)?;

@@ -44,20 +44,20 @@ const DIGESTS: &str = "digests";
 /// A step reads at most about this many bytes of rows.
 const STEP_BYTES: usize = 128 << 20;
 
-/// The revision of a row, its sub-revision, and a hash of its content. All numbers are
-/// big-endian, so digests are ordered like their rows.
+/// A row's revision (8 bytes), sub-revision (4) and content hash (8). It shows whether an already
+/// converted row can be reused. All numbers are big-endian, so digests sort like their rows.
 type Digest = [u8; 20];
 
 /// The progress of the scan over one etcd database.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Pass {
-    /// Identifies the content of the source.
+    /// Identifies the content of etcd's database. If it changes, the scan starts over.
     source: String,
     /// The bytes of the rows that were converted.
     pub converted_bytes: u64,
     /// The bytes of the rows that were reused from an earlier conversion.
     pub reused_bytes: u64,
-    /// etcd's key of the last finished row.
+    /// The key, in etcd's database, of the last row that this scan has converted or reused.
     done: Vec<u8>,
     /// The offset in the file of digests at which the comparison continues.
     compared_bytes: u64,
@@ -65,10 +65,11 @@ pub struct Pass {
     keyless: Option<i64>,
 }
 
+/// The progress that is stored with the unfinished store, so that a conversion can be resumed.
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     pass: Pass,
-    /// etcd's key of the last row that any pass has converted.
+    /// The key, in etcd's database, of the last converted row, including earlier conversions.
     end: Vec<u8>,
     /// The valid length of the file of digests.
     digest_bytes: u64,
@@ -94,7 +95,7 @@ impl Workspace {
         StorageOptions { dirty_bytes_max: bytes, cache_bytes: bytes, ..options }
     }
 
-    /// Deletes the directory. No conversion may be open.
+    /// Deletes the working directory. The caller must first drop any `Conversion` that uses it.
     pub fn clear(&self) -> io::Result<()> {
         let (disk, digests) = (&self.disk, self.dir.join(DIGESTS));
         if disk.exists(&digests) {
@@ -105,7 +106,7 @@ impl Workspace {
     }
 }
 
-/// A conversion in progress. See the module docs.
+/// A resumable conversion of an etcd member's database into a store. See the module docs.
 pub struct Conversion {
     workspace: Workspace,
     loader: BulkLoader,
@@ -117,8 +118,8 @@ pub struct Conversion {
 }
 
 impl Conversion {
-    /// Continues the conversion in a workspace, or begins one. `source` must differ between any two
-    /// databases with different rows.
+    /// Resumes the conversion in `workspace`, or starts a new one. `source` identifies the content
+    /// of etcd's database, so it must change whenever the rows do.
     pub fn open(workspace: Workspace, source: &str) -> Result<Self, StorageError> {
         let mut this = Self::resume(&workspace).map_or_else(|| Self::create(workspace), Ok)?;
         this.loader.compress_by(mvcc::user_key);
@@ -199,8 +200,8 @@ impl Conversion {
         if !has_all_rows {
             return Ok(self.loader.checkpoint(&self.at.encode())?);
         }
-        // The rest needs no checkpoints. It rebuilds the other tables from scratch, so it can be
-        // repeated after a crash.
+        // All key rows are done. The remaining work rebuilds the other tables from scratch, so it
+        // can be repeated after a crash and needs no checkpoints.
         let (loader, pass) = (&mut self.loader, &self.at.pass);
         loader.end_checkpoints(&self.at.encode())?;
         for table in SMALL_TABLES.into_iter().chain([Table::Counts]) {
@@ -241,6 +242,7 @@ impl Conversion {
                 return Ok(false);
             }
             gap_check.see(id)?;
+            // Rows after `end` are new. All others must already be stored with the same content.
             if Some(id) > end {
                 row.add(&mut importer, &mut self.loader)?;
                 digests.push(digest(&row));
@@ -263,7 +265,9 @@ impl Conversion {
         self.delete_compacted(&mut stored, None, compact)
     }
 
-    /// Searches the file of digests from the last match on. `unread` buffers the next part of it.
+    /// Tells whether the digest file contains `wanted`, which means that the row is unchanged since
+    /// its conversion. The file is sorted, so the search continues where the last one ended.
+    /// `unread` is the read buffer.
     fn has_digest(
         &mut self,
         wanted: Digest,
@@ -284,8 +288,9 @@ impl Conversion {
         Ok(false)
     }
 
-    /// Deletes the previously converted rows before `next` that etcd has compacted away since.
-    /// Returns `false` if it had to stop early for a checkpoint.
+    /// Deletes previously converted rows that etcd has compacted away since. These are the `stored`
+    /// rows before etcd's row `next`, or all remaining ones if `next` is `None`. Returns `false` if
+    /// it had to stop early for a checkpoint.
     fn delete_compacted(
         &mut self,
         stored: &mut StoredRows,
@@ -295,8 +300,9 @@ impl Conversion {
         while let Some(id) = stored.peek(self.loader.storage())?
             && next.is_none_or(|next| id < next)
         {
-            // Compaction removes a key's rows oldest first, and none above `compact`. If it cannot
-            // explain why etcd lacks this row, the store comes from a different history.
+            // etcd no longer has this row. Compaction explains that only if the row is its key's
+            // oldest, and is not above `compact`. Otherwise, the store comes from a different
+            // history.
             let row = self.read(id)?;
             let has_older = row.prev().map_or(Ok(false), |it| self.loader.has_row(&row_key(it)))?;
             if has_older || Some(id.main) > compact {
@@ -311,8 +317,9 @@ impl Conversion {
         Ok(true)
     }
 
-    /// Completes etcd's last compaction for a reused row, as [`RowImporter`] does for a new one.
-    /// Deletes the row that it replaces, and the row itself if it is a compacted tombstone.
+    /// Applies etcd's last compaction, which may be unfinished, to a reused `row`. It deletes the
+    /// key's previous row if that is compacted, and `row` itself if it is a compacted tombstone.
+    /// [`RowImporter`] does the same for newly converted rows.
     fn finish_compaction(
         &mut self,
         row: &SourceRow<'_>,
@@ -336,7 +343,8 @@ impl Conversion {
         Ok(ImportedRow::read(&row_key(id), &stored.ok_or(Corruption::MissingRow(id))?)?)
     }
 
-    /// Deletes a row, and its key if it has no later row.
+    /// Deletes `row`. If it is its key's newest row, this also removes the key from the index and
+    /// from its lease.
     fn delete(&mut self, row: &ImportedRow) -> Result<(), RestoreError> {
         let (loader, key) = (&mut self.loader, row.key());
         let entry = loader.get(Table::Keys, key)?.ok_or_else(|| Corruption::Key(key.clone()))?;
@@ -347,7 +355,8 @@ impl Conversion {
         Ok(loader.add(Write::delete(Table::Rows, row_key(row.id())))?)
     }
 
-    /// Makes the result an ordinary store at `position`, and moves it into an empty directory.
+    /// Finalises the store with the applied `position`, moves it into the empty directory `dir`,
+    /// and deletes the workspace.
     pub fn finish(self, position: LogPosition, dir: &Path) -> Result<(), StorageError> {
         assert!(self.is_complete, "an incomplete conversion is put to use");
         self.loader.finish(position)?.close().wait();
@@ -381,10 +390,11 @@ fn digest(row: &SourceRow<'_>) -> Digest {
     digest
 }
 
-/// The ids of the rows in a store. Reading them verifies the blocks, and decompresses nothing.
+/// A cursor over the ids of the already converted rows. It verifies the blocks that it reads, but
+/// does not decompress them.
 struct StoredRows {
     ids: VecDeque<RowId>,
-    /// The last id that was read, or `None` at the end.
+    /// The id after which the next refill of `ids` starts, or `None` once all rows were read.
     after: Option<RowId>,
 }
 

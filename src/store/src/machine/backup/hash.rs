@@ -18,7 +18,7 @@ use crate::machine::Reader;
 /// The records of the bucket `meta` that are not hashed.
 const LEFT_OUT: [&[u8]; 3] = [rows::CONSISTENT_INDEX, rows::TERM, rows::STORAGE_VERSION];
 
-/// A running hash of the newest state.
+/// An incremental computation of `Maintenance.Hash`, over the state at its start.
 pub struct FullHash {
     backup: Backup,
     hash: u32,
@@ -41,7 +41,7 @@ impl FullHash {
         Ok(hash)
     }
 
-    /// Reads the next rows in one short view. Returns the hash when it is complete.
+    /// Hashes the next batch of rows. Returns the final hash, or `None` if more steps are needed.
     ///
     /// # Errors
     /// If the store is damaged.

@@ -44,5 +44,6 @@ pub use take_over::{EtcdMember, TakeoverError};
 /// it.
 const STORAGE_VERSION: &str = "3.6.0";
 
-/// The longest name of a user or role. A name is a key in a backup, and etcd's format limits those.
+/// The maximum length of a user or role name. Backups store these names as bbolt keys, whose length
+/// is limited.
 pub const NAME_BYTES_MAX: usize = crate::etcdfile::KEY_BYTES_MAX;

@@ -66,7 +66,8 @@ pub struct Restored {
     pub alarms: usize,
 }
 
-/// Builds a store in an empty directory. The memory does not depend on the number of keys.
+/// Builds a store from the etcd database `image` in the empty directory `dir`. Memory use does not
+/// depend on the number of keys.
 ///
 /// # Errors
 /// If the file is damaged, or if the store cannot be written.
@@ -86,8 +87,8 @@ pub fn restore(
         0 => (newest, facts.compact(), keyless),
         bump => {
             let bumped = newest.checked_add(bump).ok_or(RestoreError::TooFar(bump))?;
-            // The current revision, the compact revision and etcd's empty marker row all move to
-            // `bumped`. The marker of an earlier bump is dropped.
+            // Set the current revision, the compact revision, and the revision of the empty row
+            // with which etcd marks a bump. That row replaces the marker of any earlier bump.
             (bumped, Some(bumped), Some(bumped))
         }
     };
@@ -99,7 +100,8 @@ pub fn restore(
     Ok(Restored { storage, revision, alarms })
 }
 
-/// Imports all rows of bucket `key`. Returns the newest revision, and that of the marker row from
+/// Imports all rows of etcd's bucket `key`. With `compacts_all`, it drops their history. `leases`
+/// are the leases that exist. Returns the newest revision, and the revision of the marker row from
 /// `--bump-revision` if there is one.
 fn take_rows(
     image: &Image,

@@ -19,10 +19,11 @@ use crate::machine::tables::ROW_CONF_STATE;
 use crate::mvcc::{self, CompactionGuard, Corruption, EtcdRow, GapCheck, Store, StoredFacts};
 use crate::storage::{Table, View};
 
-/// The maximum number of unpacked rows read in one view. Packed rows are read one block at a time.
+/// The maximum number of uncompressed rows read in one view (read transaction). Compressed rows are
+/// read one block at a time.
 const VIEW_ROWS_MAX: usize = 1000;
 
-/// A view ends after about this many bytes of unpacked rows.
+/// A view (read transaction) is closed after about this many bytes of uncompressed rows.
 const VIEW_BYTES: usize = 128 << 10;
 
 /// The key of the cluster version in etcd's bucket `cluster`.
@@ -72,7 +73,7 @@ pub struct Backup {
     revision: Revision,
     /// All buckets except `key`.
     small: Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>,
-    /// The last possible key of a row of the backup.
+    /// The inclusive upper bound of the row scan. It excludes rows written after the backup began.
     last: Bytes,
     /// The empty marker row from `--bump-revision`, which is not in table `Rows`.
     keyless: Option<EtcdRow<'static>>,
@@ -81,9 +82,10 @@ pub struct Backup {
     writer: Option<Writer>,
     /// The key of the last row that the current pass has emitted.
     after: Vec<u8>,
-    /// Finds missing revisions in the pass that verifies the rows. A restore would reject such a
-    /// file.
+    /// Detects missing revisions while the rows are written. A restore would reject a file with
+    /// such a gap, so the backup fails instead.
     gap_check: GapCheck,
+    /// The layout of the file. It is `None` during the first pass, which only measures the rows.
     layout: Option<Layout>,
     hasher: Sha256,
 }
@@ -125,13 +127,14 @@ impl Backup {
         self.revision
     }
 
-    /// Returns the length of the file without its hash, or `None` during the first pass.
+    /// Returns the length of the file without its trailing hash, or `None` while it is still being
+    /// measured.
     pub fn file_bytes(&self) -> Option<u64> {
         self.layout.map(|layout| layout.file_bytes())
     }
 
-    /// Does a small part of the work. Call it until it returns the hash, on a thread that may wait
-    /// for the disk.
+    /// Produces the next part of the backup. Call it until it returns `Piece::Hash`. It may block
+    /// on disk I/O.
     ///
     /// # Errors
     /// If the store is damaged, or if a name is too long for the format.
@@ -194,6 +197,7 @@ impl Backup {
         })
     }
 
+    /// Implements `next_rows`, without recording damage in the store.
     fn read_rows(
         &mut self,
         measures: bool,
@@ -201,6 +205,7 @@ impl Backup {
     ) -> Result<bool, Corruption> {
         // A newer view is fine, because rows never change and the scan stops at `self.last`.
         let (view, after) = (self.hold.view(), self.after.clone());
+        // The marker row of `--bump-revision` is not stored in `Rows`, so merge it in by its key.
         let mut ahead = self.keyless.filter(|_| self.keyless_ahead);
         let mut take = |key: &[u8], row: EtcdRow<'_>| {
             if let Some(keyless) = ahead.take_if(|keyless| keyless.key() < row.key()) {
@@ -211,6 +216,7 @@ impl Backup {
         };
         let mut packed = view.packed_rows_after(&after)?;
         packed.retain(|(key, _)| key[..] <= self.last);
+        // A block lists the sizes of its rows, so measuring them needs no decompression.
         if measures && !packed.is_empty() {
             for (key, bytes) in packed {
                 take(&key, EtcdRow::measure(&key, bytes as usize)?);
@@ -305,7 +311,7 @@ fn meta(view: &View<'_>, facts: &StoredFacts) -> Result<BTreeMap<Bytes, Bytes>, 
     if let Some(conf_state) = view.try_get(Table::Cluster, ROW_CONF_STATE)? {
         put(rows::CONF_STATE, &conf_state);
     }
-    // If physical compaction has not finished, etcd completes the compaction at its first start.
+    // Store both revisions. If they differ, etcd finishes the compaction at its first start.
     if let Some(compact) = facts.compact {
         put(rows::SCHEDULED_COMPACTION, &rows::revision_fact(compact));
     }

@@ -58,7 +58,7 @@ pub enum TakeoverError {
     Corrupt,
 }
 
-/// The facts about a stopped etcd member that its database contains.
+/// The identity, applied position and membership of a stopped etcd member.
 #[derive(Clone, Debug)]
 pub struct EtcdMember {
     /// Its id.
@@ -72,7 +72,7 @@ pub struct EtcdMember {
 }
 
 impl EtcdMember {
-    /// Reads the facts and checks that the state can be taken over.
+    /// Reads the member `own` from etcd's database `image`, and checks that it can be imported.
     ///
     /// # Errors
     /// If it cannot.
@@ -125,14 +125,15 @@ impl EtcdMember {
         self.membership.version() == Some(VERSIONS[0])
     }
 
-    /// Tells whether the members in the database are sure to be those that Raft knows.
+    /// Tells whether the cluster's etcd version keeps the member list in its database
+    /// authoritative.
     pub fn has_reliable_members(&self) -> bool {
         self.membership.version() >= Some(MEMBERS_IN_DATABASE)
     }
 
-    /// Checks that the log has the same voters and learners as the database. etcd 3.5 does not rely
-    /// on the database's list, which can miss a removal or a promotion, so those are corrected
-    /// first.
+    /// Checks that etcd's database lists the same voters and learners as its Raft `log`. The
+    /// database of etcd 3.5 can miss a removal or a promotion, so those are first corrected from
+    /// the log.
     ///
     /// # Errors
     /// If a member still differs, because quorums would then be computed from the wrong members.
@@ -173,9 +174,11 @@ impl EtcdMember {
         Ok(())
     }
 
-    /// Adds the small tables to a store, and marks it as imported. Returns the ids of the leases.
+    /// Imports everything except the keys (members, users, alarms and leases), and marks the store
+    /// as imported. Returns the ids of the leases.
     ///
-    /// The cluster begins at `level`, because it has no earlier release of Mainstay to go back to.
+    /// The cluster starts directly at the format level `level`, because it never needs to roll back
+    /// to an earlier Mainstay release.
     pub(super) fn add_tables(
         &self,
         image: &Image,
@@ -207,8 +210,8 @@ impl EtcdMember {
 
     /// Returns Raft's configuration.
     ///
-    /// NB: The row `confState` of etcd can be older than the members, for example after
-    /// `snapshot restore`. So etcd computes the configuration from the members too.
+    /// NB: It is computed from the members, as in etcd. The stored `confState` can be outdated, for
+    /// example after `snapshot restore`.
     fn conf_state(&self) -> ConfState {
         let mut state = ConfState::of_voters(self.membership.voters());
         state.learners = self.membership.learners().collect();

@@ -59,14 +59,14 @@ pub enum Chunk {
     Trailer(Trailer),
 }
 
-/// The state that the snapshot contains.
+/// Describes the state in a snapshot. The receiver checks the finished store against it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The version of the format.
     pub format: u32,
     /// The position of the last entry that is applied in it.
     pub position: LogPosition,
-    /// The Raft configuration after that entry.
+    /// The Raft configuration at `position`.
     pub conf_state: ConfState,
     /// The store's revision.
     pub revision: Revision,
@@ -77,7 +77,7 @@ pub struct Header {
     /// The size of the sender's store, which is about the disk space that the receiver needs. 0 if
     /// it is unknown.
     pub store_bytes: u64,
-    /// The format level of the cluster after that entry.
+    /// The format level of the cluster at `position`.
     pub level: FormatLevel,
 }
 
@@ -102,7 +102,8 @@ pub struct Trailer {
     pub crc32c: u32,
 }
 
-/// The count and checksum so far. Both sides compute them in the same way.
+/// The running row count and checksum of a snapshot. Sender and receiver each compute one, and the
+/// receiver compares its own with the trailer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Tally {
     rows: u64,
@@ -147,7 +148,7 @@ pub(super) const SMALL_TABLES: [Table; 9] = [
     Table::Meta,
 ];
 
-/// Tells whether a row of table `Meta` belongs to the storage itself, so that it is not sent.
+/// Tells whether a row is internal to the local storage engine, and so is not part of a snapshot.
 pub(super) fn stays(table: Table, key: &[u8]) -> bool {
     table == Table::Meta && key.first() == Some(&crate::storage::schema::RESERVED)
 }

@@ -65,18 +65,19 @@ pub enum ReceiveError {
 /// receiving and needs no [`Receiver`], so another thread can do it.
 pub struct Decoded {
     chunk: Chunk,
-    /// The content of each pair of [`Chunk::Rows`].
+    /// The decoded form of each key-value pair in a [`Chunk::Rows`]. Empty for other chunks.
     contents: Result<Vec<Content>, ReceiveError>,
     memory: usize,
 }
 
 impl Decoded {
-    /// Returns about how many bytes it occupies. It is never 0.
+    /// Estimates the memory of the decoded chunk in bytes. The result is never 0.
     pub fn memory(&self) -> usize {
         self.memory
     }
 }
 
+/// One decoded item of `Chunk::Rows`: a single row, or a compressed block with its rows.
 enum Content {
     Row(ImportedRow),
     Block(SentBlock, Vec<ImportedRow>),
@@ -141,11 +142,11 @@ struct Checkpoint {
 /// The state of a receiver once the header has arrived.
 struct Begun {
     header: Header,
-    /// The number of parts so far.
+    /// The number of chunks received so far, including the header.
     chunks: u64,
     tally: Tally,
     stage: Stage,
-    /// The last row in the history.
+    /// The id of the last MVCC row received, to check that the rows ascend.
     last: Option<RowId>,
     gap_check: GapCheck,
 }
@@ -168,8 +169,9 @@ impl Receiver {
         Ok(Self { loader: Some(loader), cluster_id, begun: None })
     }
 
-    /// Opens a store that has had a checkpoint. Also returns the number of parts in it. The further
-    /// parts must come from the same [`Sender`](super::Sender), and `header` is its header.
+    /// Reopens a partly received snapshot at its last checkpoint. Also returns the number of chunks
+    /// that it already has. The remaining chunks and `header` must come from the same
+    /// [`Sender`](super::Sender) as before.
     pub fn resume(
         dir: &Path,
         options: StorageOptions,
@@ -189,8 +191,8 @@ impl Receiver {
         Ok((receiver, chunks))
     }
 
-    /// Makes the parts so far durable. From then on, [`Receiver::resume`] works after any crash.
-    /// Before the header and after the trailer, it does nothing and returns false.
+    /// Makes the chunks received so far durable, so that [`Receiver::resume`] can continue after a
+    /// crash. Before the header and after the trailer, it does nothing and returns `false`.
     pub fn checkpoint(&mut self) -> Result<bool, ReceiveError> {
         let begun = self.begun.as_ref().filter(|begun| begun.stage != Stage::Complete);
         let Some(begun) = begun else { return Ok(false) };
@@ -263,6 +265,7 @@ impl Receiver {
 }
 
 impl Begun {
+    /// Encodes the progress that `Receiver::resume` needs.
     fn checkpoint(&self) -> Vec<u8> {
         let (Tally { rows, crc }, last) = (self.tally, self.last.map(|id| (id.main.0, id.sub)));
         serde_json::to_vec(&Checkpoint { chunks: self.chunks, rows, crc, last })

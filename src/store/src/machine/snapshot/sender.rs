@@ -14,20 +14,21 @@ use crate::machine::tables::ROW_PLACEHOLDER;
 use crate::mvcc::{self, CompactionGuard, Corruption, GapCheck, ImportedRow, Store};
 use crate::storage::{Damage, SentBlock, Table};
 
-/// The approximate size of a part in bytes. A part with one large row may be larger.
+/// The approximate size of a snapshot chunk. A chunk with one large row may be larger.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// A chunk decompresses to at most about this many times `CHUNK_BYTES`. This bounds the memory of
-/// the receiver, which keeps the keys of all its rows.
+/// the receiver, which holds the keys of all rows in a chunk at once.
 const GROWTH_MAX: usize = 16;
 
 /// The maximum number of rows that are read in one view.
 const VIEW_ROWS_MAX: usize = 1000;
 
-/// How many chunks a sender can rewind. Far fewer can be in flight on a connection.
+/// How many chunks a sender can go back to resend them after an interruption. This is far more than
+/// can be in flight on a connection.
 const REWIND_CHUNKS_MAX: usize = 4096;
 
-/// The size of a row in addition to its bytes.
+/// The bytes that each row adds to a chunk's estimated size, besides its key and value.
 const ROW_OVERHEAD: usize = 32;
 
 /// A snapshot that is being sent. The sending member cannot delete compacted rows while it exists,
@@ -37,7 +38,8 @@ pub struct Sender {
     hold: CompactionGuard,
     header: Header,
     tables: Vec<TableRow>,
-    /// The last possible key of a row of the snapshot.
+    /// The inclusive upper bound of the row scan. It excludes rows written after the snapshot
+    /// began.
     last: Bytes,
     cursor: Cursor,
     /// The cursors at the start of the latest chunks, for `rewind`.
@@ -47,13 +49,13 @@ pub struct Sender {
 /// The sender's position at the start of a chunk.
 #[derive(Clone)]
 struct Cursor {
-    /// The number of parts before it.
+    /// The number of chunks produced so far.
     chunks: u64,
     tally: Tally,
     stage: Stage,
-    /// The number of rows of small tables before it.
+    /// The number of rows of `Sender::tables` produced so far.
     table_rows: usize,
-    /// Where the next rows begin.
+    /// The lower bound of the next scan of MVCC rows.
     next: Bound<Bytes>,
     gap_check: GapCheck,
 }
@@ -113,8 +115,9 @@ impl Sender {
         Self { store, hold, header, tables, last, cursor, earlier: VecDeque::new() }
     }
 
-    /// Starts a snapshot with only the position and the members of an imported state. Its receiver
-    /// can acknowledge entries at once, and gets the keys later.
+    /// Starts a snapshot without keys, for use during an import from etcd. It has only the log
+    /// position and the membership. That lets its receiver acknowledge new entries while the full
+    /// snapshot is still being copied.
     pub fn placeholder(machine: &Machine) -> Self {
         assert!(machine.imported_from().is_some(), "a receiver would serve the placeholder");
         let mut sender = Self::new(machine);
@@ -129,7 +132,7 @@ impl Sender {
         Self { last: mvcc::last_row_key(Revision(1)), ..sender }
     }
 
-    /// Returns the first part. It is also used to offer the snapshot to the receiver.
+    /// Returns the snapshot's header. It is also used to offer the snapshot to the receiver.
     pub fn header(&self) -> &Header {
         &self.header
     }
@@ -149,8 +152,8 @@ impl Sender {
         Some(chunk)
     }
 
-    /// Goes back, so that the next part is the one after the first `chunks` parts. Returns false if
-    /// that is too far back, or if there were not so many parts.
+    /// Rewinds to just after the first `chunks` chunks, to resend the rest after an interruption.
+    /// Returns `false` if that is too far back, or if fewer chunks were produced.
     pub fn rewind(&mut self, chunks: u64) -> bool {
         if let Some(at) = self.earlier.iter().position(|cursor| cursor.chunks == chunks) {
             self.cursor = self.earlier[at].clone();
@@ -163,8 +166,9 @@ impl Sender {
         loop {
             match self.cursor.stage {
                 Stage::Header => {
-                    // Verify the digests of the small tables first. The receiver computes new
-                    // digests, so data from a stale page could never be detected there.
+                    // Verify the small tables against their digests, which reveal a write that the
+                    // disk has lost. The receiver computes new digests, so it could never detect
+                    // such stale data.
                     let storage = self.store.storage();
                     let verify = |table| storage.verify_digest(table, u64::MAX);
                     if let Err(damage) = SMALL_TABLES.into_iter().try_for_each(verify) {
@@ -218,8 +222,8 @@ impl Sender {
         rows
     }
 
-    /// Returns the next rows, or nothing at the end. In a cluster with packed stores, a whole block
-    /// takes the place of its rows.
+    /// Returns the next chunk of MVCC rows, or an empty list at the end. If the cluster's format
+    /// level allows it, compressed blocks are sent whole instead of row by row.
     fn next_rows(&mut self) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
         loop {
             let (blocks, last) = self.next_blocks()?;
@@ -233,8 +237,8 @@ impl Sender {
         }
     }
 
-    /// Returns the next blocks that can be sent whole. If there are none, the second result is the
-    /// key up to which rows must be sent one by one.
+    /// Returns the next compressed blocks that can be sent whole, and a row key. If there are no
+    /// such blocks, the caller must send the rows up to that key one by one.
     fn next_blocks(&mut self) -> Result<(Vec<(Bytes, Bytes)>, Bytes), Corruption> {
         let view = self.hold.view();
         let (mut blocks, mut bytes) = (Vec::new(), 0);
@@ -244,6 +248,8 @@ impl Sender {
             let Some((key, value)) = view.block_after(after, &self.last, mvcc::user_key)? else {
                 break;
             };
+            // Without a value, the block cannot be sent whole. Its key is one prefix byte, followed
+            // by the key of its last row.
             let Some(value) = value else {
                 return Ok((blocks, key.slice(1..).min(self.last.clone())));
             };

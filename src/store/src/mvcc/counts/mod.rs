@@ -51,7 +51,7 @@ pub(super) struct Counts {
     groups: Vec<Group>,
     total: u64,
     sizes: Sizes,
-    /// This needs a lock, because the writer changes it while readers use the counts.
+    /// The writer updates this while it has only shared access to `Counts`, hence the mutex.
     pending_fences: Mutex<PendingFences>,
 }
 
@@ -72,7 +72,7 @@ impl Sizes {
         }
     }
 
-    /// A bucket is merged into the previous one if both together have at most this many keys.
+    /// Returns the most keys that two neighbouring buckets may have in total to be merged.
     fn merged(self) -> usize {
         self.bucket / 2
     }
@@ -81,15 +81,16 @@ impl Sizes {
 /// The bucket splits and merges that the writer still has to do.
 #[derive(Debug, Default)]
 struct PendingFences {
-    /// The fences of buckets that may be too large.
+    /// The start keys of the buckets that may be too large.
     large: BTreeSet<Bytes>,
-    /// The fence of the last bucket that was split. The search for the next large bucket starts
+    /// The start key of the last bucket that was split. The search for the next large bucket starts
     /// after it, so that buckets are split round-robin.
     split: Bytes,
     /// The place where the search for buckets to merge continues, or `None` if there is no search.
     sweep: Option<Bytes>,
 }
 
+/// Consecutive buckets with the sum of their live keys, so that a count can skip over them.
 #[derive(Debug)]
 struct Group {
     live: u64,
@@ -107,7 +108,7 @@ struct Bucket {
 /// The new counts of a bucket, or its removal. The change is applied in memory and also stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Change {
-    /// The fence of the bucket.
+    /// The start key of the bucket.
     pub fence: Bytes,
     /// The new counts, or `None` if the bucket was merged into another one.
     pub now: Option<Numbers>,
@@ -120,7 +121,7 @@ pub(super) struct Numbers {
     pub dead: u32,
 }
 
-/// The effect of one key on the counts.
+/// How a write to one key changes its bucket's numbers of live keys and tombstones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Delta {
     pub live: i8,
@@ -142,10 +143,11 @@ impl Default for Counts {
 }
 
 impl Counts {
-    /// Creates the counts from the stored ones, which must be in the order of their fences.
+    /// Builds the counts from the stored buckets, given as (start key, live keys) in key order.
     pub(super) fn load(stored: impl Iterator<Item = (Bytes, u32)>) -> Self {
         let sizes = Sizes::choose();
         let mut groups: Vec<Group> = Vec::new();
+        // The first bucket must start at the empty key. Add this one if none is stored.
         let mut first = Some(Bucket { fence: Bytes::new(), live: 0, dead: 0 });
         let mut push = |bucket: Bucket| match groups.last_mut() {
             Some(group) if group.buckets.len() < sizes.group / 2 => {
@@ -178,13 +180,16 @@ impl Counts {
         self.total
     }
 
-    /// Returns the plan to count the keys from `start` up to `end`. `start` must be before `end`.
+    /// Plans how to count the keys in the non-empty range `start..end`. Fully covered buckets are
+    /// summed here. The partly covered ones at both ends are left for the caller to walk.
     pub(super) fn plan(&self, start: &Bytes, end: &RangeEnd) -> Plan {
         let mut plan = Plan { whole: 0, edges: Vec::new() };
         let (group, bucket) = self.locate(start);
         let mut at = (group, bucket);
-        // `"\0"` is the smallest valid key, so treat it like the empty fence of the first bucket.
+        // No valid key sorts before `"\0"`. So a range from there covers the first bucket from its
+        // start, which is the empty key.
         let least: &[u8] = if start[..] == [0] { &[] } else { start };
+        // If the range starts in the middle of a bucket, that part must be walked.
         if *self.groups[group].buckets[bucket].fence != *least {
             let next = self.after(at);
             let stop = match next.map(|next| &self.bucket(next).fence) {
@@ -229,8 +234,8 @@ impl Counts {
         if to <= from {
             return 0;
         }
-        // The number of tombstones is unknown after a restart. So count the buckets, and assume
-        // that they are at least half full.
+        // The walk also visits tombstones, but their number is unknown after a restart. So assume
+        // that each bucket is at least half full, even if it has few live keys.
         let buckets = if from.0 == to.0 {
             to.1 - from.1
         } else {
@@ -241,8 +246,9 @@ impl Counts {
         self.sum(from, to).max(u64::try_from(keys).unwrap_or(u64::MAX))
     }
 
-    /// Returns the number of keys in each bucket that a walk between two bounds must find. It stops
-    /// when the sum reaches `keys_max`, because the walk ends there.
+    /// Returns the live-key counts of the buckets that lie entirely between `from` and `to`, so
+    /// that a walk can verify that it misses no key. The list ends once it covers `keys_max` keys,
+    /// because the walk goes no further.
     pub(super) fn count_check(
         &self,
         from: Bound<&[u8]>,
@@ -266,6 +272,7 @@ impl Counts {
         };
         let Some(first) = first else { return count_check };
         let mut keys = 0;
+        // Adds a bucket's count, and returns whether there is room for another bucket.
         let mut push = |count_check: &mut CountCheck, bucket: &Bucket| {
             count_check.lives.push(bucket.live);
             keys += usize::try_from(bucket.live).expect("a bucket is small");
@@ -307,14 +314,14 @@ impl Counts {
         count_check
     }
 
-    /// Returns the first bucket whose fence is greater than the key, or equal to it if `equal` is
-    /// set.
+    /// Returns the (group, bucket) indexes of the first bucket that starts after `key`. With
+    /// `equal`, a bucket that starts exactly at `key` also qualifies.
     fn begins_at(&self, key: &[u8], equal: bool) -> Option<(usize, usize)> {
         let at = self.locate(key);
         if equal && self.bucket(at).fence[..] == *key { Some(at) } else { self.after(at) }
     }
 
-    /// Adds up the buckets from `from` up to but not including `to`.
+    /// Sums the live keys of the buckets in `from..to`. Both are (group, bucket) indexes.
     fn sum(&self, from: (usize, usize), to: (usize, usize)) -> u64 {
         let live = |buckets: &[Bucket]| buckets.iter().map(|b| u64::from(b.live)).sum::<u64>();
         if from.0 == to.0 {
@@ -334,8 +341,8 @@ impl Counts {
         let mut changes: Vec<Change> = Vec::new();
         let mut end: Option<&Bytes> = None;
         for (key, delta) in deltas {
-            // The keys are in ascending order, so a key before the next fence is in the same bucket
-            // as the previous key.
+            // The keys ascend, so look up a new bucket only when a key reaches `end`, the end of
+            // the current bucket.
             if changes.is_empty() || end.is_some_and(|end| key >= end) {
                 let at = self.locate(key);
                 let bucket = self.bucket(at);
@@ -354,16 +361,17 @@ impl Counts {
         Ok(changes)
     }
 
-    /// Returns the new counts of the buckets after the deletion of a range, and the number of
-    /// deleted keys. `count` counts the existing keys of a part of a bucket. `start` must be before
-    /// `end`.
+    /// Computes the effect of deleting the non-empty range `start..end`. Returns the new bucket
+    /// counts and the number of deleted keys. For a bucket that is only partly in the range, it
+    /// calls `count` to get the live keys of that part.
     pub(super) fn without(
         &self,
         start: &Bytes,
         end: &RangeEnd,
         count: impl Fn(&Bytes, &RangeEnd) -> Result<u64, Corruption>,
     ) -> Result<(Vec<Change>, u64), Corruption> {
-        // `"\0"` is the smallest valid key, so treat it like the empty fence of the first bucket.
+        // No valid key sorts before `"\0"`. So a range from there covers the first bucket from its
+        // start, which is the empty key.
         let least: &[u8] = if start[..] == [0] { &[] } else { start };
         let (mut changes, mut deleted) = (Vec::new(), 0);
         let mut at = Some(self.locate(start));
@@ -400,7 +408,7 @@ impl Counts {
         Ok((changes, deleted))
     }
 
-    /// Applies changes.
+    /// Updates, inserts or removes the buckets that `changes` lists.
     pub(super) fn apply(&mut self, changes: &[Change]) {
         for change in changes {
             match change.now {
@@ -410,7 +418,7 @@ impl Counts {
         }
     }
 
-    /// Returns the fences and counts of all buckets in ascending order.
+    /// Returns the start key and the number of live keys of each bucket, in key order.
     pub(super) fn buckets(&self) -> impl Iterator<Item = (&Bytes, u32)> {
         self.groups
             .iter()
@@ -436,7 +444,7 @@ impl Counts {
         assert!(total == self.total, "the total is {}, not {total}", self.total);
     }
 
-    /// Returns the bucket that contains a key.
+    /// Returns the (group, bucket) indexes of the bucket that contains `key`.
     fn locate(&self, key: &[u8]) -> (usize, usize) {
         let group = self.groups.partition_point(|group| group.buckets[0].fence[..] <= *key);
         let group = group.checked_sub(1).expect("the first fence is the empty key");
@@ -507,6 +515,7 @@ impl Counts {
         }
     }
 
+    /// Removes the bucket that starts at the key `fence`, and its group if that becomes empty.
     fn remove(&mut self, fence: &Bytes) {
         self.pending_fences().large.remove(fence);
         let (at, bucket) = self.locate(fence);

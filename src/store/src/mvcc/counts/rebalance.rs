@@ -12,7 +12,7 @@ use crate::mvcc::read_view::Corruption;
 /// bucket, which is split next.
 const SPLIT_BUCKETS_MAX: usize = 16;
 
-/// The most buckets that one entry splits.
+/// The most buckets that are split while one log entry is applied.
 const SPLITS_MAX: usize = 16;
 
 /// An entry may split one extra bucket per this many written keys. So buckets are split faster than
@@ -20,12 +20,12 @@ const SPLITS_MAX: usize = 16;
 const KEYS_PER_SPLIT: usize = 16;
 
 impl Counts {
-    /// Returns how many buckets an entry with this many keys may split.
+    /// Returns how many buckets may be split while applying a log entry that writes `keys` keys.
     pub(in crate::mvcc) fn splits(keys: usize) -> usize {
         (1 + keys / KEYS_PER_SPLIT).min(SPLITS_MAX)
     }
 
-    /// Returns the range of a bucket that may be too large. It returns each such bucket only once.
+    /// Dequeues the next bucket that may need splitting, round-robin, and returns its key range.
     pub(in crate::mvcc) fn next_large(&self) -> Option<(Bytes, RangeEnd)> {
         let mut pending_fences = self.pending_fences();
         let behind = (Bound::Excluded(&pending_fences.split), Bound::Unbounded);
@@ -40,10 +40,12 @@ impl Counts {
         Some(self.stretch(self.locate(&fence)))
     }
 
-    /// Splits the bucket with this fence and adds the result to `changes`. `keys` must contain the
-    /// first [`split_look`](Self::split_look) keys of the bucket after `changes` in ascending
-    /// order, each with whether it exists. If the bucket has more keys, returns the fence of the
-    /// last new bucket, which may still be too large.
+    /// Splits the bucket that starts at the key `fence`, and adds the new buckets to `changes`.
+    ///
+    /// `keys` lists the bucket's keys in ascending order, including pending writes, with `true` for
+    /// a live key and `false` for a tombstone. The caller cuts the list off at
+    /// [`split_look`](Self::split_look) keys. In that case, the last new bucket may still be too
+    /// large, and its start key is returned.
     ///
     /// # Errors
     /// If the bucket's count contradicts the existing keys that were found in it.
@@ -54,8 +56,8 @@ impl Counts {
         keys: &[(Bytes, bool)],
     ) -> Result<Option<Bytes>, Corruption> {
         let before = self.take_numbers(changes, fence);
-        // If `keys` was cut off at the limit, its last key becomes the fence of a remainder bucket,
-        // which gets all unread keys.
+        // If `keys` was cut off at the limit, its last key starts a remainder bucket, which gets
+        // all unread keys.
         let (keys, rest) = match keys.split_last() {
             Some(((last, _), keys)) if keys.len() + 1 >= self.split_look() => (keys, Some(last)),
             _ => (keys, None),
@@ -93,13 +95,13 @@ impl Counts {
         Ok(rest.cloned())
     }
 
-    /// Returns how many keys the caller of [`split`](Self::split) has to pass at most.
+    /// Returns the maximum number of keys to read for one call of [`split`](Self::split).
     pub(in crate::mvcc) fn split_look(&self) -> usize {
         self.sizes.bucket * SPLIT_BUCKETS_MAX
     }
 
-    /// Removes the change of a bucket from `changes` and returns its counts. If there is no change,
-    /// it returns the current counts.
+    /// Returns the latest counts of the bucket that starts at `fence`. If `changes` has an entry
+    /// for that bucket, the entry is removed, so that the caller can replace it.
     fn take_numbers(&self, changes: &mut Vec<Change>, fence: &Bytes) -> Numbers {
         if let Some(at) = changes.iter().position(|change| change.fence == *fence) {
             return changes.remove(at).now.expect("the bucket is there");
@@ -115,8 +117,9 @@ impl Counts {
         self.pending_fences().sweep = Some(Bytes::new());
     }
 
-    /// Continues the search with the next few buckets. If a bucket may be merged into the previous
-    /// one, returns both fences and the end of the second bucket.
+    /// Examines the next few buckets for two neighbours that may be small enough to merge. Returns
+    /// (start of the left bucket, start of the right bucket, end of the right bucket), or `None` if
+    /// this call found no such pair.
     pub(in crate::mvcc) fn next_small(&self) -> Option<(Bytes, Bytes, RangeEnd)> {
         const LOOKS: usize = 32;
         let mut pending_fences = self.pending_fences();
@@ -128,8 +131,8 @@ impl Counts {
             if usize::try_from(small).is_ok_and(|small| small <= self.sizes.merged()) {
                 let (left, right) = (left.fence.clone(), right.fence.clone());
                 let (_, end) = self.stretch(next);
-                // If the buckets are merged, this fence does not exist any more. The search then
-                // continues in the left bucket.
+                // Resume at `right` next time. If the caller merges the two buckets, that key lies
+                // in the merged bucket, so the search resumes there.
                 pending_fences.sweep = Some(right.clone());
                 return Some((left, right, end));
             }
@@ -139,9 +142,9 @@ impl Counts {
         None
     }
 
-    /// Merges two neighbours if they have few keys after `changes`, and adds the result to
-    /// `changes`. `keys` is the number of keys in both, which the caller has counted up to
-    /// [`merge_look`](Self::merge_look).
+    /// Merges the neighbouring buckets that start at `left` and `right` if they are small enough,
+    /// and records that in `changes`. `keys` is their total number of keys, including tombstones.
+    /// The caller may stop counting at [`merge_look`](Self::merge_look).
     pub(in crate::mvcc) fn merge(
         &self,
         changes: &mut Vec<Change>,
@@ -158,7 +161,8 @@ impl Counts {
         changes.push(Change { fence: left.clone(), now: Some(Numbers { live, dead }) });
     }
 
-    /// Returns how many keys the caller of [`merge`](Self::merge) has to count at most.
+    /// Returns the smallest key count that rules out a [`merge`](Self::merge). The caller can stop
+    /// counting there.
     pub(in crate::mvcc) fn merge_look(&self) -> usize {
         self.sizes.merged() + 1
     }

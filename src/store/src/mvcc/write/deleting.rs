@@ -39,6 +39,7 @@ impl Writer<'_> {
         let mut written = Vec::new();
         loop {
             after = self.next_live_keys(range, after.as_deref(), &mut live_keys)?;
+            // If the first batch did not finish the range, preallocate for a long deletion.
             if after.is_some() && deleted == 0 {
                 self.buf = BytesMut::with_capacity(ROWS_BUFFER);
             }
@@ -74,8 +75,8 @@ impl Writer<'_> {
             if at % BATCH_KEYS == 0 {
                 self.rest();
             }
-            // A key that is out of order may be a duplicate, so make the earlier deletions visible
-            // first.
+            // The lookup below does not see the deletions in `written`. A key that is out of order
+            // may repeat one of them, so flush them first to avoid deleting it twice.
             if written.last().is_some_and(|(last, _)| last >= key) {
                 self.buffer_states(std::mem::take(&mut written));
             }
@@ -117,8 +118,7 @@ impl Writer<'_> {
     ) -> Result<Option<Bytes>, Corruption> {
         let (from, to) = bounds_after(range, after, Direction::Up);
         let (mut passed, mut last) = (0, None);
-        // The row of each deletion has a copy of its key, so these copies are freed after the
-        // batch.
+        // These key copies live only for one batch, because each tombstone row gets its own copy.
         let mut copier = Copier::default();
         self.read_view().walk(from, to, Direction::Up, |key, state| {
             if !state.tombstone {

@@ -26,7 +26,7 @@ use crate::mvcc::read_view::PendingKey;
 /// commit, which takes about a microsecond per row.
 const GROUP_MAX: usize = 64;
 
-/// The entries of a writer before the current one.
+/// Tracks the earlier log entries that share a writer, and so a commit, with the current entry.
 pub(super) struct Group {
     /// The first entry of the writer.
     pub(super) first: LogPosition,
@@ -47,9 +47,12 @@ impl Group {
 }
 
 impl Writer<'_> {
-    /// Ends an entry that has used only single keys, and returns its events. Then the caller may
-    /// [`resume`](Self::resume) or [`finish`](Self::finish). Returns `None` and changes nothing if
-    /// no further entry may join the group.
+    /// Ends the current log entry without committing, so that the next entry can share the commit.
+    /// The entry must have used only single keys. Returns its events, after which the caller may
+    /// [`resume`](Self::resume) or [`finish`](Self::finish).
+    ///
+    /// Returns `None` if the group is full, or if the entry created or deleted a key or changed a
+    /// key's lease. The caller must then call `finish`.
     pub fn pause(&mut self) -> Option<Vec<Event>> {
         let is_update = |event: &Event| matches!(event, Event::Put { .. }) && !event.is_create();
         let has_room = self.group.entries.max(self.pending.rows.len()) < GROUP_MAX;

@@ -18,7 +18,7 @@ use crate::mvcc::read_view::{ALL_ROWS, Copier, Corruption, Direction, Flow, Read
 use crate::mvcc::{Cost, codec, counts};
 use crate::storage::{Damage, Deferred, KeptView, Part, Storage, Table, View, Write};
 
-/// The deletion of all existing keys of a range.
+/// Summarises a range deletion whose tombstones and events are computed later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LazyDeleted {
     /// The range.
@@ -33,14 +33,16 @@ pub(super) struct LazyDelete {
     pub(super) counts: Vec<counts::Change>,
     /// The revision of the deletion.
     main: Revision,
+    /// The state before the deletion, from which the tombstones are computed.
     before: KeptView,
     /// The memory for deleting a key of the mean length.
     key_bytes: usize,
 }
 
 impl Writer<'_> {
-    /// Deletes a range of keys. Defers the work for each key if this is the only change of the
-    /// entry, and the `defer` callback agrees.
+    /// Deletes a range, and returns the number of deleted keys. The per-key work is deferred if
+    /// this is the log entry's only change and the `defer` callback agrees. `is_last` means that no
+    /// operation follows in the entry.
     pub(super) fn delete_now_or_lazily(
         &mut self,
         delete: &DeleteRange,
@@ -95,7 +97,8 @@ impl Writer<'_> {
 }
 
 impl LazyDelete {
-    /// Returns the part of the change set that is computed later.
+    /// Returns the deferred job that computes the tombstones. It declares the parts of `Rows` and
+    /// `Keys` that it will write, so that only reads of those parts wait for it.
     pub(super) fn deferred(self, storage: &Storage) -> Deferred {
         let rows = [self.main, self.main.next()]
             .map(|main| Bytes::copy_from_slice(&codec::row_key(RowId::new(main, 0))));
@@ -119,7 +122,8 @@ impl LazyDelete {
     }
 }
 
-/// Computes the rows and the states of a lazily deleted range.
+/// Computes the tombstone row and the index entry for each live key in `range`, deleted at the
+/// revision `main`. Reports corruption unless it finds exactly `count` keys.
 fn writes(
     view: &View<'_>,
     range: &KeyRange,
@@ -141,6 +145,7 @@ fn writes(
         if state.tombstone {
             return Ok(Flow::Go);
         }
+        // Each key adds two writes, so half their number is the next sub-revision.
         let sub = u32::try_from(writes.len() / 2).expect("an entry has fewer changes");
         let id = RowId::new(main, sub);
         let kv = KeyValue { key: copier.keep(key), ..KeyValue::default() };

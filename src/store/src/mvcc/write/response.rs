@@ -19,7 +19,7 @@ use crate::mvcc::long_read::{Allowance, LongRead};
 use crate::mvcc::read_view::{ALL_ROWS, ReadView};
 use crate::mvcc::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 
-/// A state between two operations of an entry: a revision, and the number of its rows so far.
+/// A point within a transaction, as (revision, number of its writes that are visible).
 type Position = (Revision, u32);
 
 impl Writer<'_> {
@@ -41,6 +41,7 @@ impl Writer<'_> {
         request: &Range,
         rest: &Rest<'_>,
     ) -> Result<OpOutcome, Failure> {
+        // No client waits on this member, so nobody needs the result.
         if self.allowance.is_none() {
             return Ok(OpOutcome::Range(RangeOutcome::default()));
         }
@@ -57,7 +58,7 @@ impl Writer<'_> {
         self.read_key(request, position.0).map(OpOutcome::Range)
     }
 
-    /// Runs a put.
+    /// Runs a put. If the allowance for inline reads is spent, `prev_kv` is read after the commit.
     pub(super) fn put_op(&mut self, put: &Put) -> Result<OpOutcome, Failure> {
         let before = self.position();
         let is_later = put.prev_kv && self.allowance.is_some_and(Allowance::is_spent);
@@ -75,7 +76,8 @@ impl Writer<'_> {
         Ok(OpOutcome::Put { revision: self.revision(), prev })
     }
 
-    /// Runs a deletion. `is_last` tells whether it ends its entry.
+    /// Runs a deletion, and reads the previous values if a client wants them, either now or after
+    /// the commit. `is_last` means that no operation follows in the log entry.
     pub(super) fn delete_op(
         &mut self,
         delete: &DeleteRange,
@@ -107,7 +109,8 @@ impl Writer<'_> {
         matches!(range, KeyRange::Span { .. }) || self.allowance.is_some_and(Allowance::is_spent)
     }
 
-    /// Returns an outcome that reads `request` after the commit, as of the given position.
+    /// Returns an outcome that runs `request` after the commit. That read sees the store up to the
+    /// first `rows` writes of the revision `at`. `of` is the kind of response to build.
     fn later(&self, request: Range, (at, rows): Position, of: LaterOf) -> OpOutcome {
         // Protect the revision before this entry too. A compaction at the new revision would remove
         // the rows that this entry replaces, and the read may need them.

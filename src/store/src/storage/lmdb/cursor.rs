@@ -19,15 +19,17 @@ use crate::storage::schema::Table;
 pub(in crate::storage) struct Cursor<'t> {
     table: Table,
     txn: &'t RoTxn<'t>,
+    /// The scan of the table's own tree.
     top: Level<'t>,
-    /// The layers of long keys that the scan is currently in. The innermost one is the last.
+    /// The scans of the nested rows (*layers*) of long keys that the cursor has descended into, the
+    /// innermost last.
     layers: Vec<Level<'t>>,
     layers_db: Db,
     map: Map,
     /// The address range that was last prefetched, or `None` if this scan does not prefetch. It
     /// pays off for `Table::Rows`, which is mostly sequential in the file.
     ahead: Option<std::ops::Range<usize>>,
-    /// The current list of long keys, and its entries that the scan has not returned yet.
+    /// The list of long keys that is being scanned, and the indexes of its remaining entries.
     open: Option<(LongKeyList<'t>, std::ops::Range<usize>)>,
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
@@ -46,9 +48,11 @@ struct Level<'t> {
     unchecked: Option<Entry<'t>>,
     /// The physical key of the previous row.
     before: Option<&'t [u8]>,
-    /// The number of rows that must still follow, if the scan covers all rows.
+    /// The number of rows that are still expected, to detect lost rows. `None` in a partial scan,
+    /// whose count is unknown.
     missing: Option<u64>,
-    /// The rows that would contain the scan's lower and upper bound, for bounds that are long keys.
+    /// The rows of this level in which the scan's lower and upper bound fall. `None` unless the
+    /// bound is a long key within this level.
     ends: [Option<Place>; 2],
 }
 
@@ -103,7 +107,8 @@ impl<'t> Cursor<'t> {
         Self { ahead: None, ..self }
     }
 
-    /// Verifies the checksum of the latest entry. Call it if `mvcc` will not decode that entry.
+    /// Verifies the checksum of the entry that `next` returned last. `mvcc` normally does that when
+    /// it decodes the entry, so call this if the entry will not reach `mvcc`.
     #[inline]
     pub(in crate::storage) fn check_current(&mut self) -> Result<(), StorageError> {
         self.top
@@ -129,6 +134,7 @@ impl<'t> Cursor<'t> {
             let Some((key, stored)) = self.top.next(self.order)? else {
                 return Ok(None);
             };
+            // Prefetch again once the scan leaves the range that was last prefetched.
             if let Some(ahead) = &mut self.ahead
                 && !(ahead.contains(&stored.as_ptr().addr())
                     && stored.as_ptr_range().end.addr() <= ahead.end)
@@ -146,7 +152,7 @@ impl<'t> Cursor<'t> {
         }
     }
 
-    /// Goes to the next row of the innermost layer, or leaves the layer.
+    /// Opens the next row of the innermost layer of long keys, or leaves that layer at its end.
     fn next_in_layer(&mut self) -> Result<(), StorageError> {
         let Some(level) = self.layers.last_mut() else { return Ok(()) };
         match level.next(self.order)? {
@@ -273,7 +279,8 @@ impl<'t> Level<'t> {
         }
     }
 
-    /// Checks that a row comes after the previous one, and counts it.
+    /// Checks that `key` follows the previous key in scan order, and that the scan has not exceeded
+    /// the expected number of rows.
     #[inline]
     fn check_place(&mut self, key: &'t [u8], order: Order) -> Result<(), StorageError> {
         let ordered = self.before.is_none_or(|before| match order {
@@ -294,7 +301,8 @@ impl<'t> Level<'t> {
     }
 }
 
-/// Returns the bound for physical keys. For a long key, the bound includes the row of the key.
+/// Converts a scan bound to one that LMDB accepts. A long key is cut to the prefix under which its
+/// row is stored. The bound then becomes inclusive, because other keys share that row.
 fn physical(bound: Bound<&[u8]>) -> Bound<&[u8]> {
     match bound {
         Bound::Included(key) | Bound::Excluded(key) if key.len() > PLAIN_KEY_MAX => {

@@ -1,14 +1,14 @@
-//! Digests reveal a stale page in the tables that nothing else in the store can confirm.
+//! Digests detect a stale page in those tables that cannot be cross-checked against other data.
 //!
 //! If the disk loses a write, a page keeps older rows with valid checksums. The index can be
 //! compared with the history, but users, leases and the like cannot. So each commit stores the sum
 //! of the checksums of each such table. A write subtracts the old row and adds the new one, so a
 //! difference stays even if the stale row is overwritten.
 //!
-//! The digests are one record in LMDB's list of tables, whose page each commit writes anyway. Older
-//! releases ignore the record. It holds the id of its transaction, so it is invalid after one of
-//! their commits, and our next commit computes it anew. `pages.rs` distinguishes that case from a
-//! stale list of tables.
+//! The digests are one record in LMDB's list of tables, whose page each commit writes anyway. The
+//! record holds the id of the transaction that wrote it. Older releases do not update it, so after
+//! one of their commits the id is outdated, and our next commit recomputes the digests. `pages.rs`
+//! distinguishes that case from a stale list of tables.
 //!
 //! ```text
 //!   transaction u64 │ a digest u64 for each table        (little-endian)
@@ -27,8 +27,9 @@ use crate::storage::schema::{DIGESTS, SUMMARY, Table};
 pub(super) struct Digests([u64; Table::COUNT]);
 
 impl Digests {
-    /// Tells whether a row is part of its table's digest. In `Rows`, only the summary of a packed
-    /// store is, because it holds the bounds of the journal.
+    /// Tells whether a row counts towards its table's digest. `Rows` and `Keys` are left out,
+    /// because they can be checked against each other. The exception is a packed store's summary
+    /// record, which holds the bounds of the journal.
     pub(crate) fn covers(table: Table, key: &[u8]) -> bool {
         match table {
             Table::Rows => key == SUMMARY,
@@ -37,7 +38,8 @@ impl Digests {
         }
     }
 
-    /// Returns the digests with which a write transaction begins.
+    /// Returns the digests at the start of `txn`. They are recomputed from the tables if the
+    /// previous commit did not store them.
     pub(crate) fn begin(lmdb: &Lmdb, txn: &RwTxn<'_>) -> Result<Self, StorageError> {
         if let Some(stored) = Self::stored(lmdb, txn, txn.id() - 1)? {
             return Ok(stored);
@@ -69,7 +71,7 @@ impl Digests {
         *digest = digest.wrapping_sub(share(key, old)).wrapping_add(share(key, new));
     }
 
-    /// Writes the record, as the last change of a transaction.
+    /// Stores the digests with the id of `txn`. Call it after all other writes of `txn`.
     pub(crate) fn store(&self, lmdb: &Lmdb, txn: &mut RwTxn<'_>) -> Result<(), StorageError> {
         let numbers = [txn.id() as u64].into_iter().chain(self.0);
         Ok(lmdb.main.put(txn, DIGESTS, &Vec::from_iter(numbers.flat_map(u64::to_le_bytes)))?)
@@ -77,7 +79,8 @@ impl Digests {
 }
 
 impl Lmdb {
-    /// Returns the stored digest of a table, unless an older release has made the last commit.
+    /// Returns the stored digest of `table`, or `None` if the last commit stored none. Older
+    /// releases do not store digests.
     pub(in crate::storage) fn digest(
         &self,
         txn: &ReadTxn,
@@ -86,7 +89,7 @@ impl Lmdb {
         Ok(Digests::stored(self, &txn.txn, txn.txn.id())?.map(|digests| digests.0[table.slot()]))
     }
 
-    /// Reads all rows that the digest of a table covers, and compares them with it.
+    /// Recomputes the digest of `table` from its rows, and fails if the stored digest differs.
     pub(in crate::storage) fn verify(
         &self,
         txn: &ReadTxn,
@@ -118,8 +121,8 @@ fn compute(lmdb: &Lmdb, txn: &RoTxn<'_>, table: Table) -> Result<u64, StorageErr
     }
 }
 
-/// Returns what a row adds to its digest. CRCs are linear, so without the square, equal changes of
-/// two rows would cancel out too often.
+/// Returns what a row adds to its table's digest: the square of its CRC, or 0 if it is absent. CRCs
+/// are linear, so without the square, equal changes of two rows would cancel out too often.
 fn share(key: &[u8], value: Option<&[u8]>) -> u64 {
     value.map_or(0, |value| u64::from(crc32c::crc32c_append(crc32c::crc32c(key), value)).pow(2))
 }

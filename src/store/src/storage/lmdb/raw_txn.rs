@@ -34,8 +34,8 @@ pub(in crate::storage) struct RawTxn<'e> {
     checksummed: Vec<u8>,
     /// A copy of all writes, recorded only while a defragmentation needs them.
     changes: Option<Memtable>,
-    /// The committed pages from which rows were deleted, so that their siblings are verified only
-    /// once.
+    /// The numbers of the pages from which this transaction has deleted rows. A deletion verifies
+    /// the adjacent pages, and this set avoids repeating that.
     deleted_in: BTreeSet<u64>,
     /// The size of the written keys and values.
     written_bytes: usize,
@@ -169,6 +169,7 @@ impl<'e> RawTxn<'e> {
         }
     }
 
+    /// Writes a key of any length, or deletes it if `value` is `None`.
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
         if key.len() > PLAIN_KEY_MAX {
             return long_keys::set(&mut LongRows { txn: self, table }, key, value);
@@ -182,14 +183,15 @@ impl<'e> RawTxn<'e> {
         }
     }
 
-    /// Verifies the rows around a physical key before a write, and returns its database.
+    /// Verifies the rows around a physical key before a write, and returns its database. `None` for
+    /// `table` selects the database with the nested rows of long keys.
     fn checked(&self, table: Option<Table>, key: &[u8]) -> Result<Db, StorageError> {
         let tree = self.lmdb.tree(table, &self.txn);
         tree.check_place(key)?;
         Ok(tree.db)
     }
 
-    /// Deletes a physical row.
+    /// Deletes a physical row. It first verifies the adjacent pages, which LMDB may rebalance.
     fn remove(&mut self, table: Option<Table>, key: &[u8]) -> Result<(), StorageError> {
         let db = self.checked(table, key)?;
         // Only pages in the map can be verified, and this transaction's dirty pages are not there.
@@ -205,8 +207,8 @@ impl<'e> RawTxn<'e> {
         table: Table,
         entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     ) -> Result<(), StorageError> {
-        // Append the keys after the last existing one. This needs no search and leaves full pages
-        // instead of half-full ones.
+        // Use LMDB's append mode for keys that sort after the last existing one. It needs no
+        // search, and leaves full pages instead of half-full ones.
         let last = self.lmdb.tree(Some(table), &self.txn).last()?.map(|(key, _)| key.to_vec());
         let appends = |(key, value): &(&[u8], Option<&[u8]>)| {
             value.is_some()
@@ -230,7 +232,8 @@ impl<'e> RawTxn<'e> {
     }
 }
 
-/// Returns the stored form of the value of a short key.
+/// Returns `value` as it is stored: with a checksum appended in `buf`, unless the values of `table`
+/// carry their own.
 fn stored<'b>(table: Table, key: &[u8], value: &'b [u8], buf: &'b mut Vec<u8>) -> &'b [u8] {
     if has_checksum(table, key) { add_checksum(table, key, value, buf) } else { value }
 }

@@ -32,8 +32,10 @@ use super::{BLOCKS, RowKey, physical, seal};
 
 const HEADER_BYTES: usize = 24;
 
-/// The values of `base` for a row that is not compressed, and for one without a dictionary.
+/// The `base` field of an uncompressed row. Normally, that field has the index of the row that
+/// serves as the compression dictionary.
 const RAW: u16 = u16::MAX;
+/// The `base` field of a row that is compressed without a dictionary.
 const ALONE: u16 = u16::MAX - 1;
 
 /// The flag in `base` for a spliced row, which omits key bytes that its base row has too. Its
@@ -45,10 +47,12 @@ const SPLICED: u16 = 1 << 14;
 /// this many.
 const SPLICE_BYTES_MIN: usize = 8;
 
-/// A longer row is not spliced, because it would gain little and could not be borrowed.
+/// A longer row keeps the key bytes that it shares with another row (is not *spliced*). Omitting
+/// them would save little, and readers could no longer borrow the row from LMDB's map.
 const SPLICED_ROW_BYTES_MAX: usize = 2048;
 
-/// The longest chain of base rows that a lookup must decompress before the requested row.
+/// The most rows that a lookup must decompress before the requested one, each as the dictionary for
+/// the next.
 const DEPTH_MAX: u8 = 5;
 
 /// The interpolation search for a row falls back to binary search after this many probes.
@@ -60,8 +64,9 @@ const ROWS_MAX: usize = 2048;
 /// the work for one block.
 const GROWTH_MAX: usize = 16;
 
-/// A block of large rows has at least this many rows, so that the unused part of its last page
-/// matters little. More rows would make it expensive to remove one.
+/// A block is not closed for its stored size until it has this many rows. With large rows, that
+/// makes the unused part of its last page matter little. A higher minimum would make it expensive
+/// to remove one row, which rewrites the block.
 const ROWS_MIN: usize = 4;
 
 /// Compression is not tried for shorter rows.
@@ -86,8 +91,8 @@ thread_local! {
     static COMPRESSOR: RefCell<CCtx<'static>> = RefCell::new(CCtx::create());
 }
 
-/// Compresses data. NB: zstd treats a dictionary as plain content only if it does not begin with
-/// zstd's magic number.
+/// Compresses `data` into `out` with zstd. `dictionary` may be empty. NB: It must not begin with
+/// zstd's dictionary magic number, or zstd would parse it as a trained dictionary.
 pub(super) fn compress(data: &[u8], dictionary: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.reserve(zstd_safe::compress_bound(data.len()));
@@ -150,8 +155,8 @@ fn number<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
 
 /// A cache of decompressed rows, keyed by their index in one block.
 pub(super) trait Memo {
-    /// Whether to cache the intermediate rows of a dictionary chain too, and not only its root and
-    /// the requested row.
+    /// A row's dictionary is an earlier row, which may need a dictionary in turn. If this is true,
+    /// all rows of such a chain are cached. Otherwise, only its first and last row are.
     const KEEPS_LINKS: bool;
 
     fn get(&self, at: usize) -> Option<Bytes>;
@@ -171,15 +176,16 @@ impl Memo for Vec<Option<Bytes>> {
     }
 }
 
-/// A stored block. Its checksum is not verified, because each row has one of its own.
+/// A parsed block of compressed rows. Parsing does not verify the block's checksum, because each
+/// row has one of its own.
 #[derive(Clone, Copy)]
 pub(super) struct Block<'t> {
     rows: usize,
     first_revision: u64,
     /// The revision and sub-revision of the first row.
     first: (u64, u32),
-    /// The offsets of the fields in an entry, without the first one, which is 0. The last one is
-    /// the length of an entry.
+    /// The offsets of the sub-revision, the payload end and the base within a row's entry, followed
+    /// by the length of an entry.
     offsets: [usize; 4],
     entries: &'t [u8],
     payloads: &'t [u8],
@@ -241,12 +247,13 @@ impl<'t> Block<'t> {
         key
     }
 
-    /// Returns the block's name, which is the key of its last row.
+    /// Returns the key of the block's last row. The block is stored under this key.
     pub(crate) fn name(&self) -> RowKey {
         self.key(self.rows() - 1)
     }
 
-    /// Returns the number of rows before a key. With `includes_key`, its own row counts too.
+    /// Returns the number of rows whose key is less than `key`, or at most `key` if `includes_key`
+    /// is set.
     pub(crate) fn place(&self, key: &[u8], includes_key: bool) -> usize {
         let mut left = 0..self.rows();
         while !left.is_empty() {
@@ -265,7 +272,7 @@ impl<'t> Block<'t> {
     #[inline]
     pub(crate) fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
         // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a
-        // binary search.
+        // binary search. `density` is the average number of rows per revision.
         let (wanted, first, end) = (numbers(key), self.first, numbers(name));
         let between = self.rows() as f64 - 1.0 - (f64::from(end.1) - f64::from(first.1));
         let density = between / (end.0 as f64 - first.0 as f64).max(1.0);
@@ -286,7 +293,7 @@ impl<'t> Block<'t> {
         Some(at)
     }
 
-    /// Returns the payload and the base of a row.
+    /// Returns the stored bytes of row `at`, and its `base` field, which says how to decode them.
     #[inline]
     fn entry(&self, at: usize) -> Result<(&'t [u8], u16), StorageError> {
         let field = |at: usize, field: usize| number(self.fields(at)[field].iter().rev()) as usize;
@@ -311,7 +318,8 @@ impl<'t> Block<'t> {
         HEADER_BYTES + self.entries.len() + self.payloads.len()
     }
 
-    /// Tells whether two such blocks would fit into one.
+    /// Tells whether this block is worth merging with a neighbour. It must be below 3/8 of each
+    /// limit, so that two such blocks fit into one. `block_bytes` is the target size.
     pub(crate) fn is_small(&self, block_bytes: usize) -> bool {
         let small = block_bytes * 3 / 8;
         self.bytes() < small
@@ -375,8 +383,9 @@ impl<'t> Block<'t> {
 struct Added {
     key: RowKey,
     row: Bytes,
-    /// The end of its payload.
+    /// The offset in `Builder::payloads` at which its stored bytes end.
     end: usize,
+    /// The index of the row that is its dictionary, or `RAW`, `ALONE`, or `SPLICED` plus an index.
     base: u16,
     /// The number of rows that must be decompressed before this one.
     depth: u8,
@@ -422,8 +431,9 @@ pub(super) struct Builder {
     bases: Bases,
     /// The short uncompressed rows, from which spliced rows can take key bytes.
     raw: Bases,
-    /// The number of rows since the last one that was compressed.
+    /// The number of consecutive rows for which `compress` has returned `RAW`.
     misses: u32,
+    /// A buffer for the encoded form of the row that is being added.
     frame: Vec<u8>,
 }
 
@@ -436,15 +446,16 @@ impl Builder {
         self.user_key.and_then(|find| find(row)).unwrap_or_default()
     }
 
-    /// Writes `row` to `frame` without the key prefix or suffix that it shares with a raw row.
-    /// Returns its `base` field, or `None` if the row should stay raw.
+    /// Tries to shorten `row` by omitting the prefix or suffix that its user key, `key`, shares
+    /// with an uncompressed (raw) row. The result goes to `self.frame`. Returns the row's `base`
+    /// field, or `None` if the row should be stored unchanged.
     fn splice(&mut self, row: &[u8], key: &[u8]) -> Option<u16> {
         let (other, base) = nearest(&self.raw, key)?;
         let head = common_prefix(key, other);
         let tail = key.iter().rev().zip(other.iter().rev()).take_while(|(a, b)| a == b).count();
         let len = head.max(tail).min(u8::MAX.into());
-        // If the key is much closer to the previous row's than to any raw row's, a new key prefix
-        // has begun. Keep this row raw, as a better base for the next ones.
+        // If the key shares much more with the previous row's key than with `other`, a new key
+        // prefix has begun. Store this row unchanged, so that the next rows can refer to it.
         let previous = self.user_key(&self.rows.last()?.row);
         if len < SPLICE_BYTES_MIN
             || common_prefix(key, previous).min(u8::MAX.into()) >= len + SPLICE_BYTES_MIN
@@ -462,8 +473,9 @@ impl Builder {
         Some(SPLICED + base)
     }
 
-    /// Compresses a row into `frame`. Returns its `base` field, which is `RAW` if compression is
-    /// skipped or saves less than an eighth.
+    /// Compresses `row` into `self.frame`. The dictionary is the earlier row whose user key is
+    /// closest to `key`. Returns the row's `base` field, which is `RAW` if compression is skipped
+    /// or saves less than an eighth.
     fn compress(&mut self, row: &[u8], key: &[u8]) -> u16 {
         let nearest = nearest(&self.bases, key).map(|it| it.1);
         let is_hopeless = self.misses >= 2
@@ -472,14 +484,16 @@ impl Builder {
         if is_hopeless && !self.misses.is_multiple_of(RETRY_ROWS) {
             return RAW;
         }
+        // If the nearest row's dictionary chain is at its limit, use that row's own dictionary.
         let mut base = nearest.map_or(ALONE, |at| match &self.rows[usize::from(at)] {
             added if added.depth == DEPTH_MAX => added.base,
             _ => at,
         });
         let added = self.rows.get(usize::from(base));
         compress(row, added.map_or(&[], |it| dictionary_of(&it.row)), &mut self.frame);
-        // Poor compression suggests a new kind of object. Unless it costs over 50 % more, compress
-        // the row without a dictionary, so that later rows can chain from it up to the full depth.
+        // Poor compression suggests a new kind of object. So compress the row without a dictionary,
+        // unless the result is over 50 % larger. It then starts a new dictionary chain, which later
+        // rows of its kind can extend to the full depth.
         if added.is_some_and(|it| it.depth > 0) && self.frame.len() > row.len() / 4 {
             let delta = self.frame.clone();
             compress(row, &[], &mut self.frame);

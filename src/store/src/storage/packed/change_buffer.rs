@@ -14,8 +14,8 @@
 //! Invariants:
 //! - The journal has all changes since its first piece, so a start can rebuild the buffer. That
 //!   repeats some swept changes, which does no harm.
-//! - The sweep of one commit is limited ([`Pace`]). If it has to do more, it gets commits of its
-//!   own.
+//! - One commit sweeps a limited number of changes ([`Pace`]). A larger backlog is swept in extra
+//!   commits.
 //! - A buffer never changes. A commit makes a new one, and views keep the old one.
 
 use std::ops::{Bound, Range};
@@ -41,26 +41,27 @@ const PIECE_BYTES: usize = 256 << 10;
 /// number of small records.
 const PIECE_OVERHEAD: u64 = 1024;
 
-/// If the journal exceeds this multiple of `Pace::round_bytes`, the next commit waits until the
-/// sweep has caught up.
+/// The limit on the journal's length, as a multiple of `Pace::round_bytes`. Above it, extra commits
+/// first move buffered changes into the indexes.
 const ROUNDS_MAX: f64 = 1.5;
 
 /// The Bloom filter has at most this many bytes per change, which gives 3 to 6 % false positives.
 const FILTER_BYTES_PER_CHANGE: usize = 4;
 
-/// A table, a key, and the new value if there is one.
+/// A table, a key, and the new value or `None` for a deletion.
 pub(in crate::storage) type Change<'a> = (Table, &'a [u8], Option<&'a [u8]>);
 
 #[derive(Clone, Copy)]
 struct Slot {
-    /// The offset of the change.
+    /// The offset of the change in `ChangeBuffer::bytes`.
     at: u32,
+    /// The hash of its key, for the Bloom filter.
     hash: u32,
     /// The position of the journal record that contains the change.
     piece: u64,
 }
 
-/// See the module docs.
+/// A sorted, immutable buffer of the committed index changes that are not in LMDB's trees yet.
 #[derive(Default)]
 pub(in crate::storage) struct ChangeBuffer {
     /// The changes, in the order of tables and keys.
@@ -114,7 +115,8 @@ impl ChangeBuffer {
         parse(&self.bytes[slot.at as usize..]).expect("it was encoded here")
     }
 
-    /// Returns the number of changes before a key. With `includes_key`, its own change counts too.
+    /// Returns the index of the first change at or after `(table, key)`, or strictly after it if
+    /// `includes_key` is set. Only the indexes in `within` are searched.
     fn place(&self, within: Range<usize>, table: Table, key: &[u8], includes_key: bool) -> usize {
         within.start
             + self.slots[within].partition_point(|slot| {
@@ -180,6 +182,7 @@ impl ChangeBuffer {
         }
     }
 
+    /// Builds the Bloom filter. Call it after the last change was added.
     fn with_filter(mut self) -> Self {
         debug_assert!(self.slots.iter().map(|slot| self.change(slot)).is_sorted_by(is_before));
         self.filter = BloomFilter::new(FILTER_BYTES_PER_CHANGE * self.slots.len());
@@ -187,7 +190,8 @@ impl ChangeBuffer {
         self
     }
 
-    /// Returns this buffer without the swept changes, and with the newer ones.
+    /// Returns a copy of this buffer merged with `newer`, which wins for equal keys. It omits the
+    /// changes in the range `swept`, which have been written to the indexes.
     fn merged(&self, swept: &Range<usize>, newer: &Self) -> Self {
         let (all, swept_bytes) =
             (self.slots.len(), self.start(swept.end) - self.start(swept.start));
@@ -226,7 +230,7 @@ impl ChangeBuffer {
     }
 }
 
-/// The changes of a range.
+/// A cursor over the buffered changes in a key range.
 pub(in crate::storage) struct Changes<'b> {
     buffer: &'b ChangeBuffer,
     left: Range<usize>,
@@ -243,21 +247,23 @@ impl<'b> Changes<'b> {
 /// How fast commits move buffered changes into the indexes.
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
-    /// The sweep passes over the whole buffer once for about this many bytes of new changes.
+    /// The whole buffer is moved into the indexes once per about this many bytes of new changes.
+    /// With 0, changes bypass the buffer.
     pub round_bytes: usize,
-    /// The most changes that one commit sweeps. Each of them may cause a dirty page, which the
+    /// The most changes that one commit moves into the indexes. Each may dirty a page, which the
     /// transaction keeps in memory.
     pub swept_max: usize,
 }
 
 impl Pace {
-    /// Tells whether changes of this size should go straight into the trees.
+    /// Tells whether a commit with `bytes` of changes is large enough to bypass the buffer.
     fn is_direct(self, bytes: usize) -> bool {
         bytes >= self.round_bytes / 2
     }
 }
 
-/// The state of the journal and the sweep.
+/// The extent of the journal, which is the durable copy of the change buffer, and the progress of
+/// the sweep, which moves buffered changes into the indexes.
 #[derive(Clone, Default)]
 pub(super) struct Journal {
     /// The position of the oldest journal record, and that of the next one to be written. Each
@@ -267,6 +273,7 @@ pub(super) struct Journal {
     sweep_at: usize,
 }
 
+/// Returns the LMDB key of the journal record at `position`.
 fn piece_key(position: u64) -> Vec<u8> {
     physical(JOURNAL, &position.to_be_bytes())
 }
@@ -313,14 +320,16 @@ impl Journal {
         (self.positions.end - self.positions.start) as f64 / pace.round_bytes as f64
     }
 
-    /// Tells whether the sweep must catch up in a separate commit before `bytes` of new changes are
-    /// committed.
+    /// Tells whether an extra commit must drain a part of `buffer` before `bytes` of new changes
+    /// are committed. That is so if `buffer` is too large for one commit, and either the journal is
+    /// too long or the new changes are to bypass the buffer.
     pub(crate) fn is_behind(&self, buffer: &ChangeBuffer, bytes: usize, pace: Pace) -> bool {
         buffer.len() > pace.swept_max && (pace.is_direct(bytes) || self.rounds(pace) > ROUNDS_MAX)
     }
 
-    /// Commits ascending changes, and returns the new buffer. Without changes, it sweeps as much as
-    /// it may.
+    /// Journals the sorted `changes`, and moves a proportional part of the `old` buffer into the
+    /// indexes (the *sweep*). Returns the new buffer. Without changes, it sweeps as much as `pace`
+    /// allows. A large batch of changes goes straight into the indexes, after all of `old`.
     pub(crate) fn commit(
         &mut self,
         txn: &mut WriteTxn<'_>,

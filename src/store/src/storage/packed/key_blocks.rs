@@ -30,10 +30,11 @@ use super::{KEY_BLOCKS, PhysicalRows, physical, seal, unseal};
 /// The longest key in a key block.
 pub(super) const KEY_BYTES_MAX: usize = u8::MAX as usize;
 
-/// A write holds at most about this many key blocks in memory, unless it appends.
+/// A write rebuilds about this many adjacent key blocks at a time, to bound its memory. Keys that
+/// are appended after the last block are not limited.
 const STREAK_BLOCKS_MAX: usize = 64;
 
-/// A tree needs about this many bytes for each entry, besides its key and value.
+/// The approximate overhead of an entry in an LMDB tree, besides its key and value.
 const TREE_ENTRY_BYTES: usize = 40;
 
 const END: Bound<&[u8]> = Bound::Excluded(&[KEY_BLOCKS + 1]);
@@ -57,7 +58,9 @@ fn take_entry<'t>(entries: &mut &'t [u8]) -> Option<(usize, &'t [u8], &'t [u8])>
 /// The entries of one verified key block.
 #[derive(Default)]
 struct Decoded<'t> {
+    /// The full keys, concatenated.
     keys: Vec<u8>,
+    /// For each entry, the range of its key in `keys`, and its value.
     entries: Vec<(Range<usize>, &'t [u8])>,
 }
 
@@ -107,7 +110,9 @@ fn search<'t>(mut entries: &'t [u8], key: &[u8]) -> Option<Search<'t>> {
     loop {
         let (shared, suffix, value) = take_entry(&mut entries)?;
         match shared.cmp(&matched) {
+            // This entry differs from `key` just as the previous one does, so it is less too.
             Ordering::Greater => {}
+            // This entry exceeds the previous one within the matched bytes, so it is past `key`.
             Ordering::Less => return Some(absent),
             Ordering::Equal => {
                 let common = common_prefix(suffix, &key[matched..]);
@@ -181,7 +186,7 @@ impl<'t> PhysicalRows<'t> {
 
 /// A scan of the entries of the key blocks.
 pub(in crate::storage) struct KeyScan<'t> {
-    /// `None` when no further key block has wanted entries.
+    /// The remaining key blocks, or `None` once the scan has reached its bound.
     blocks: Option<Cursor<'t>>,
     open: Decoded<'t>,
     left: Range<usize>,
@@ -215,7 +220,7 @@ impl<'t> KeyScan<'t> {
 #[derive(Clone, Copy, Default)]
 pub(in crate::storage) struct KeyBytes {
     pub stored: u64,
-    /// The size that a tree with the same entries would have.
+    /// The estimated size of the same entries in a plain LMDB tree, without prefix compression.
     pub expanded: u64,
 }
 
@@ -234,8 +239,9 @@ struct Streak {
     old: Vec<Vec<u8>>,
     /// The LMDB keys and values of the complete key blocks.
     new: Vec<(Vec<u8>, Vec<u8>)>,
-    /// The entries of the open key block, and its last key.
+    /// The encoded entries of the key block that is being filled.
     entries: Vec<u8>,
+    /// The last key in `entries`.
     last: Vec<u8>,
     size: KeyBytes,
 }
@@ -265,6 +271,7 @@ impl Streak {
         }
     }
 
+    /// Finishes the key block that is being filled, unless it is empty.
     fn close(&mut self) {
         if !self.entries.is_empty() {
             let name = physical(KEY_BLOCKS, &self.last);
@@ -286,6 +293,7 @@ impl Streak {
     ) -> Result<&'c [Change<'a>], StorageError> {
         let mut blocks = physical.key_blocks(changes[0].1, END, Order::Ascending)?;
         let mut block = match blocks.next()? {
+            // The changes sort after all existing keys, so extend the last key block.
             None => physical.key_blocks(&[], END, Order::Descending)?.next()?,
             first => first,
         };
@@ -320,7 +328,8 @@ impl Streak {
     }
 }
 
-/// Writes ascending changes of short keys into key blocks of `page_bytes`.
+/// Writes sorted `changes` into key blocks of `page_bytes` each, and updates their total `size`. No
+/// key may be longer than `KEY_BYTES_MAX`.
 ///
 /// Adjacent changed key blocks are refilled together, so that all but the last fill a page. A small
 /// last block can share its page.

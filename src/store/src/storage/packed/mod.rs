@@ -62,6 +62,7 @@ use super::outcome::TxnOutcome;
 use super::overlay::Memtable;
 use super::schema::{META_FORMAT, PACKED_VERSION, RowKey, SUMMARY, Table, format_row};
 
+// The first byte of an LMDB key tells the kind of its record. See the table in the module docs.
 const BLOCKS: u8 = 0x80;
 const DELETED: u8 = 0x81;
 const JOURNAL: u8 = 0x82;
@@ -78,14 +79,15 @@ pub(super) const BLOCK_BYTES: usize = 64 << 10;
 /// fills one page.
 const KEY_BLOCKS_PER_BLOCK: usize = 16;
 
-/// Plain rows are packed when they would fill this many blocks without compression.
+/// New rows are stored singly (*plain*) until they would fill this many blocks without compression.
+/// Then they are packed into blocks.
 const PLAIN_BLOCKS: usize = 8;
 
 /// While the indexes are no larger than this many blocks, their changes bypass the change buffer.
 const DIRECT_BLOCKS: usize = 16;
 
-/// The amount of rows, measured in blocks, that one step of a conversion or of [`WriteTxn::repack`]
-/// reads.
+/// One step of a conversion to the packed format, or of [`WriteTxn::repack`], reads about this many
+/// blocks' worth of rows.
 const STEP_BLOCKS: usize = 64;
 
 /// Replaces `STEP_BLOCKS` in a repack while the disk is nearly full.
@@ -99,12 +101,12 @@ const SWEPT_MIN: usize = 16;
 /// bounds the journal that a start has to read.
 const ROUND_BYTES_MAX: usize = 64 << 20;
 
-/// A single deleted, uncompressed row of at least this size makes a repack rewrite its block. That
-/// copies about three other rows, much as etcd would.
+/// A repack rewrites a block to free a single deleted row if that row is uncompressed and at least
+/// this large. The rewrite copies about three other rows, much as etcd would.
 const FREED_ROW_BYTES_MIN: u64 = 16 << 10;
 
-/// Replaces `FREED_ROW_BYTES_MIN` above two thirds of the quota. etcd frees no pages for smaller
-/// rows either.
+/// Replaces `FREED_ROW_BYTES_MIN` when the store exceeds two thirds of its quota. etcd frees no
+/// pages for smaller rows either.
 const URGENTLY_FREED_ROW_BYTES_MIN: u64 = 2000;
 
 /// A backup needs this many additional bytes for each row.
@@ -141,16 +143,17 @@ fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
 #[derive(Clone, Default)]
 pub(super) struct Packed {
     pub buffer: Arc<ChangeBuffer>,
-    /// Shared by all commits. An installed snapshot gets a new cache, because another member's copy
-    /// of a row can link to different earlier rows.
+    /// The decompressed rows, shared by all commits. An installed snapshot gets a new cache,
+    /// because its bytes for the same row can differ in the links to the key's earlier rows.
     pub cache: Arc<RowCache>,
     journal: Journal,
-    /// The size of the packed rows that are not deleted, as in a backup.
+    /// The uncompressed size that the live rows in blocks would have in a backup.
     pub row_bytes: u64,
     pub key_bytes: KeyBytes,
     /// Whether further plain rows wait to be packed.
     pub has_plain_rows: bool,
-    /// The key from which the tree of [`Table::Keys`] may have entries that belong in key blocks.
+    /// The key at which moving the entries of [`Table::Keys`] into key blocks continues. `None`
+    /// once that conversion is complete.
     plain_keys_from: Option<Vec<u8>>,
     /// Whether the packed format version has been written to `Table::Meta`.
     pub is_stored: bool,
@@ -177,7 +180,8 @@ impl Packed {
             true => (index_bytes / 2).min(memory).clamp(16 << 10, ROUND_BYTES_MAX),
             false => 0,
         };
-        // Each swept change may dirty a page, so limit them if the index exceeds the memory.
+        // Each change that moves into the index may dirty a page. If the index is larger than
+        // `memory`, limit the changes per commit so that their pages fit.
         let swept_max = if index_bytes > memory {
             SWEPT_MIN.max(memory / machine_page_bytes())
         } else {
@@ -186,7 +190,8 @@ impl Packed {
         Pace { round_bytes, swept_max }
     }
 
-    /// Tells whether [`WriteTxn::sweep`] must come before a commit of these memtables.
+    /// Tells whether the change buffer's backlog is so large that [`WriteTxn::sweep`] must reduce
+    /// it before the memtables in `layers` are committed.
     pub(crate) fn is_behind(&self, layers: &[&Memtable], sizes: Sizes) -> bool {
         let changes = BUFFERED.into_iter().flat_map(|table| {
             let entries = layers.iter().flat_map(move |layer| layer.table(table));
@@ -195,7 +200,8 @@ impl Packed {
         self.journal.is_behind(&self.buffer, changes.sum(), self.pace(sizes))
     }
 
-    /// Reads the summary and the journal.
+    /// Loads the state from the stored summary record, and rebuilds the change buffer from the
+    /// journal.
     pub(crate) fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.tree.get(SUMMARY)?.ok_or_else(damaged)?)?;
@@ -233,7 +239,8 @@ impl Packed {
     }
 }
 
-/// Returns the size of the plain rows and the last one's key. It stops counting at `enough`.
+/// Sums the sizes of the rows that are not in blocks yet, and stops once the sum reaches `enough`.
+/// Returns the sum and the key of the last counted row.
 fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8]), StorageError> {
     let mut rows = physical.plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
     let (mut bytes, mut last) = (0, &[][..]);
@@ -280,7 +287,8 @@ pub struct WriteTxn<'e> {
     /// `None` in a plain store.
     packed: Option<Packed>,
     sizes: Sizes,
-    /// The changes of [`BUFFERED`] tables that the journal does not have yet.
+    /// This transaction's writes to the [`BUFFERED`] tables. `finish` passes them to the change
+    /// buffer.
     pending: Memtable,
     /// Whether this transaction has already done its step of packing plain rows.
     has_packed: bool,
@@ -325,8 +333,8 @@ impl<'e> WriteTxn<'e> {
         self.raw.keep(result).unwrap_or_default()
     }
 
-    /// Looks up a key in any table but the packed rows. This includes the writes of this
-    /// transaction.
+    /// Looks up a key, including the writes of this transaction. It does not find rows that are
+    /// packed into blocks, so use `scan_rows` for those.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
         let pending = self.pending.get(table, key).map(Option::as_deref);
         let buffered = || self.packed.as_ref()?.buffer.get(table, key);
@@ -446,7 +454,8 @@ impl<'e> WriteTxn<'e> {
         self.advance_journal(&[]);
     }
 
-    /// Journals `changes`, sweeps a part of the change buffer, and installs the new buffer.
+    /// Adds `changes` to the journal and the change buffer, and moves a part of the older buffered
+    /// changes into the indexes.
     fn advance_journal(&mut self, changes: &[Change<'_>]) {
         let Some(packed) = &self.packed else { return };
         let (mut journal, old, pace) =
@@ -465,7 +474,8 @@ impl<'e> WriteTxn<'e> {
             if !other.is_empty() {
                 self.raw.write_sorted(table, other.iter().map(|change| (change.1, change.2)));
             }
-            // During a conversion, delete the plain entries, so that no key is in both places.
+            // During a conversion, these keys may still be in the table's own tree. Delete them
+            // there, so that no key is in both the tree and a key block.
             if self.packed().plain_keys_from.is_some() {
                 short.iter().for_each(|change| _ = self.raw.delete(table, change.1));
             }
@@ -504,8 +514,9 @@ impl<'e> WriteTxn<'e> {
         Ok(())
     }
 
-    /// Writes the remaining changes. Returns the transaction, and the state that belongs to its
-    /// commit.
+    /// Writes the pending index changes, and does one step of an unfinished conversion to the
+    /// packed format. Returns the raw transaction to commit, and the packed state to publish
+    /// afterwards.
     pub(super) fn finish(mut self) -> (RawTxn<'e>, Option<Packed>) {
         if self.is_packed() {
             let pending = std::mem::take(&mut self.pending);
@@ -532,7 +543,8 @@ impl<'e> WriteTxn<'e> {
         (self.raw, self.packed)
     }
 
-    /// Writes ascending rows, and packs the oldest plain ones if there are enough.
+    /// Writes sorted rows, where `None` deletes a row. If enough plain (unpacked) rows have
+    /// accumulated, it also packs the oldest ones into blocks.
     fn write_rows(&mut self, entries: &[(&Bytes, &Option<Bytes>)]) -> Result<(), StorageError> {
         assert!(entries.is_sorted_by(|a, b| a.0 < b.0), "the rows of a batch are out of order");
         let last_block =
@@ -551,8 +563,8 @@ impl<'e> WriteTxn<'e> {
         let step_bytes = STEP_BLOCKS * block_bytes;
         let (old_bytes, last_plain) = plain_bytes(self.raw.physical(), step_bytes)?;
         let is_enough = old_bytes + new_bytes >= PLAIN_BLOCKS * block_bytes;
-        // So many plain rows mean that a conversion is under way. It pauses while the disk is
-        // nearly full.
+        // A backlog this large means that a plain store is being converted. Pause that conversion
+        // while the disk is nearly full.
         let must_wait = self.sizes.space.is_disk_tight && old_bytes >= PLAIN_BLOCKS * block_bytes;
         // New rows go straight into blocks only if all plain rows precede them and are packed in
         // this step too. Otherwise, store them as plain rows.
@@ -563,7 +575,7 @@ impl<'e> WriteTxn<'e> {
         {
             self.write_plain(&std::mem::take(&mut new));
         }
-        // Pack one step more than this batch adds, so that a conversion outpaces the writes.
+        // Pack `step_bytes` more than this batch adds, so that a conversion outpaces the writes.
         self.packed().has_plain_rows =
             must_wait || (is_enough && self.pack(step_bytes + new_bytes, new)?);
         self.has_packed = true;
@@ -616,8 +628,8 @@ impl<'e> WriteTxn<'e> {
         }
     }
 
-    /// Reads the first block that ends at or after `from`. Returns its last row's key, under which
-    /// it is stored, and its live rows.
+    /// Reads the first block that ends at or after `from`. Returns the key under which the block is
+    /// stored (that of its last row), and its live rows.
     fn read_block(
         &self,
         from: &RowKey,
@@ -675,7 +687,8 @@ impl<'e> WriteTxn<'e> {
         Ok(true)
     }
 
-    /// Appends a block from another member. It must follow all rows.
+    /// Stores a block from a peer's snapshot without recompressing it. Its rows must sort after all
+    /// existing rows.
     pub(super) fn append_block(&mut self, sent: &SentBlock) {
         assert!(self.is_packed(), "a plain store gets a block");
         self.attempt(|txn| {
@@ -693,8 +706,8 @@ impl<'e> WriteTxn<'e> {
         });
     }
 
-    /// Frees the space of deleted rows, and joins small blocks. It does one step, which begins at
-    /// the row `from`, and it returns where the next one begins.
+    /// Frees the space of deleted rows, and merges small blocks. It does one step, which begins at
+    /// the row `from`. Returns where the next step begins, or `None` if there is none.
     ///
     /// A block is rewritten when a third of it is deleted, or when a large uncompressed row in it
     /// is deleted. With `is_thorough`, or above nine tenths of the quota, any deleted row is
@@ -703,7 +716,8 @@ impl<'e> WriteTxn<'e> {
         self.packed.as_ref()?;
         self.attempt(|txn| {
             let (found, next) = txn.survey(from, is_thorough)?;
-            // Rewrite adjacent candidates together. A small block on its own has nothing to join.
+            // Rewrite adjacent candidates together. Skip a single block unless it has space to
+            // free, because it has no neighbour to merge with.
             for run in found.chunk_by(|a, b| a.1 != Worth::Nothing && b.1 != Worth::Nothing) {
                 if run.len() == 1 && run[0].1 != Worth::Rewriting {
                     continue;
@@ -722,8 +736,8 @@ impl<'e> WriteTxn<'e> {
         })
     }
 
-    /// Decides what one repack step does with each block, starting at `from`. Also returns where
-    /// the next step begins.
+    /// Plans one step of `repack`, starting at `from`. Returns the key of each block with the work
+    /// to do on it, and where the next step begins (`None` after the last block).
     fn survey(
         &self,
         from: &RowKey,
@@ -752,6 +766,7 @@ impl<'e> WriteTxn<'e> {
             for at in (0..block.rows()).filter(|at| is_marked(deleted, *at)) {
                 let (stored, bytes) = block.sizes(at)?;
                 dead += stored;
+                // The range matches a large row that compression did not shrink.
                 is_urgent |= is_thorough || (large..=stored as u64).contains(&bytes);
             }
             let worth = match () {

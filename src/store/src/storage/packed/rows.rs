@@ -46,6 +46,7 @@ impl Default for RowCache {
 }
 
 impl RowCache {
+    /// Sets the capacity to `bytes`. A change of at most 1 KiB is ignored.
     pub(crate) fn resize(&self, bytes: usize) {
         if self.0.capacity().abs_diff(bytes as u64) > 1024 {
             self.0.set_capacity(bytes as u64);
@@ -79,8 +80,8 @@ pub(super) fn is_marked(bitmap: &[u8], at: usize) -> bool {
 }
 
 impl<'t> PhysicalRows<'t> {
-    /// Returns the key and the value of the first block that ends at or after a row. Nothing is
-    /// verified.
+    /// Returns the LMDB key and value of the first block that ends at or after the row `key`.
+    /// Nothing is verified.
     #[inline]
     pub(in crate::storage) fn block_from(
         self,
@@ -98,7 +99,8 @@ impl<'t> PhysicalRows<'t> {
         Ok(self.find_block(key)?.and_then(|(name, block)| Some((block, block.find(key, &name)?))))
     }
 
-    /// Verifies that damage does not hide a packed row.
+    /// Verifies the blocks around `key` after a miss, to make sure that damage does not hide the
+    /// row.
     pub(super) fn check_absence(self, key: &RowKey) -> Result<(), StorageError> {
         self.tree.check_place(&physical(BLOCKS, key))
     }
@@ -112,6 +114,8 @@ impl<'t> PhysicalRows<'t> {
         cache: &RowCache,
     ) -> Result<Option<Data<'t>>, StorageError> {
         let Ok(key) = <&RowKey>::try_from(key) else { return Ok(None) };
+        // Try this transaction's cached blocks, then the row cache, then LMDB's blocks, and finally
+        // the rows that are not packed.
         let known =
             self.known_block(key).and_then(|(name, block)| Some((block, block.find(key, &name)?)));
         if known.is_none()
@@ -196,10 +200,11 @@ pub(super) fn bound_key(bound: Bound<&[u8]>) -> Option<&[u8]> {
     }
 }
 
-/// The rows of one verified block that are not deleted.
+/// A cursor over the live rows of one verified block.
 pub(super) struct OpenBlock<'t> {
     block: Block<'t>,
     deleted: &'t [u8],
+    /// The indexes of the remaining rows.
     left: Range<usize>,
     memo: Vec<Option<Bytes>>,
 }
@@ -228,7 +233,7 @@ impl<'t> OpenBlock<'t> {
 /// A scan of the rows of a packed store.
 pub(in crate::storage) struct RowScan<'t> {
     physical: PhysicalRows<'t>,
-    /// `None` when no further block has wanted rows.
+    /// The remaining blocks, or `None` once the scan has passed the last one within its bounds.
     blocks: Option<Cursor<'t>>,
     open: Option<OpenBlock<'t>>,
     plain: Cursor<'t>,
@@ -237,6 +242,8 @@ pub(in crate::storage) struct RowScan<'t> {
 }
 
 impl<'t> RowScan<'t> {
+    /// Returns the next row. Packed rows sort before plain ones, so an ascending scan reads the
+    /// blocks first, and a descending scan reads them last.
     pub(crate) fn next(&mut self) -> Result<Option<Row<'t>>, StorageError> {
         if self.order == Order::Ascending
             && let Some(row) = self.next_packed()?
@@ -293,7 +300,8 @@ pub struct SentBlock {
 }
 
 impl<'t> PhysicalRows<'t> {
-    /// See [`View::packed_rows_after`](crate::storage::View::packed_rows_after).
+    /// Returns the keys and uncompressed sizes of the next block's live rows. See
+    /// [`View::packed_rows_after`](crate::storage::View::packed_rows_after).
     pub(in crate::storage) fn row_sizes(
         self,
         after: &[u8],
@@ -314,7 +322,8 @@ impl<'t> PhysicalRows<'t> {
         Ok(sizes)
     }
 
-    /// See [`View::block_after`](crate::storage::View::block_after).
+    /// Returns the next block's key, and its encoding for a snapshot if it can be sent whole. See
+    /// [`View::block_after`](crate::storage::View::block_after).
     pub(in crate::storage) fn export(
         self,
         after: &[u8],
@@ -354,8 +363,9 @@ impl<'t> PhysicalRows<'t> {
 }
 
 impl SentBlock {
-    /// Verifies a block from [`View::block_after`](crate::storage::View::block_after). Returns
-    /// `None` for the key of a plain row.
+    /// Parses and verifies a block that a peer got from
+    /// [`View::block_after`](crate::storage::View::block_after). Returns `None` if `key` belongs to
+    /// a single row and not to a block.
     ///
     /// # Errors
     /// If the block is damaged.
@@ -379,7 +389,7 @@ impl SentBlock {
         Block::parse(&self.stored).expect("it was verified")
     }
 
-    /// Returns its size.
+    /// Returns the stored (compressed) size of the block.
     pub fn bytes(&self) -> usize {
         self.stored.len()
     }
@@ -394,13 +404,13 @@ impl SentBlock {
         (self.block().key(0), self.block().name())
     }
 
-    /// Returns the keys of its rows.
+    /// Returns the keys of the rows that are not deleted.
     pub fn keys(&self) -> impl Iterator<Item = RowKey> {
         let block = self.block();
         (0..block.rows()).filter(|at| !is_marked(&self.deleted, *at)).map(move |at| block.key(at))
     }
 
-    /// Returns its rows.
+    /// Decompresses the rows that are not deleted, in ascending order.
     pub fn rows(&self) -> impl Iterator<Item = Result<(RowKey, Data<'_>), StorageError>> {
         let mut open = OpenBlock::new(self.block(), &self.deleted);
         std::iter::from_fn(move || open.next(Order::Ascending).transpose())

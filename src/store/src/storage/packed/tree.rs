@@ -24,7 +24,8 @@ struct KnownBlocks(RefCell<BTreeMap<(u64, u32), (RowKey, Block<'static>)>>);
 #[derive(Clone, Copy)]
 pub(in crate::storage) struct PhysicalRows<'t> {
     pub(super) tree: RawTable<'t>,
-    /// `None` in a write transaction.
+    /// The read transaction's cache of blocks. `None` in a write transaction, whose pages can
+    /// change.
     blocks: Option<&'t KnownBlocks>,
 }
 
@@ -36,13 +37,15 @@ impl<'t> PhysicalRows<'t> {
         Self { tree: lmdb.table(txn, Table::Rows), blocks: Some(blocks) }
     }
 
-    /// Returns the first block that ends at or after a row, among the remembered ones.
+    /// Like `find_block`, but searches only this transaction's cache. If the right block is not
+    /// cached, the result may be a later one.
     #[inline]
     pub(super) fn known_block(self, key: &RowKey) -> Option<(RowKey, Block<'t>)> {
         self.blocks?.0.borrow().range(numbers(key)..).next().map(|(_, found)| *found)
     }
 
-    /// Returns the first block that ends at or after a row, and remembers it. Nothing is verified.
+    /// Finds and caches the first block that ends at or after the row `key`. Returns the key of its
+    /// last row, and the block. Nothing is verified.
     pub(super) fn find_block(
         self,
         key: &RowKey,

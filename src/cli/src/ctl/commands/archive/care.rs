@@ -38,6 +38,7 @@ pub(super) fn definitions() -> [Command; 4] {
     ]
 }
 
+/// Runs `archive keygen`: durably writes a new encryption key to a file, which must not exist yet.
 pub(super) fn keygen(matches: &ArgMatches) -> Outcome {
     let [path] = &matches.arguments()[..] else {
         return Err(Failure::bad_args("archive keygen needs the name of a new file"));
@@ -101,12 +102,18 @@ pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
         )
     };
     print(format!("{text}\n").as_bytes())?;
+    // `objection` is set if the archive could be restored, but comparing it with the cluster
+    // failed.
     if let Some(Error::Mismatch(_) | Error::Rejected(_)) = objection {
         return Ok(2);
     }
+    // Exit with 1 if a comparison was skipped, or if there was neither a cluster nor an archived
+    // hash to compare with.
     Ok((!skipped.is_empty() || (!has_cluster && checked_revision.is_none())).into())
 }
 
+/// Runs `archive expire`: deletes the bases (full backups) and segments (batches of changes) that
+/// only restore points older than `--keep` need.
 pub(super) async fn expire(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let Some(keep) = matches.get_one::<Duration>("keep") else {
         return Err(Failure::bad_args("archive expire needs --keep, such as --keep 30d"));
@@ -132,6 +139,8 @@ pub(super) async fn expire(shell: &Shell, matches: &ArgMatches) -> Outcome {
     print(format!("{text}\n").as_bytes())
 }
 
+/// Runs `archive acknowledge`: marks lost history as accepted, so that it is no longer reported as
+/// an error.
 pub(super) async fn acknowledge(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let archive = archives::open(shell, matches.string("from"), true).await?;
     let depth = if matches.flag("verify") { Depth::All } else { Depth::Latest };

@@ -35,7 +35,8 @@ pub(super) async fn dispatch(shell: &Shell, name: &str, matches: &ArgMatches) ->
     Ok(0)
 }
 
-/// Tells up to which revision a state was compared with a hash from the cluster.
+/// Returns a sentence for the user about whether the restored keys were checked against a hash from
+/// the cluster. `checked_revision` is the revision of that hash, or `None` if there was no check.
 fn hash_sentence(checked_revision: Option<i64>) -> String {
     checked_revision.map_or(
         "The keys were not compared with a hash that the cluster has reported.".to_owned(),

@@ -175,6 +175,8 @@ fn make_directories(
     let file = archives::scratch()().map_err(failed)?;
     let written = state.write_backup(&file).map_err(failed)?;
     let image = Image::open(Box::new(file), matches.string("from")).map_err(failed)?;
+    // `tied_to` mixes the data's hash into the cluster token, so that members restored with
+    // different data cannot form a cluster.
     for member in members {
         Restore::plan(&shell.runtime, matches, &member)?.tied_to(&digits(&written.hash))?.run(
             &shell.runtime,
@@ -189,6 +191,8 @@ fn make_directories(
 /// Writes a backup to a temporary file, and renames it to `path` once it is complete and durable.
 fn save(state: &State, path: &Path, unfinished: &Unfinished) -> std::io::Result<Written> {
     let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    // Register each file for removal while holding the guard, so that a signal cannot leave it
+    // behind.
     let mut removals = unfinished.hold();
     let part = tempfile::Builder::new().prefix("restore-").suffix(".part").tempfile_in(dir)?;
     let name = part.path().to_owned();

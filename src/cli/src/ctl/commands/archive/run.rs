@@ -67,6 +67,7 @@ async fn prepare(shell: &Shell, url: &str, options: Options) -> Outcome<Archiver
     Archive::open(bucket.clone(), keys.clone()).await.map_err(failed)?;
     scratch().map_err(|error| failed(mainstay_archive::Error::Local(error)))?;
     let client = shell.client()?;
+    // Listing the users requires the role root, so this tests the archiver's permissions.
     let users = client.user_list(Default::default(), Some(shell.globals.dial_timeout)).await;
     if let Some(denied) = users.err().map(Silence::from).filter(|it| it.is_denied) {
         return Err(failed(format!(
@@ -77,6 +78,8 @@ async fn prepare(shell: &Shell, url: &str, options: Options) -> Outcome<Archiver
     Ok(Archiver::new(client, bucket, keys, scratch, options))
 }
 
+/// Runs `archive init`: creates the archive unless it exists, and checks that it belongs to this
+/// cluster.
 pub(super) async fn init(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let url = matches.string("to");
     let archiver = prepare(shell, url, Options { may_init: true, ..Options::default() }).await?;
@@ -133,6 +136,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         .map_err(failed)
 }
 
+/// Starts an HTTP server for the archiver's `/metrics` at `address`. `url` is the archive's URL,
+/// which becomes a label of each metric.
 async fn serve_metrics(
     shell: &Shell,
     address: &str,

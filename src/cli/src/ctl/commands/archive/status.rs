@@ -68,6 +68,7 @@ fn known(time_ms: u64) -> Option<u64> {
     (time_ms > 0).then_some(time_ms)
 }
 
+/// Formats the report for humans. `checked` describes how much of the archive was examined.
 fn text(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
     let Inventory { windows, bases, base_bytes, segments, segment_bytes, .. } = &report.inventory;
     let revisions = report

@@ -22,11 +22,13 @@ use super::{Check, Facts, Gap, Severity, quoted, runbook};
 use crate::ctl::probe::{Probe, Seen, Silence};
 use crate::ctl::{Shell, archives};
 
-/// The extensions of the files that backup jobs leave beside their backups.
+/// Files with these extensions are ignored in the search for the newest backup. Backup jobs leave
+/// them beside their backups.
 const OTHER_FILES: [&str; 12] =
     ["part", "tmp", "lock", "log", "txt", "json", "md5", "sha1", "sha256", "sha512", "sig", "asc"];
 
-/// The first bytes of gzip, zstd, xz, bzip2, zip, age and `openssl enc`.
+/// The magic numbers of compressed or encrypted files: gzip, zstd, xz, bzip2, zip, age and
+/// `openssl enc`.
 const PACKED: [&[u8]; 7] = [
     b"\x1f\x8b",
     b"\x28\xb5\x2f\xfd",
@@ -37,7 +39,8 @@ const PACKED: [&[u8]; 7] = [
     b"Salted__",
 ];
 
-/// How far the clock of a file server may be ahead.
+/// How far a backup's modification time may lie in the future without a warning. This allows for a
+/// file server whose clock is ahead.
 const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(600);
 
 /// If an archive lags by more than this, its archiver is not working, whatever `--max-backup-age`
@@ -49,9 +52,12 @@ const ARCHIVE_LAG_MAX: Duration = Duration::from_secs(600);
 pub(super) struct Backups {
     place: String,
     problems: Vec<(Severity, String)>,
+    /// Why the examination is incomplete, if it is.
     gap: Option<Gap>,
 }
 
+/// Reports the problems that were found at `--backups`. Without that flag, falls back on the
+/// members' metrics.
 pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let Some(Backups { place, problems, gap }) = &facts.backups else {
         return by_metrics(facts, check);
@@ -102,8 +108,8 @@ fn by_metrics(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
 }
 
 /// Returns a lower bound for the time since a member last sent a backup. Metrics reset at a
-/// restart, so the uptime caps the result. etcd reports only a count of backups, which helps only
-/// if it is 0.
+/// restart, so the result is at most the uptime. etcd reports only the number of its backups, not
+/// their times. So for etcd, the result is the uptime if that number is 0, and 0 otherwise.
 fn seconds_without_backup(facts: &Facts, seen: &Seen) -> f64 {
     let now = seen.metric("mainstay_time_seconds").unwrap_or(facts.time.as_secs_f64());
     let uptime = seen.metric("process_start_time_seconds").map_or(0.0, |start| now - start);
@@ -118,7 +124,8 @@ fn seconds_without_backup(facts: &Facts, seen: &Seen) -> f64 {
 }
 
 impl Backups {
-    /// Examines the backups at a path or a URL. `client` belongs to a member of the probe.
+    /// Examines the backups at `place`, which is a path or an archive's URL. `probe` and `client`
+    /// are used to check that a backup file comes from this cluster.
     pub(crate) async fn examine(
         shell: &Shell,
         place: &str,
@@ -294,8 +301,8 @@ fn is_packed(path: &Path) -> io::Result<bool> {
     Ok(PACKED.iter().any(|magic| start.starts_with(magic)))
 }
 
-/// Returns the newest file at a path that should be a backup, and when it was written. It looks
-/// `depth` directories deep.
+/// Returns the modification time and the path of the newest file at or below `path`, at most
+/// `depth` directories deep. Within directories, it ignores hidden files and `OTHER_FILES`.
 fn newest_file(path: &Path, depth: u8) -> io::Result<Option<(Duration, PathBuf)>> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_dir() {

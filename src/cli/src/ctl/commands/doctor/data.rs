@@ -7,6 +7,7 @@ use super::{Check, Facts, Finding, Gap, runbook};
 use crate::ctl::probe::Seen;
 use crate::ctl::supervisor::Action;
 
+/// Reports the members whose keys differ from the others', and those that could not be compared.
 pub(super) fn consistency(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let comparison =
         facts.comparison.as_ref().ok_or_else(|| Gap::unknown("The keys were not compared."))?;
@@ -27,8 +28,8 @@ pub(super) fn consistency(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     Ok(())
 }
 
-/// Adds the steps that give a member the keys of the majority. Without a majority, only a person
-/// can say which keys are right.
+/// Adds advice on replacing the keys of the member `wrong` with those of the majority. `None` means
+/// that the faulty member is unknown, so an operator must decide which data to keep.
 fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
     let Some(seen) = wrong else {
         finding.step(
@@ -37,6 +38,7 @@ fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
         );
         return;
     };
+    // `None` if no automatic repair has begun, and otherwise whether that repair is blocked.
     let waits = seen.repair().map(|it| it.obstacle.is_some());
     if waits == Some(false) || seen.is_away_for_repair() {
         finding.step("It repairs itself. Watch the progress", facts.command("top"));
@@ -75,6 +77,7 @@ fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
     }
 }
 
+/// Reports each active alarm, with the steps that remove its cause.
 pub(super) fn alarms(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     facts.now.newest().ok_or_else(|| Gap::unknown("No member responds."))?;
     let alarms = facts.now.alarms();
@@ -131,6 +134,8 @@ pub(super) fn alarms(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     Ok(())
 }
 
+/// Warns of stores that are close to their quota. Also notes if a backup, which is uncompressed,
+/// would exceed the quota.
 pub(super) fn quota(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let has_alarm = facts.now.alarms().iter().any(|(kind, _)| kind == "NOSPACE");
     check.each_member(facts, |check, seen| {
@@ -176,7 +181,8 @@ pub(super) fn quota(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     })
 }
 
-/// Adds the steps that get the stores below their quota. They delete no key.
+/// Adds advice on getting the stores below their quota: compacting, defragmenting or raising the
+/// quota. None of the suggested commands deletes a key.
 fn make_room(facts: &Facts, finding: &mut Finding) {
     let compacted = facts
         .now
@@ -184,6 +190,7 @@ fn make_room(facts: &Facts, finding: &mut Finding) {
         .and_then(|(seen, _)| seen.metric("etcd_debugging_mvcc_compact_revision"));
     let stores =
         || facts.now.members.iter().filter_map(|seen| Some((seen, facts.stats(seen).store?)));
+    // The revision to compact at, or `None` if it is unknown or already compacted.
     let revision = facts.now.revision().filter(|revision| Some(*revision as f64) > compacted);
     if let Some(revision) = revision {
         finding.step(

@@ -33,7 +33,7 @@ use crate::ctl::{NAME, Shell};
 /// The time between the two probes.
 const OBSERVATION: Duration = Duration::from_secs(2);
 
-/// The pause between two requests that make the members sync.
+/// The pause between the requests that the doctor sends to make the members sync their WALs.
 const PROBE_PAUSE: Duration = Duration::from_millis(100);
 
 /// What the doctor knows about a cluster.
@@ -41,19 +41,21 @@ const PROBE_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Facts {
     /// The wall time of this machine.
     pub time: Duration,
+    /// The first probe of the cluster. It is the baseline for rates and latencies.
     pub before: Probe,
+    /// The latest probe of the cluster.
     pub now: Probe,
-    /// Why a consistent read has failed, by the id of the member.
+    /// The members whose test read (a linearizable one) failed, by id, each with the reason.
     pub failed_reads: BTreeMap<u64, Silence>,
-    /// Why a request through the log has failed.
+    /// Why the test request that goes through the Raft log failed, if it did.
     pub failed_write: Option<Silence>,
     pub comparison: Option<Comparison>,
     /// The validity of each certificate that a member presented in a TLS handshake, or the error.
     /// The map's key is the member's name and the flag that configures the certificate.
     pub shown: BTreeMap<(String, &'static str), Result<Validity, String>>,
-    /// The certificates of this client, by their flag.
+    /// The validity of this client's own certificates, each with its flag: `cert` or `cacert`.
     pub own: Vec<(&'static str, Validity)>,
-    /// The files of this client, by their flag.
+    /// The paths of this client's TLS files, by flag: `cert`, `key` or `cacert`.
     pub own_files: BTreeMap<&'static str, PathBuf>,
     /// What was found at `--backups`.
     pub backups: Option<Backups>,
@@ -61,11 +63,13 @@ pub(super) struct Facts {
     /// The election timeout of members that do not report theirs.
     pub election_timeout: Duration,
     pub command_line: CommandLine,
-    /// What runs the members, if that is known.
+    /// What starts and stops the members, such as systemd. `None` if it could not be detected.
     pub supervisor: Option<Supervisor>,
 }
 
 impl Facts {
+    /// Probes the cluster, sends test requests, and probes it again. Then compares the members'
+    /// keys and examines the backups, unless `skipped` names those checks.
     pub(crate) async fn collect(
         shell: &Shell,
         matches: &ArgMatches,
@@ -90,8 +94,8 @@ impl Facts {
         ];
         let duration = |name| matches.get_one::<Duration>(name).copied().unwrap_or_default();
         let mut now = prober.probe().await;
-        // etcd counts leader changes, but does not report when they happened. If there was one
-        // between the probes and it is unclear whether they are frequent, observe for longer.
+        // etcd counts leader changes, but does not report when they happened. If at least one is
+        // known to be recent, and it is unclear whether they are frequent, observe for longer.
         let is_unclear = |seen: &Seen| {
             seen.stats([&before])
                 .elections
@@ -137,13 +141,13 @@ impl Facts {
         Ok(facts)
     }
 
-    /// Fails with a `Gap` if no member returned the member list, so that the probe may be
-    /// incomplete.
+    /// Fails if no member returned the member list. The probe may then lack some members, so a
+    /// check cannot pass.
     pub(crate) fn listed(&self) -> Result<(), Gap> {
         if self.now.is_listed { Ok(()) } else { Err(Gap::unknown("No member lists the members.")) }
     }
 
-    /// Returns the metrics of a member.
+    /// Returns a member's metrics, or a `Gap` that explains why they are unavailable.
     pub(crate) fn scrape(seen: &Seen) -> Result<&Scrape, Gap> {
         seen.scrape().filter(|_| !seen.is_away_for_repair()).ok_or_else(|| match seen.status {
             Ok(_) => Gap::unknown(format!("{} serves no metrics.", seen.name())),
@@ -151,17 +155,19 @@ impl Facts {
         })
     }
 
-    /// Returns one metric of a member. If it is missing, `meaning` describes it in the `Gap`.
+    /// Returns the member's metric `name`. If it is missing, the error says that the member does
+    /// not report `meaning`, such as "its file limit".
     pub(crate) fn metric(seen: &Seen, name: &str, meaning: &str) -> Result<f64, Gap> {
         Self::scrape(seen)?.value(name).ok_or_else(|| Self::unreported(seen, meaning))
     }
 
-    /// Returns the `Gap` for a member that does not respond.
+    /// Returns the `Gap` (the reason why a check is incomplete) for a member that does not respond.
     pub(crate) fn silent(seen: &Seen) -> Gap {
         Gap::unknown(format!("{} does not respond.", seen.name()))
     }
 
-    /// Returns the gap for a fact that this kind of server does not have.
+    /// Returns a `Gap` that marks a check as skipped, because the member's server does not report
+    /// `fact`. For example, etcd lacks Mainstay's own metrics.
     pub(crate) fn unreported(seen: &Seen, fact: &str) -> Gap {
         Gap::skipped(format!("{} does not report {fact}.", seen.name()))
     }
@@ -179,7 +185,8 @@ impl Facts {
         path.map_or_else(|| variable(&flag.to_uppercase()), |it| quoted(&it.to_string_lossy()))
     }
 
-    /// Tells whether a member is known to have wrong keys.
+    /// Tells whether a member is known to have wrong keys: its hash differs from the majority's, or
+    /// it has a CORRUPT alarm.
     pub(crate) fn is_wrong(&self, seen: &Seen) -> bool {
         let verdict = self.comparison.as_ref().map(|it| &it.verdict);
         matches!(verdict, Some(Verdict::Wrong(ids)) if ids.contains(&NodeId(seen.member.id)))
@@ -210,7 +217,8 @@ impl Facts {
         !seen.member.is_learner && working < others().count() && working <= voters / 2
     }
 
-    /// Returns what a member has done between the two probes.
+    /// Returns a member's statistics, such as rates and latencies, for the time between the two
+    /// probes.
     pub(crate) fn stats(&self, seen: &Seen) -> Stats {
         seen.stats([&self.before])
     }
@@ -221,12 +229,13 @@ impl Facts {
             .unwrap_or(self.election_timeout.as_secs_f64())
     }
 
-    /// Returns a command line for one endpoint that works in the user's shell.
+    /// Returns a `mainstayctl` command line that the user can paste to run `command` against
+    /// `endpoint`.
     pub(crate) fn command_at(&self, endpoint: &str, command: &str) -> String {
         self.command_line.at(endpoint, command)
     }
 
-    /// Returns a command line for any member that works.
+    /// Like `command_at`, but picks the endpoint itself, preferring a healthy voter.
     pub(crate) fn command(&self, command: &str) -> String {
         let seen = self.sound_voter().or(self.now.members.first());
         self.command_at(seen.map_or("", |seen| &seen.endpoint), command)
@@ -239,7 +248,8 @@ impl Facts {
     }
 }
 
-/// Writes commands that reach the cluster from the user's shell.
+/// Builds `mainstayctl` command lines for the user to paste, with the same TLS and user flags as
+/// the current invocation.
 #[derive(Default)]
 pub(crate) struct CommandLine {
     /// The flags for TLS and authentication, each with a space before it.
@@ -254,7 +264,7 @@ impl CommandLine {
         Self { access_flags: access_flags(matches), endpoints_in_environment: endpoints.is_some() }
     }
 
-    /// Returns a command for these endpoints.
+    /// Returns the full command line that runs the subcommand `command` against `endpoints`.
     pub(crate) fn at(&self, endpoints: &str, command: &str) -> String {
         let (endpoints, flags) = (quoted(endpoints), &self.access_flags);
         match self.endpoints_in_environment {
@@ -318,7 +328,8 @@ async fn write_for_a_while(shell: &Shell, prober: &Prober<'_>, probe: &Probe) ->
     None
 }
 
-/// Asks for the certificates of the members that do not report them in their metrics.
+/// Fetches the client and peer certificates, by TLS handshake, of the members that do not report
+/// them in their metrics. The result is keyed by the member's name and the certificate's flag.
 async fn certificates(
     shell: &Shell,
     probe: &Probe,

@@ -15,6 +15,8 @@ use crate::ctl::supervisor::{Action, Supervisor};
 /// limit.
 const CLOCK_DIFFERENCE_MAX: f64 = 1.0;
 
+/// Checks the certificates of all members and of this client. A member's certificates are known
+/// from its metrics, or else from TLS handshakes (`facts.shown`).
 pub(super) fn certificates(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let listed = check.each_member(facts, |check, seen| {
         let shown = || facts.shown.iter().filter(|((name, _), _)| *name == seen.name());
@@ -34,6 +36,8 @@ pub(super) fn certificates(facts: &Facts, check: &mut Check) -> Result<(), Gap> 
                 [start, end].map(|it| Duration::try_from_secs_f64(it).unwrap_or_default());
             certificate(facts, check, Some(seen), flag, Validity { not_before, not_after });
         }
+        // A handshake does not reveal the trusted CAs. So if one was needed, mark that part of the
+        // check as skipped.
         shown().next().map_or(Ok(()), |_| Err(Facts::unreported(seen, "the CAs that it trusts")))
     });
     for (flag, validity) in &facts.own {
@@ -68,6 +72,7 @@ fn certificate(
     } else {
         return;
     };
+    // kubeadm's name for the certificate. `None` means that it is a CA's certificate.
     let in_kubeadm = match flag {
         "cert-file" => Some("etcd-server"),
         "peer-cert-file" | "peer-client-cert-file" => Some("etcd-peer"),
@@ -144,8 +149,8 @@ fn certificate(
     }
 }
 
-/// Returns a command that fails unless `ca.key` is the key of a certificate. With another key, a
-/// renewal would make a new CA.
+/// Returns a shell command that fails unless `ca.key` matches the certificate in `file`. Renewing
+/// with another key would create a different CA.
 fn same_key(file: &str) -> String {
     format!(
         "test \"$(openssl x509 -in {file} -noout -pubkey)\" = \"$(openssl pkey -in ca.key \
@@ -153,11 +158,11 @@ fn same_key(file: &str) -> String {
     )
 }
 
-/// Compares each clock with the median of all clocks. So a wrong clock of this machine does not put
-/// the blame on the members.
+/// Checks for clock skew. Each clock is compared with the median of all clocks, so that the members
+/// are not blamed if this machine's own clock is wrong.
 pub(super) fn clocks(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
-    // Each clock is a range of possible offsets from this machine's clock, which is listed as
-    // `None`.
+    // Each entry has a member, and the lower and upper bounds of how many seconds its clock is
+    // ahead of ours. The member `None` is this machine.
     let mut clocks = vec![(None, (0.0, 0.0))];
     let listed = check.each_member(facts, |_, seen| {
         Facts::scrape(seen)?;
@@ -168,6 +173,7 @@ pub(super) fn clocks(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let name = |seen: Option<&Seen>| seen.map_or("this machine".to_owned(), Seen::name);
     let middle = |(least, most): (f64, f64)| f64::midpoint(least, most);
     clocks.sort_by(|a, b| middle(a.1).total_cmp(&middle(b.1)));
+    // An even number of clocks has two medians. Use the one that is closer to this machine's clock.
     let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
     let (reference, median) =
         if middle(lower.1).abs() < middle(upper.1).abs() { lower } else { upper };
@@ -197,6 +203,8 @@ pub(super) fn clocks(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     listed
 }
 
+/// Checks each member's disk for slow syncs, and for enough free space to hold a second copy of the
+/// store.
 pub(super) fn disk(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     check.each_member(facts, |check, seen| {
         check.attempt(|check| latency(facts, check, seen));
@@ -293,6 +301,7 @@ fn move_leader(facts: &Facts, finding: &mut Finding, slow: &Seen) {
     }
 }
 
+/// Checks that no member is close to its limit of open files.
 pub(super) fn files(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     check.each_member(facts, |check, seen| {
         let open = Facts::metric(seen, "process_open_fds", "its open files")?;
@@ -315,6 +324,7 @@ pub(super) fn files(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     })
 }
 
+/// Warns of members that have recently rejected clients because their memory budget was exhausted.
 pub(super) fn memory(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     check.each_member(facts, |check, seen| {
         if Facts::metric(seen, "mainstay_memory_rejected_recently", "a memory budget")? > 0.0 {

@@ -10,7 +10,8 @@ use super::{Check, Facts, Finding, Gap, quoted, runbook, variable};
 use crate::ctl::probe::{Probe, Seen, Silence};
 use crate::ctl::supervisor::Action;
 
-/// A member lags if it has applied this many entries fewer than another one had at the first probe.
+/// A member counts as lagging if it is more than this many entries behind. Its current applied
+/// index is compared with that of the most up-to-date member at the first probe.
 const LAG_ENTRIES: u64 = 1000;
 
 /// The longest election timeout that a member accepts, in milliseconds.
@@ -98,7 +99,8 @@ pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     })
 }
 
-/// Reports the repairs that run, wait, or have ended recently.
+/// Reports the automatic repairs that are running, are blocked, or have ended recently. Also
+/// reports the members that are still importing etcd's data.
 fn repairs(facts: &Facts, check: &mut Check) {
     let members = &facts.now.members;
     let waits = |seen: &Seen| seen.repair().is_some_and(|it| it.obstacle.is_some());
@@ -136,6 +138,7 @@ fn repairs(facts: &Facts, check: &mut Check) {
     }
 }
 
+/// Adds the finding for a member that has no leader although other members have one.
 fn cut_off(facts: &Facts, check: &mut Check, seen: &Seen) {
     check
         .add(
@@ -152,6 +155,8 @@ fn cut_off(facts: &Facts, check: &mut Check, seen: &Seen) {
         );
 }
 
+/// Adds the finding that no responding member has a leader. Its wording depends on whether a quorum
+/// responds.
 fn no_leader(facts: &Facts, check: &mut Check) {
     let voters = || facts.now.members.iter().filter(|seen| !seen.member.is_learner);
     let (up, all) = (voters().filter(|it| it.status.is_ok()).count(), voters().count());
@@ -178,7 +183,7 @@ fn no_leader(facts: &Facts, check: &mut Check) {
 fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
     let (probe, name, url, reason) = (&facts.now, seen.name(), &seen.endpoint, &silence.reason);
     if probe.foreign_endpoints.contains(url) {
-        // Record only a gap here, because the `membership` check reports the other cluster.
+        // Only mark this check as incomplete. The `membership` check reports the other cluster.
         return check.attempt(|_| {
             Err(Gap::unknown(format!("Another cluster responds at the URL of {name}.")))
         });
@@ -232,8 +237,8 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
     let problem = format!("{name} does not respond at {url}: {reason}.");
     let reached: Vec<_> =
         probe.responding().filter_map(|(from, _)| reaches(probe, from, seen)).collect();
-    // `reached` tells whether each responding member is connected to this one. Rely on that only if
-    // they have a leader, because otherwise they may be the ones that are cut off.
+    // `reached` tells whether each responding member is connected to `seen`. Rely on that only if
+    // those members have a leader, because otherwise they may be the ones that are cut off.
     if !probe.has_leader() {
         check
             .add(Error, runbook::LOST_QUORUM, problem)
@@ -345,8 +350,8 @@ fn unreachable(facts: &Facts, finding: &mut Finding, from: &Seen, to: &Seen) {
         .step("If the URL is wrong, correct it", update(&variable("PEER_URL")));
 }
 
-/// Adds the steps that give all members the same election timeout, and a heartbeat interval of a
-/// tenth of it.
+/// Adds advice to set each member's election timeout to `seconds` (clamped to between 1 and 50),
+/// and its heartbeat interval to a tenth of that.
 fn set_timeouts(facts: &Facts, finding: &mut Finding, instruction: &str, seconds: f64) {
     let heartbeat = (seconds * 100.0).ceil().clamp(100.0, ELECTION_MILLIS_MAX / 10.0);
     let flags = [("heartbeat-interval", heartbeat), ("election-timeout", heartbeat * 10.0)];
@@ -360,6 +365,8 @@ fn set_timeouts(facts: &Facts, finding: &mut Finding, instruction: &str, seconds
     }
 }
 
+/// Warns if the leader changes too often. Only the member that has seen the most changes is
+/// reported.
 pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let mut worst: Option<(f64, String, &Seen)> = None;
     let listed = check.each_member(facts, |_, seen| {
@@ -372,6 +379,7 @@ pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             Some(problem) if worst.as_ref().is_none_or(|it| it.0 < elections.least) => {
                 worst = Some((elections.least, problem, seen))
             }
+            // There may have been too many recent changes, but the member reports only a total.
             None if !elections.are_rare() => {
                 return Err(Facts::unreported(
                     seen,
@@ -484,6 +492,8 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     Ok(())
 }
 
+/// Checks for mixed versions, for an upgrade that is not finalized, and for etcd versions that are
+/// known to lose data.
 pub(super) fn versions(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let mut members = BTreeMap::<String, Vec<&Seen>>::new();
     let listed = check.each_member(facts, |_, seen| {

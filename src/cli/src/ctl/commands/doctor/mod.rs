@@ -109,6 +109,7 @@ pub(super) async fn run(
     Ok(report.exit_code())
 }
 
+/// Runs all checks on `facts`, except those that `skipped` names.
 fn examine(facts: &Facts, skipped: &[&str]) -> Report {
     Report(Vec::from(CHECKS.map(|(name, run)| {
         let mut check = Check::new(name);
@@ -120,8 +121,8 @@ fn examine(facts: &Facts, skipped: &[&str]) -> Report {
     })))
 }
 
-/// Quotes a word for a shell if it needs that. Names and URLs come from the cluster, and people
-/// paste the commands.
+/// Quotes a word for a shell, if necessary. Names and URLs come from the cluster, so they must not
+/// be able to inject anything into the commands that users paste.
 pub(super) fn quoted(word: &str) -> String {
     if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:,=@".contains(c))
     {

@@ -14,7 +14,8 @@ use crate::ctl::supervisor::{Action, Supervisor};
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
-    /// Nothing is wrong, and the check passes. Only a verbose report has it.
+    /// Information only: the check still passes. Notes alone do not make the text report appear,
+    /// unless it is verbose.
     Note,
     /// The cluster works, and somebody should act soon.
     Warning,
@@ -44,8 +45,8 @@ impl Severity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Status {
     Passed,
-    /// The user has left out the check, or this kind of server cannot report what it needs. Another
-    /// run would not help.
+    /// The user skipped the check, or this kind of server does not report the data that the check
+    /// needs. Running the doctor again would not help.
     Skipped,
     /// The check should have run, and could not.
     Unknown,
@@ -73,18 +74,20 @@ pub(super) struct Gap {
 }
 
 impl Gap {
-    /// See [`Status::Unknown`].
+    /// Makes a gap for a check that should have run but could not, for example because a member is
+    /// down.
     pub(crate) fn unknown(reason: impl AsRef<str>) -> Self {
         Self { status: Status::Unknown, reason: printable(reason.as_ref()) }
     }
 
-    /// See [`Status::Skipped`].
+    /// Makes a gap for a check that the user has skipped, or that this kind of server does not
+    /// support.
     pub(crate) fn skipped(reason: impl AsRef<str>) -> Self {
         Self { status: Status::Skipped, reason: printable(reason.as_ref()) }
     }
 }
 
-/// One thing that is wrong.
+/// A problem that a check has found, with why it matters and the steps that fix it.
 pub(super) struct Finding {
     severity: Severity,
     runbook: Runbook,
@@ -97,7 +100,8 @@ pub(super) struct Finding {
 #[derive(PartialEq)]
 pub(super) struct Step {
     instruction: String,
-    /// The member on whose machine the command runs. Other commands run where the doctor does.
+    /// The member on whose machine the command must be run. `None` means the machine that runs the
+    /// doctor.
     member: Option<String>,
     pub command: String,
 }
@@ -109,7 +113,7 @@ impl Finding {
         self
     }
 
-    /// Adds a step for this machine.
+    /// Adds a step to the remedy. Its command is to be run on the machine that runs the doctor.
     pub(crate) fn step(
         &mut self,
         instruction: impl AsRef<str>,
@@ -118,7 +122,8 @@ impl Finding {
         self.step_at(None, instruction, command)
     }
 
-    /// Adds a step for the machine of a member.
+    /// Adds a step to the remedy. Its command is to be run on the machine of the member `seen`, or
+    /// on this machine if that is `None`.
     pub(crate) fn step_at<'s>(
         &mut self,
         seen: impl Into<Option<&'s Seen>>,
@@ -133,8 +138,9 @@ impl Finding {
         self
     }
 
-    /// Adds a step that performs `action` on a member, with a command for each possible supervisor.
-    /// If the action could cost the quorum, it advises bringing back the other voters instead.
+    /// Adds a step that tells the operator to perform `action` on the member `seen`. If it is
+    /// unknown what runs the member, there is one step for systemd and one for a static pod. If the
+    /// action could cost the quorum, the step advises bringing back the other voters instead.
     pub(crate) fn act(
         &mut self,
         facts: &Facts,
@@ -178,8 +184,8 @@ impl Check {
         self.findings.last_mut().expect("just added")
     }
 
-    /// Runs one part of the check. A `Gap` is recorded instead of returned, so the other parts
-    /// still run.
+    /// Runs one part of the check. If that part cannot be completed, its `Gap` is recorded instead
+    /// of returned, so that the other parts still run.
     pub(crate) fn attempt(&mut self, part: impl FnOnce(&mut Self) -> Result<(), Gap>) {
         if let Err(gap) = part(self)
             && !self.gaps.contains(&gap)
@@ -201,13 +207,14 @@ impl Check {
         facts.listed()
     }
 
+    /// Returns the worst status among the check's findings and gaps.
     pub(crate) fn status(&self) -> Status {
         let found = self.findings.iter().map(|it| it.severity.status());
         found.chain(self.gaps.iter().map(|it| it.status)).max().unwrap_or(Status::Passed)
     }
 }
 
-/// All checks.
+/// The results of all checks.
 pub(super) struct Report(pub Vec<Check>);
 
 impl Report {
@@ -217,7 +224,7 @@ impl Report {
         ran.max().unwrap_or(Status::Unknown)
     }
 
-    /// Returns the exit code, as for plugins of Nagios.
+    /// Returns the exit code, following the convention of Nagios plugins.
     pub(crate) fn exit_code(&self) -> u8 {
         match self.status() {
             Status::Passed | Status::Skipped => 0,
@@ -238,6 +245,8 @@ impl Report {
         all
     }
 
+    /// Formats the report for humans. Unless `is_verbose`, a healthy cluster gives an empty string,
+    /// so that a cron job stays silent.
     pub(crate) fn text(&self, is_verbose: bool) -> String {
         let (mut text, findings) = (String::new(), self.findings());
         if !is_verbose && self.exit_code() == 0 {

@@ -101,8 +101,8 @@ impl Decoder {
         }
     }
 
-    /// Describes the step between two values of a key. `None` stands for a missing key, or for an
-    /// old value that is unknown.
+    /// Describes how `key` changed from the value `old` to `new`. `None` means that the key did not
+    /// exist, or, for `old`, that its value is unknown.
     pub(super) fn step(self, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> Step {
         let [old, new] = [old, new].map(|value| value.map(decode));
         let latest = new.as_ref().or(old.as_ref()).unwrap_or(&Content::Other);
@@ -133,18 +133,20 @@ fn encoding(content: &Content) -> String {
 
 /// The difference between two versions of an object, and its author.
 pub(super) struct Step {
-    /// The kind and the name.
+    /// The object's kind and name, such as `("Pod", "shop/db-0")`. `None` if the value is not a
+    /// Kubernetes object.
     title: Option<(String, String)>,
-    /// Why no fields can be shown.
+    /// Why no fields can be shown, if the value is encrypted or damaged.
     remark: Option<String>,
+    /// Whether this change marked the object as terminating.
     pub begins_deletion: bool,
     pub author: Author,
     fields: Vec<FieldChange>,
 }
 
 impl Step {
-    /// Returns the rest of a line that names the object and its author, and then one line for each
-    /// field.
+    /// Formats the change. The first line, which the caller prefixes with its own columns, names
+    /// the object and the author. Each changed field follows on its own line, indented by `indent`.
     pub(crate) fn text(&self, key: &[u8], indent: usize) -> String {
         let mut line =
             self.title.as_ref().map_or_else(|| shown(key), |(kind, name)| format!("{kind} {name}"));
@@ -156,7 +158,7 @@ impl Step {
         [line].into_iter().chain(fields).map(|line| printable(&line) + "\n").collect()
     }
 
-    /// Adds the step to an entry of the JSON output.
+    /// Adds this change to `entry`, an item of the JSON output, as its field `object`.
     pub(crate) fn add_to(&self, entry: &mut Value) {
         let fields = self
             .fields
@@ -174,8 +176,7 @@ impl Step {
 /// Formats a field as added (`+`), removed (`-`) or changed (`~`).
 fn field_line(FieldChange { field, values }: &FieldChange) -> String {
     let text = |value: &Value| match value.as_str() {
-        // Omit a string's quotes only where that is unambiguous: "1" must not look like the number
-        // 1.
+        // Omit a string's quotes only if that is unambiguous: "1" must not look like a number.
         Some(text)
             if !text.is_empty()
                 && text.trim() == text

@@ -25,7 +25,7 @@ use crate::ctl::{Shell, print};
 /// The scan starts again if a compaction interrupts it, up to this many times in all.
 const ATTEMPTS: u32 = 3;
 
-/// The lists of single keys have at most this many lines, unless `--top` is given.
+/// How many keys the lists LARGEST and MOST HISTORY show, unless `--top` is given.
 const KEYS_SHOWN: usize = 5;
 
 pub(in crate::ctl) fn definition() -> Command {
@@ -52,10 +52,10 @@ pub(in crate::ctl) fn definition() -> Command {
 /// The space that one key or a group of keys takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Usage {
-    /// The keys that exist.
+    /// The number of keys that currently exist.
     keys: u64,
     live_bytes: u64,
-    /// The earlier versions and the deletions that are not compacted yet.
+    /// The number of old versions and tombstones that are not compacted yet.
     old_versions: u64,
     history_bytes: u64,
 }
@@ -139,6 +139,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     let mut groups: Vec<_> = groups.into_iter().collect();
     groups.sort_by_key(|(_, usage)| Reverse(usage.bytes()));
     let total = sum(&groups);
+    // Keep only the largest groups. JSON output has all of them, unless `--top` is given.
     let rest = groups.split_off(groups.len().min(if wants_json && !matches.contains_id("top") {
         usize::MAX
     } else {
@@ -205,8 +206,8 @@ fn sum(groups: &[(String, Usage)]) -> Usage {
     groups.iter().fold(Usage::default(), |sum, (_, usage)| sum.plus(*usage))
 }
 
-/// Returns the first `depth` parts of a path after its first `given` bytes. The last part of a key
-/// is never included.
+/// Returns the prefix under which `key` is grouped: its first `given` bytes (the user's own
+/// prefix), plus up to `depth` more path components. The key's last component is never added.
 fn prefix_of(key: &[u8], given: usize, depth: usize) -> &[u8] {
     let slashes = (given.max(1)..key.len()).filter(|at| key[*at] == b'/');
     &key[..slashes.take(depth).last().map_or(given.min(key.len()), |at| at + 1)]

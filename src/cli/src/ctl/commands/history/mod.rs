@@ -32,6 +32,7 @@ use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
 
+/// Defines the flags `--archive` and `--allow-stale`.
 fn archive() -> [Arg; 2] {
     [
         text("archive", "read the history from this archive, which also knows times")
@@ -88,7 +89,7 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
         Some(RestorePoint::Time(time)) => change.seen_ms.is_some_and(|seen| seen < time),
         _ => false,
     };
-    // The last value of each key, if values are decoded.
+    // With `--decode`, `values` holds each key's previous value, to compare the next one with.
     let (mut changes, mut values) = (Vec::new(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
     let note = |change: Change, kv: &KeyValue| {
         let new = (change.version > 0).then_some(&kv.value[..]);
@@ -262,7 +263,8 @@ pub(super) async fn get(
     Ok(narrowed(source.keys(shell, &selection, point).await?, &request))
 }
 
-/// Applies the filters, the order and the limit of a request, as a server does.
+/// Applies the filters, sort order and limit of `request` to keys that were read from an archive,
+/// as a server would.
 fn narrowed(mut response: RangeResponse, request: &RangeRequest) -> RangeResponse {
     let is_within = |value, least, most| value >= least && (most == 0 || value <= most);
     let kvs = &mut response.kvs;

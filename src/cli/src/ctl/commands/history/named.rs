@@ -11,16 +11,18 @@ use crate::ctl::cli::Args;
 use crate::ctl::commands::lossy;
 use crate::ctl::failure::{Failure, Outcome, failed};
 
-/// Returns the key of the argument, if that names an object.
+/// If the command's argument names a Kubernetes object as `TYPE/NAME`, returns that object's key.
+/// Returns `None` if the argument is an ordinary key.
 ///
-/// `TYPE/NAME` can also be an ordinary key. Without `--namespace`, it names an object only in a
-/// store of Kubernetes that has this type, and no key that begins with `TYPE/`.
+/// An ordinary key can have the same form. So without `--namespace`, the argument names an object
+/// only if the store belongs to Kubernetes, the type is known, and no key begins with `TYPE/`.
 pub(in crate::ctl) async fn object_key(
     shell: &Shell,
     matches: &ArgMatches,
 ) -> Outcome<Option<String>> {
     let namespace = matches.get_one::<String>("namespace");
     let is_set = |flag| matches!(matches.try_get_one(flag), Ok(Some(&true)));
+    // Join with "//", so that several arguments can never match `TYPE/NAME`.
     let argument = lossy(&matches.arguments().join(&b"//"[..]));
     let [kind, name] = argument.split('/').collect::<Vec<_>>()[..] else { return Ok(None) };
     if kind.is_empty() || name.is_empty() || ["prefix", "from-key", "raw"].into_iter().any(is_set) {
@@ -31,8 +33,8 @@ pub(in crate::ctl) async fn object_key(
         Ok::<_, Failure>(source.keys(shell, &selection, RestorePoint::Latest).await?.kvs)
     };
     // Without `--namespace`, the argument is an ordinary key if the store has no `default`
-    // namespace, or has keys under `TYPE/`. A failure to read that namespace counts as its absence,
-    // because a user with access to only some keys is not working with Kubernetes.
+    // namespace, or has keys under `TYPE/`. Treat a failed read of that namespace as "not found": a
+    // user who may read only some keys is not working with Kubernetes.
     if namespace.is_none()
         && (read(one(format!("{DEFAULT_ROOT}namespaces/default")))
             .await
@@ -64,7 +66,8 @@ pub(in crate::ctl) async fn object_key(
     }
 }
 
-/// Selects the object that the argument names, or else the keys that `plain` selects.
+/// Selects the Kubernetes object that the argument names as `TYPE/NAME`. For any other argument,
+/// returns the selection that the parser `plain` makes of it.
 pub(super) async fn select(
     shell: &Shell,
     matches: &ArgMatches,

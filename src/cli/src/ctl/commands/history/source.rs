@@ -21,8 +21,8 @@ use crate::ctl::cli::Args;
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, archives};
 
-/// The number of keys in the first page of a range, and the maximum for later pages, which aim for
-/// `PAGE_BYTES`.
+/// The page sizes for reading a range, in keys: `(first page, maximum)`. Pages after the first are
+/// sized to hold about `PAGE_BYTES`.
 const PAGE_KEYS: (usize, usize) = (50, 5000);
 const PAGE_BYTES: usize = 4 << 20;
 
@@ -44,7 +44,7 @@ const BAR_WIDTH: usize = 40;
 /// The keys that a command looks at.
 pub(super) struct Selection {
     pub range: KeyRange,
-    /// Only this namespace of Kubernetes and the objects in it.
+    /// If set, narrows `range` to this Kubernetes Namespace object and the objects in it.
     pub namespace: Option<String>,
 }
 
@@ -58,7 +58,7 @@ impl Selection {
         Self::all_of(KeyRange::from_wire(key.into(), end.into()))
     }
 
-    /// Reads `--namespace`, and an optional argument that is a prefix.
+    /// Builds a selection from `--namespace` and the optional argument, which is a key prefix.
     pub(crate) fn of_prefix(matches: &ArgMatches) -> Outcome<Self> {
         let namespace = matches.get_one::<String>("namespace").cloned();
         if namespace.as_ref().is_some_and(|it| it.is_empty() || it.contains('/')) {
@@ -69,8 +69,8 @@ impl Selection {
                 Ok(Self { namespace, ..Self::prefix(DEFAULT_ROOT.as_bytes()) })
             }
             [] => Ok(Self::prefix(&[])),
-            // Append a slash, so that users can pass the API server's `--etcd-prefix`, which has
-            // none.
+            // The argument is the API server's `--etcd-prefix`, such as `/registry`. Append the
+            // trailing slash that it lacks.
             [root] if namespace.is_some() && root_of(root).is_none() => {
                 Ok(Self { namespace, ..Self::prefix(&[&root[..], b"/"].concat()) })
             }
@@ -79,7 +79,8 @@ impl Selection {
         }
     }
 
-    /// Reads the argument, which is one key unless there is `--prefix` or `--namespace`.
+    /// Builds a selection from the argument: a single key, or a prefix if `--prefix` or
+    /// `--namespace` is given.
     pub(crate) fn of_key(matches: &ArgMatches) -> Outcome<Self> {
         match matches.arguments().as_slice() {
             _ if matches.contains_id("namespace") => Self::of_prefix(matches),
@@ -111,10 +112,12 @@ impl Source {
         })
     }
 
-    /// Fails if an archive may lack the latest changes, so that no script mistakes a stale result
-    /// for a current one. It waits briefly for changes that are still being archived. Commands that
-    /// need the cluster anyway pass `client`. Without it, an unreachable cluster is tolerated if
-    /// the archive is recent.
+    /// Fails if the source is an archive that may lack the cluster's latest changes, so that no
+    /// script mistakes a stale result for a current one. Waits briefly for changes that are still
+    /// being archived.
+    ///
+    /// If `client` is given, the cluster must respond. With `None`, an unreachable cluster is
+    /// tolerated as long as the archive is recent.
     pub(crate) async fn check_end(
         &self,
         shell: &Shell,
@@ -237,7 +240,8 @@ impl Source {
     }
 }
 
-/// Returns the revision for a request to the server.
+/// Converts a restore point to the `revision` of a request, where 0 means the latest. Fails for a
+/// time, because the server stores no timestamps.
 pub(super) fn revision_of(point: RestorePoint) -> Outcome<i64> {
     match point {
         RestorePoint::Latest => Ok(0),
@@ -269,8 +273,8 @@ impl<'a> Meter<'a> {
         Self { shell, last: shell.runtime.now() }
     }
 
-    /// Draws a bar on a terminal, and erases it when all is done. Elsewhere, it prints a line from
-    /// time to time.
+    /// Draws a progress bar, and erases it when `done` reaches `total`. If standard error is not a
+    /// terminal, prints an occasional line instead.
     pub(crate) fn bar(&mut self, done: usize, total: usize) {
         if !std::io::stderr().is_terminal() {
             self.note(|| format!("{done} of {total}"));
@@ -281,6 +285,7 @@ impl<'a> Meter<'a> {
         }
     }
 
+    /// Prints a progress line, at most once per `NOTE_INTERVAL`.
     fn note(&mut self, text: impl FnOnce() -> String) {
         if self.shell.runtime.now() - self.last >= NOTE_INTERVAL {
             self.last = self.shell.runtime.now();
@@ -289,8 +294,8 @@ impl<'a> Meter<'a> {
     }
 }
 
-/// Calls `each` with the selected keys at a revision, or at the latest one if that is 0. Returns a
-/// header with that revision.
+/// Reads the selected keys from the server page by page, and calls `each` for every key. A
+/// `revision` of 0 means the latest. Returns a header with the revision that was read.
 pub(super) async fn server_pages(
     shell: &Shell,
     client: &Client,
@@ -326,8 +331,8 @@ pub(super) async fn server_pages(
     }
 }
 
-/// Like [`server_pages`] with values. For a namespace, it does not fetch the values of other
-/// namespaces.
+/// Like [`server_pages`], but always fetches the values. If a namespace is selected, it avoids
+/// downloading the values of other namespaces.
 async fn server_values(
     shell: &Shell,
     client: &Client,
@@ -338,8 +343,8 @@ async fn server_values(
     if selection.namespace.is_none() {
         return server_pages(shell, client, selection, revision, false, each).await;
     }
-    // List the keys alone to find the namespace's first and last key of each resource. Then fetch
-    // values only for those spans.
+    // First list only the keys, to find the `[first, last]` key of the namespace within each
+    // resource type. Then fetch the values of just those spans.
     let mut spans = Vec::<[Vec<u8>; 2]>::new();
     let parent = |key: &[u8]| key.rsplitn(2, |byte| *byte == b'/').nth(1).map(<[u8]>::to_vec);
     let note = |kv: KeyValue| match spans.last_mut() {
@@ -376,6 +381,8 @@ async fn server_changes(
     let compacted = compact_revision(client, range.to_wire().0, 0).await.map_err(failed)?;
     let status = client.status(StatusRequest {}, shell.limit()).await.unwrap_or_default();
     let end = archives::present(shell, client, range.to_wire().0).await?;
+    // Start at the oldest requested revision that still exists. A store's first write has revision
+    // 2.
     let revision = from.max(compacted).max(2);
     let gap = (from < compacted).then(|| {
         format!(

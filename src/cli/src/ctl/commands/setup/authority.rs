@@ -36,7 +36,9 @@ pub(super) enum Usage {
 }
 
 impl<'a> Authority<'a> {
-    /// Reads the key `NAME.key`, or creates it if the cluster `is_new`.
+    /// Opens the CA whose private key is `NAME.key` in `dir`. A missing key is generated only if
+    /// the cluster `is_new`. The certificates that the CA issues are valid for `days`, and its own
+    /// for ten years longer.
     pub(crate) fn open(
         runtime: &'a Runtime,
         dir: &Path,
@@ -98,6 +100,8 @@ impl<'a> Authority<'a> {
     }
 }
 
+/// Returns the parameters for a certificate with the common name `subject`, valid for `hosts` and
+/// for `days` from now.
 fn params(
     runtime: &Runtime,
     subject: &str,
@@ -113,7 +117,7 @@ fn params(
     Ok(params)
 }
 
-/// Reads a key, or creates it.
+/// Reads the private key at `path`. If the file is missing, generates a key and saves it there.
 fn key(path: &Path) -> Outcome<KeyPair> {
     if let Some(pem) = read(path)? {
         return KeyPair::from_pem(&pem)
@@ -131,7 +135,7 @@ pub(super) fn read(path: &Path) -> Outcome<Option<String>> {
     }
 }
 
-/// Replaces a file atomically and durably. Only its owner can read a key.
+/// Replaces a file atomically and durably. A `.key` file is made readable only by its owner.
 pub(super) fn write(path: &Path, content: &str) -> Outcome {
     let dir = path.parent().expect("the path is absolute");
     let mode = if path.extension().is_some_and(|it| it == "key") { 0o600 } else { 0o644 };

@@ -58,7 +58,8 @@ struct Cluster {
     /// Whether the cluster has already run, so that the members' files must say `join: true`.
     join: bool,
     members: BTreeMap<String, Address>,
-    /// The members that are left out of `initial-cluster`, because a restore makes only voters.
+    /// The names of the read replicas. They are left out of `initial-cluster`, because a restore
+    /// would turn every member listed there into a voter.
     replicas: BTreeSet<String>,
     clients: BTreeSet<String>,
     alternative_names: BTreeSet<String>,
@@ -71,6 +72,8 @@ struct Address {
     port: u16,
 }
 
+/// Runs `setup`: applies the command line to the cluster in `setup.json`, and creates or updates
+/// the files of each member and client.
 pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let dir = std::path::absolute(matches.string("dir")).map_err(failed)?;
     let days = u32::try_from(matches.number("days")).ok().filter(|days| *days <= 36_500);
@@ -97,6 +100,8 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
         write(&folder.join("peer-ca.crt"), &peer_ca_file)?;
         let path = folder.join("mainstay.yaml");
         let fresh = new.config(&dir, name);
+        // Patch an existing file, to keep the operator's edits. Rewrite it if the member moves to
+        // or from a loopback address, because all its paths change.
         let config = match (read(&path)?, old.members.get(name)) {
             (Some(config), Some(before)) if before.is_loopback() == address.is_loopback() => {
                 updated(&config, &fresh, |key| match key {
@@ -135,7 +140,8 @@ impl Cluster {
         })
     }
 
-    /// Fails if the first run would replace a file.
+    /// Fails if `dir` already has a file that `setup` would write. Called on the first run, so that
+    /// unrelated files are not overwritten.
     fn check_free(&self, dir: &Path) -> Outcome {
         let stems = self.clients.iter().map(String::as_str).chain(["ca", "peer-ca"]);
         let files = stems.flat_map(|stem| ["crt", "key", "env"].map(|it| format!("{stem}.{it}")));
@@ -151,7 +157,8 @@ impl Cluster {
         write(&dir.join("setup.json"), &format!("{:#}\n", json!(self)))
     }
 
-    /// Applies the command line, and checks the result.
+    /// Returns a copy of this cluster with the command line's changes applied. Fails if the result
+    /// is invalid.
     fn changed_by(&self, matches: &ArgMatches) -> Outcome<Self> {
         let values = |flag| matches.get_many::<String>(flag).unwrap_or_default().cloned();
         let reject = |text: String| Err(Failure::bad_args(text));
@@ -222,8 +229,8 @@ impl Cluster {
         format!("initial-cluster: {}", Vec::from_iter(members).join(","))
     }
 
-    /// Returns a member's configuration file. A member on a loopback address runs in `dir`, and the
-    /// others have the paths of the Debian package.
+    /// Returns the `mainstay.yaml` of the member `name`. A member on a loopback address keeps its
+    /// files in `dir`. Any other member uses the paths of the Debian package.
     fn config(&self, dir: &Path, name: &str) -> String {
         let at = &self.members[name];
         let any = if at.host.contains(':') { "::" } else { "0.0.0.0" };
@@ -268,7 +275,7 @@ impl Cluster {
         lines.join("\n")
     }
 
-    /// Returns a shell script that sets the variables of a client.
+    /// Returns a shell script that exports the `ETCDCTL_*` variables for the client `name`.
     fn client_variables(&self, dir: &Path, name: &str) -> String {
         let (endpoints, dir) = (self.voters().map(|(_, at)| at.url(0)), dir.display());
         let variables = [
@@ -323,6 +330,8 @@ impl Cluster {
 }
 
 impl Address {
+    /// Parses `HOST` or `HOST:PORT`. The port must leave room for the peer and metrics ports above
+    /// it.
     fn parse(text: &str) -> Option<Self> {
         let bare = text.trim_matches(['[', ']']);
         if is_host(bare) {
@@ -333,7 +342,8 @@ impl Address {
         Some(Self { host: url.host().to_owned(), port })
     }
 
-    /// Returns the URL of the port that is this far above the client port.
+    /// Returns the URL for the client port plus `offset`: 0 for clients, 1 for peers, 2 for
+    /// metrics.
     fn url(&self, offset: u16) -> String {
         let (host, port) = (&self.host, self.port + offset);
         if host.contains(':') {
@@ -348,8 +358,8 @@ impl Address {
     }
 }
 
-/// Returns `config` with some lines taken from `fresh`: those for whose YAML key, including the
-/// colon, `changes` returns true.
+/// Returns the YAML text `config` with selected lines replaced by their counterparts in `fresh`.
+/// `changes` selects a line by its key, which includes the colon, as in `join:`.
 fn updated(config: &str, fresh: &str, changes: impl Fn(&str) -> bool) -> String {
     let lines = config.lines().map(|line| {
         let key = line.split_inclusive(':').next().unwrap_or_default();

@@ -25,10 +25,12 @@ use crate::ctl::consistency::{Comparison, compare};
 use crate::ctl::failure::Outcome;
 use crate::ctl::probe::{Probe, Prober, Silence};
 
-/// How long the result of a complete comparison lasts while no member restarts.
+/// How long to wait before comparing the members' keys again, after all were found equal. A
+/// member's restart triggers an earlier comparison.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The pause after a comparison is at least this many times as long as its hashes took.
+/// Limits the load of hashing: the pause after a complete comparison of the members' keys is at
+/// least this many times as long as the comparison took.
 const PAUSE_PER_COMPARISON: u32 = 10;
 
 /// Everything on the screen.
@@ -36,14 +38,14 @@ const PAUSE_PER_COMPARISON: u32 = 10;
 pub(super) struct View {
     /// The wall time of the probe.
     pub time: Duration,
-    /// The time that the rates cover.
+    /// The period over which the rates are averaged.
     pub window: Duration,
     pub probe: Probe,
     /// The stats of each member of the probe, in the same order.
     pub stats: Vec<Stats>,
     pub leases: Option<f64>,
     pub busiest: Vec<Busy>,
-    /// Why the writes cannot be watched.
+    /// Why the watch that samples the writes failed, if it did. It is shown instead of `busiest`.
     pub unwatched: Option<String>,
     /// The last comparison of the keys, unless the members have changed since.
     pub comparison: Option<Comparison>,
@@ -54,21 +56,23 @@ pub(super) struct Collector<'s> {
     prober: Prober<'s>,
     interval: Duration,
     watched: WatchSpec,
-    /// The recent rounds, oldest first.
+    /// The recent polls of the cluster, oldest first. The rates are computed over them.
     rounds: VecDeque<Round>,
-    /// When etcd has last listed its leases, and their number.
+    /// A cached lease count for etcd, which has no metric for it: when the leases were last listed,
+    /// and how many there were (`None` if that request failed).
     listed_leases: Option<(Instant, Option<f64>)>,
     keys: Keys,
 }
 
-/// The state of the comparison of the keys.
+/// The state of the background check that all members have the same keys.
 #[derive(Default)]
 struct Keys {
     /// The id and process start time of each compared member. Any change discards the result.
     processes: Vec<(u64, Option<f64>)>,
+    /// The comparison in progress. It yields its result and how long it took.
     running: Option<BoxFuture<'static, (Comparison, Duration)>>,
     result: Option<Comparison>,
-    /// The result is outdated from this time on.
+    /// When `result` expires, so that a new comparison is needed.
     ends: Instant,
     /// No comparison begins before this time, which limits the load of hashing.
     not_before: Instant,
@@ -108,10 +112,11 @@ impl Keys {
     }
 }
 
+/// The result of one poll of the cluster.
 struct Round {
     at: Instant,
     probe: Probe,
-    /// The writes since the round before.
+    /// The writes that were sampled since the previous poll, by key prefix.
     writes: Prefixes,
 }
 
@@ -136,7 +141,8 @@ impl<'s> Collector<'s> {
         }
     }
 
-    /// Returns the first view at once, and each further one after the interval.
+    /// Polls the cluster and returns a new view. Each call but the first waits for `interval`
+    /// before it polls.
     pub(crate) async fn next(&mut self) -> View {
         let runtime = &self.shell.runtime;
         let (shell, mut keys) = (self.shell, std::mem::take(&mut self.keys));
@@ -154,6 +160,7 @@ impl<'s> Collector<'s> {
         let comparison = keys.result.clone();
         self.keys = keys;
         let at = runtime.now();
+        // Drop old rounds as long as the remaining ones still span `WINDOW`.
         while self.rounds.get(1).is_some_and(|second| at - second.at >= WINDOW) {
             self.rounds.pop_front();
         }
@@ -189,8 +196,8 @@ impl<'s> Collector<'s> {
         match (sampled, client) {
             (Ok((first, last)), Some(client)) => {
                 // The sample filled up early, so extrapolate it to the current revision. NB: Fetch
-                // that revision anew. The probe's may be seconds old, because it waits for dead
-                // members.
+                // that revision again. The one in `probe` may be seconds old, because a probe waits
+                // for dead members.
                 let status =
                     client.status(Default::default(), Some(self.shell.globals.dial_timeout)).await;
                 let end = status.ok().and_then(|it| it.header).map_or(last, |it| it.revision);
@@ -201,7 +208,8 @@ impl<'s> Collector<'s> {
         (probe, writes, unwatched)
     }
 
-    /// Returns the number of leases. etcd has to list them all for that, so it is asked less often.
+    /// Returns the number of leases. Mainstay reports it as a metric. etcd must list all its leases
+    /// instead, so that result is cached for `WINDOW`.
     async fn leases(&mut self, probe: &Probe) -> Option<f64> {
         let ((seen, _), now) = (probe.newest()?, self.shell.runtime.now());
         if let Some(leases) = seen.metric("mainstay_leases") {
@@ -217,8 +225,8 @@ impl<'s> Collector<'s> {
     }
 }
 
-/// Watches until the sample is full. Returns the revisions at the beginning and the end, or why the
-/// watch has failed.
+/// Watches `watched`, and records the events in `writes` until that sample is full. Returns the
+/// revisions at which the sampling began and ended, or why the watch failed.
 async fn sample(
     client: Option<&Client>,
     watched: &WatchSpec,

@@ -22,7 +22,7 @@ use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::probe::metrics_flag;
 use crate::ctl::{Shell, print};
 
-/// The shortest time between two updates. Each one costs every member a page of metrics.
+/// The shortest time between two updates. Each update scrapes the metrics of every member.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// How often the command looks for pressed keys.

@@ -15,7 +15,8 @@ use crate::ctl::probe::Seen;
 /// From this terminal width on, two tables of prefixes fit side by side: by writes and by bytes.
 const WIDE: u16 = 130;
 
-/// A view, and the user's choices.
+/// The widget that draws a `View`. `by_bytes` sorts the busiest prefixes by bytes instead of by
+/// writes.
 pub(super) struct Screen<'v> {
     pub view: &'v View,
     pub by_bytes: bool,
@@ -50,6 +51,7 @@ impl Widget for Screen<'_> {
 }
 
 impl Screen<'_> {
+    /// Draws everything but the footer: the summary, the members, and the busiest prefixes.
     fn content(&self, area: Rect, buffer: &mut Buffer) {
         let view = self.view;
         if view.probe.members.is_empty() {
@@ -82,6 +84,7 @@ fn summary(view: &View) -> Vec<Line<'static>> {
         units::number(view.stats.iter().filter_map(of).reduce(|a, b| a + b))
     };
     let line = |pairs: [(&str, String); 4]| {
+        // Each pair of numbers has the column widths for one name and its value.
         let spans = pairs.into_iter().zip([(7, 19), (10, 8), (9, 11), (9, 0)]).flat_map(
             |((name, value), (left, right))| {
                 [format!("{name:left$}").dim(), format!("{value:right$}").bold()]
@@ -143,8 +146,8 @@ fn heaviest(budget: &Budget) -> Option<String> {
     Some(format!("{} ({})", shortened(&units::printable(client), 24), units::bytes(Some(*bytes))))
 }
 
-/// Says at a glance whether the cluster is healthy. Words carry the meaning, and colours only
-/// repeat it.
+/// Returns one line for each problem of the cluster, errors first, or a single HEALTHY line. Each
+/// line starts with a label, so that it is also clear without colours.
 fn notices(view: &View) -> Vec<Line<'static>> {
     let (probe, mut all) = (&view.probe, Vec::new());
     if probe.newest().is_some() && !probe.has_leader() {
@@ -200,13 +203,14 @@ fn notices(view: &View) -> Vec<Line<'static>> {
     all.into_iter().map(line).collect()
 }
 
-/// Mentions the repairs of the last day.
+/// Returns a NOTE line for each member that has repaired itself within the last day.
 fn repaired(view: &View) -> Vec<Line<'static>> {
     let members = view.probe.members.iter().zip(&view.stats);
     let texts = members.filter_map(|(seen, stats)| stats.repaired(&seen.name()));
     texts.map(|text| format!("NOTE  {text}").into()).collect()
 }
 
+/// Returns a member's Raft role, or, in capitals, why it did not report its status.
 fn role(seen: &Seen) -> &'static str {
     match &seen.status {
         Err(silence) if silence.is_denied => "DENIED",
@@ -220,8 +224,9 @@ fn role(seen: &Seen) -> &'static str {
     }
 }
 
-/// A column of the members' table. It has two lines of heading, a width, a rank, and its content. A
-/// narrow terminal drops the highest ranks first.
+/// A column of the members' table. The fields are its two heading lines, its width, its rank, and
+/// the function that formats a cell. A narrow terminal drops the columns with the highest rank
+/// first.
 struct Column([&'static str; 2], u16, u8, fn(&Seen, &Stats) -> String);
 
 const COLUMNS: [Column; 16] = [
@@ -269,6 +274,7 @@ fn members(view: &View, width: u16) -> Table<'static> {
     Table::new(heads.chain(rows), [Fill(1)].into_iter().chain(upto(rank).map(|it| Length(it.1))))
 }
 
+/// Builds the table of the busiest key prefixes, sorted by bytes or else by writes.
 fn prefixes(view: &View, by_bytes: bool, width: u16) -> Table<'static> {
     let mut busiest = view.busiest.clone();
     if by_bytes {

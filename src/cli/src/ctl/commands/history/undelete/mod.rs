@@ -57,11 +57,11 @@ pub(in crate::ctl) fn definition() -> Command {
     ))
 }
 
-/// One run of the command.
+/// The context of one invocation of `undelete`.
 struct Job<'a> {
     shell: &'a Shell,
     matches: &'a ArgMatches,
-    /// The cluster that gets the keys.
+    /// The cluster to which the keys are restored.
     client: Client,
     /// The origin of the old values.
     source: Source,
@@ -120,7 +120,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     }
 }
 
-/// Returns the result of the command. `failures` counts the writes that have failed.
+/// Fails if any entry could not be restored, either because the plan left it out or because it is
+/// one of the `failures` during writing. `noun` is "key" or "object", for the message.
 fn verdict(entries: &[Entry], failures: usize, noun: &str) -> Outcome {
     match failures + entries.iter().filter(|it| matches!(it.action, Action::LeaveOut(_))).count() {
         0 => Ok(()),
@@ -129,8 +130,9 @@ fn verdict(entries: &[Entry], failures: usize, noun: &str) -> Outcome {
 }
 
 impl Job<'_> {
-    /// Without a restore `point`, the command searches for the last deletion, so this fails if the
-    /// archive is stale. It also prints a note if the archive is from another cluster.
+    /// Checks the archive, if the source is one. If `point` is `None`, the command will search for
+    /// the latest deletion, so a stale archive is an error. An archive of another cluster is
+    /// pointed out in a note.
     async fn check_archive(&self, point: Option<RestorePoint>) -> Outcome {
         let Self { shell, matches, client, source, selection } = self;
         if point.is_none() {
@@ -145,7 +147,8 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Puts back the keys that existed at `revision`, treating their values as opaque bytes.
+    /// Restores the keys in `old`, which were read at `revision`, treating their values as opaque
+    /// bytes.
     async fn put_keys_back(&self, old: Vec<KeyValue>, revision: i64) -> Outcome {
         let present = self.present().await?;
         let mut entries: Vec<Entry> = old.into_iter().map(Entry::plain).collect();
@@ -174,8 +177,9 @@ impl Job<'_> {
         }
     }
 
-    /// Returns whether to write: `false` for a dry run, or if `count` is 0. A bulk change fails
-    /// unless the user confirms it.
+    /// Decides whether to go ahead with `count` writes. Returns `false` for a dry run, or if
+    /// `count` is 0. If `is_bulk` and `--yes` is absent, asks the user, and fails unless they
+    /// agree.
     fn confirm(&self, count: usize, noun: &str, is_bulk: bool) -> Outcome<bool> {
         let writes = count > 0 && !self.matches.flag("dry-run");
         if writes && is_bulk && !self.matches.flag("yes") {
@@ -192,8 +196,8 @@ impl Job<'_> {
             .kvs)
     }
 
-    /// Returns the revision before the last deletion of selected keys, and the keys that this
-    /// deletion has removed.
+    /// Finds the most recent revision that deleted any selected key. Returns the revision just
+    /// before it, and the deleted keys as they were then.
     async fn last_deleted(&self) -> Outcome<(i64, Vec<KeyValue>)> {
         if matches!(self.selection.range, KeyRange::One(_))
             && !self.matches.flag("raw")
@@ -229,8 +233,8 @@ impl Job<'_> {
         Ok((revision - 1, before.kvs.into_iter().filter(|kv| keys.contains(&kv.key[..])).collect()))
     }
 
-    /// Prints the gaps in an archive, because they may hide a later deletion than the one found. A
-    /// server lacks only its oldest history, so it needs no warning.
+    /// Warns of `gaps` in an archive's history, because they may hide a later deletion than the one
+    /// found. A server lacks only its oldest history, which cannot hide a later deletion.
     fn warn_of(&self, gaps: &[String]) {
         if let Source::Archive(_) = self.source {
             gaps.iter().for_each(|gap| eprintln!("Note: {gap}"));

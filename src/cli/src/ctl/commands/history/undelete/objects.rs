@@ -34,8 +34,8 @@ const WAVE_PAUSE: Duration = Duration::from_secs(2);
 /// which is the slowest, acts after 5 s.
 const CHECK_AFTER: Duration = Duration::from_secs(10);
 
-/// The controller has stopped emptying a namespace when nothing in it has changed for this many
-/// seconds. An admission webhook may delay each of its deletions by up to 30 s.
+/// Kubernetes is assumed to have stopped emptying a namespace once nothing in it has changed for
+/// this many seconds. This exceeds the 30 s by which an admission webhook may delay a deletion.
 const QUIET_SECONDS: u32 = 35;
 
 impl Cluster for Job<'_> {
@@ -53,8 +53,9 @@ impl Cluster for Job<'_> {
 }
 
 impl Job<'_> {
-    /// Returns the point at which a namespace was last intact: `at`, or the revision before its
-    /// last deletion began.
+    /// Returns a restore point at which the namespace `name` was intact. That is `at`, if it is
+    /// given and the namespace was not terminating then. Otherwise, it is the revision just before
+    /// the namespace's deletion began.
     pub(super) async fn before_deletion_of(
         &self,
         name: &str,
@@ -121,14 +122,16 @@ impl Job<'_> {
         Ok(before)
     }
 
-    /// Returns the `from` argument of `Source::changes` for finding versions older than `revision`.
-    /// An archive is then read from the last base before that revision, and a server in full.
+    /// Returns where `Source::changes` must start in order to find versions older than `revision`.
+    /// An archive gets `revision` itself, because it reads from the preceding full backup. A server
+    /// gets `None`, which means its whole history.
     fn search_start(&self, revision: Option<i64>) -> Option<RestorePoint> {
         revision.filter(|_| matches!(self.source, Source::Archive(_))).map(RestorePoint::Revision)
     }
 
-    /// Puts back the keys that existed at `revision`. `is_last_deletion` means that the next
-    /// revision has deleted all of them.
+    /// Restores the Kubernetes objects in `old`, which were read at `revision`: plans, asks for
+    /// confirmation, and writes. `is_last_deletion` means that they were found by searching for the
+    /// latest deletion, and not read at a restore point.
     pub(super) async fn put_objects_back(
         &self,
         old: Vec<KeyValue>,
@@ -178,8 +181,8 @@ impl Job<'_> {
         verdict(&entries, failures, "object")
     }
 
-    /// Adds the dependents, as of `revision`, of the objects being put back, if they lie outside
-    /// the selection. Returns whether there were any.
+    /// Extends `entries` with the objects that depend on them but lie outside the selection, such
+    /// as the pods of a Deployment. Reads them at `revision`, and returns whether any were added.
     async fn add_dependents(&self, entries: &mut Vec<Entry>, revision: i64) -> Outcome<bool> {
         let Some((root, namespace)) = undelete::scope_of_dependents(entries) else {
             return Ok(false);
@@ -206,7 +209,8 @@ impl Job<'_> {
         Ok(search.finish())
     }
 
-    /// Like [`Job::present`], with the dependents outside the selection.
+    /// Returns the current versions, sorted by key, of the selected keys and of any `entries`
+    /// outside the selection.
     async fn present_with(&self, entries: &[Entry]) -> Outcome<Vec<KeyValue>> {
         let mut present = self.present().await?;
         for entry in entries.iter().filter(|it| !self.selection.contains(&it.kv.key)) {
@@ -222,9 +226,9 @@ impl Job<'_> {
         undelete::decide_objects(self, entries, &present, self.options()).await
     }
 
-    /// Stops the controller that empties these namespaces, by removing their keys. That also
-    /// freezes the objects in them, so a volume claim that is still there keeps its volume. The
-    /// keys come back with the last wave.
+    /// Stops Kubernetes from emptying `namespaces`, by deleting the keys of the Namespace objects.
+    /// That also freezes the objects inside, so a surviving volume claim keeps its volume. The
+    /// Namespace objects are written back at the end of the restore.
     async fn stop_deletions(&self, namespaces: &BTreeSet<Bytes>) -> Outcome {
         eprintln!(
             "Stopping the deletion, which takes at least {QUIET_SECONDS} s. If the command is \
@@ -273,9 +277,9 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Writes the objects. Returns how many were not written, or were deleted again by Kubernetes.
-    /// If a namespace's deletion `was_stopped`, it also checks that the surviving objects are still
-    /// there.
+    /// Writes the objects, waits, and checks that Kubernetes has kept them. Returns the number of
+    /// failures. `was_stopped` means that this command interrupted a namespace's deletion. The
+    /// objects that had survived that deletion are then checked too.
     async fn write_and_check(&self, entries: &[Entry], was_stopped: bool) -> Outcome<usize> {
         let (runtime, waves) = (&self.shell.runtime, undelete::waves(entries));
         let (mut writer, mut written) = (Writer::new(self.shell, &self.client), Vec::new());
@@ -304,6 +308,8 @@ impl Job<'_> {
                 .present_with(entries)
                 .await
                 .map_err(|it| it.with_context("the objects were written, but not checked: ", ""))?;
+            // `Skip` with an empty reason marks an object that still existed when the plan was
+            // made.
             for entry in
                 entries.iter().filter(|it| was_stopped && it.action == Action::Skip(String::new()))
             {

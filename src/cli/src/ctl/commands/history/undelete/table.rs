@@ -5,11 +5,13 @@ use mainstay_metrics::stats::units::printable;
 
 use crate::ctl::text::columns;
 
+/// Formats a count with its noun, such as "1 key" or "2 keys".
 pub(super) fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Shows the plan as a table. `noun` says what the entries are.
+/// Formats the plan for restoring `entries` from `revision` as a table. `noun` is "key" or
+/// "object".
 pub(super) fn text(entries: &[Entry], revision: i64, noun: &str) -> String {
     let (mut rows, mut unchanged) = (Vec::new(), 0);
     for entry in entries {

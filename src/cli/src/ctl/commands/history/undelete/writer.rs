@@ -20,7 +20,8 @@ use crate::ctl::failure::{Failure, Outcome};
 pub(super) struct Writer<'a> {
     shell: &'a Shell,
     client: &'a Client,
-    /// The limits of one transaction.
+    /// The most keys and bytes in one transaction. They shrink if the server rejects a batch as too
+    /// big.
     keys_max: usize,
     bytes_max: usize,
 }
@@ -104,7 +105,8 @@ fn bytes(entry: &Entry) -> usize {
     2 * entry.kv.key.len() + entry.kv.value.len()
 }
 
-/// Makes the condition that a key has this revision. A missing key has the revision 0.
+/// Builds a comparison that holds if `key` still has `mod_revision`. With 0, the key must not
+/// exist.
 pub(super) fn unchanged(key: &Bytes, mod_revision: i64) -> Compare {
     Compare {
         key: key.clone(),
