@@ -1,9 +1,10 @@
 //! The memory budget of a member. Everything whose size a client or a peer chooses is charged to
 //! it.
 //!
-//! An eighth of the budget is reserved for Raft and the store. Their pools stay within their
-//! [limits](Budget::limit), [report](Budget::report) their use, and never wait for clients. Clients
-//! share the rest. Caches and unauthenticated clients borrow what the known clients leave unused.
+//! An eighth of the budget is reserved for Raft and the store, which may use about twice as much.
+//! Their pools stay within their [limits](Budget::limit), [report](Budget::report) their use, and
+//! never wait for clients. Clients share the rest. Caches and unauthenticated clients borrow what
+//! the known clients leave unused.
 //!
 //! ```text
 //!   pool ── identity ── account ── claim ── charge or hold

@@ -3,8 +3,9 @@
 
 use std::process::Command;
 
-fn output(program: &str, argument: &str) -> String {
-    let output = Command::new(program).arg(argument).output().expect("the program starts");
+fn output(program: &str, arguments: &str) -> String {
+    let output =
+        Command::new(program).args(arguments.split(' ')).output().expect("the program starts");
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).expect("text")
 }
@@ -15,4 +16,10 @@ fn both_programs_say_their_version() {
     assert!(ctl.starts_with("etcdctl version: 3.7."), "{ctl}");
     let utl = output(env!("CARGO_BIN_EXE_mainstayutl"), "version");
     assert!(utl.starts_with("etcdutl version: 3.7."), "{utl}");
+}
+
+#[test]
+fn help_explains_the_command_that_it_names() {
+    let help = output(env!("CARGO_BIN_EXE_mainstayutl"), "help snapshot restore");
+    assert!(help.contains("--bump-revision"), "{help}");
 }

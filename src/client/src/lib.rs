@@ -15,8 +15,8 @@
 //! does not respond to a ping. Then reads, watches and renewals of leases go to another endpoint,
 //! and so do new writes.
 //!
-//! - [`Client`] has a method for each unary call. [`watch`](Client::watch) returns a watch that
-//!   survives a broken connection ([`Watcher`](watch::Watcher)), and
+//! - [`Client`] has methods for the unary calls that the tools need. [`watch`](Client::watch)
+//!   returns a watch that survives a broken connection ([`Watcher`](watch::Watcher)), and
 //!   [`keep_alive`](Client::keep_alive) renews a lease.
 //! - [`queue_up`](Client::queue_up) and [`first_in_queue`](Client::first_in_queue) get locks and
 //!   win elections.

@@ -37,14 +37,16 @@
 //! - Two nodes with the same inputs have the same effects, byte for byte.
 //! - Memory is bounded. The node rejects proposals when too many bytes are uncommitted, and a
 //!   window limits the data on its way to a slow peer. The driver limits the log with
-//!   [`Input::Trim`]. A peer that needs trimmed entries gets a snapshot.
-//! - A read is confirmed by responses that a quorum sent after the read began. It does not depend
+//!   [`Input::Trim`]. A peer that needs trimmed entries gets them from the driver's disk, or else a
+//!   snapshot.
+//! - A read is confirmed by messages that a quorum sent after the read began. It does not depend
 //!   on clocks.
 //!
 //! # What is left out, and what that costs
 //!
 //! - There are no election priorities and no witnesses.
-//! - There are no leases for reads, so the reads of each `Ready` cost one round of heartbeats.
+//! - There are no leases for reads, so the reads of each `Ready` cost up to one round of
+//!   heartbeats.
 //! - The transport must not repeat a proposal (see [`Message`]). The core does not remove duplicate
 //!   commands. The machine has to do that.
 //!

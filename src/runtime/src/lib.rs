@@ -1,6 +1,6 @@
 //! The abstract runtime: small traits for everything that a node needs from its machine.
 //!
-//! A node needs a clock, random numbers, tasks, one or two ordered worker threads, byte-stream
+//! A node needs a clock, random numbers, tasks, ordered worker threads, byte-stream
 //! sockets and a disk. It gets all of them from one value, its [`Runtime`]. There are two
 //! implementations of its trait, the [`System`]. [`tokio`] is for production. The other one is in
 //! `sim/`, where one seed decides every delay, every order of tasks and every fault.
@@ -23,8 +23,8 @@
 //! - [`DiskFile::write_at`] writes all bytes or returns an error. A power loss can destroy any part
 //!   of the data that [`DiskFile::sync_data`] has not made durable, in any order. A new or changed
 //!   name is durable only after [`Disk::sync_dir`] of its directory.
-//! - The disk is synchronous. Only worker jobs and the start of a member use it, never a task that
-//!   serves requests.
+//! - The disk is synchronous. Worker jobs and the start of a member use it, never a task that
+//!   serves clients.
 //! - Nagle's algorithm is off for all streams.
 //! - A lookup of a host or an address outlives its caller, so that a retry gets the answer. Only
 //!   slow answers are kept for a noticeable time, because answers decide which peers may connect.

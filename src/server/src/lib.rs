@@ -23,7 +23,7 @@
 //! |---|---|---|
 //! | serving, `serve-1`, … | client connections, short reads, responses | long reads and large responses to `background` |
 //! | `engine` | the `driver`: Raft, short entries, deadlines; connections between members | long entries, with the machine, to `applying` |
-//! | `apply` | one long entry at a time | the machine back to the driver |
+//! | `apply` | one long entry or large batch at a time | the machine back to the driver |
 //! | `chunks`, `jobs` | chunks of long reads, round-robin; work that cannot be split | responses to the serving threads |
 //! | `history` | reads of old events for watchers | events to the watch hub |
 //! | `log`, `store` | the two disks' writes, in order | reports to the driver |
@@ -51,7 +51,7 @@
 //! | tokens, disk space, memory for responses, metrics | short locks and atomic numbers |
 //!
 //! Nobody holds one of these locks while waiting, or for a long computation. `sim/interleavings`
-//! runs these structures through thousands of interleavings.
+//! runs five of these structures through thousands of interleavings.
 //!
 //! These rules keep long work from delaying heartbeats and short requests:
 //! - The `engine` thread never waits for a client's work, so no client can delay a heartbeat.

@@ -52,16 +52,9 @@ enum State {
     Free,
     /// Transfers keep the compaction at revision `upto` from deleting rows. `room` is how much the
     /// store could still grow when the wait began.
-    Waiting {
-        upto: Option<Revision>,
-        since: Instant,
-        room: u64,
-    },
+    Waiting { upto: Option<Revision>, since: Instant, room: u64 },
     /// Transfers are paused until the compaction at revision `upto` has finished.
-    Paused {
-        upto: Option<Revision>,
-        since: Instant,
-    },
+    Paused { upto: Option<Revision>, since: Instant },
 }
 
 impl TransferPause {

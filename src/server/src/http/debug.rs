@@ -88,13 +88,14 @@ fn raft_status(local: &LocalMember) -> Value {
 async fn calls(State(local): State<LocalMember>) -> Response {
     let mut page = format!("{:<48} {:>10} {:>10} {:>10}\n", "method", "running", "ended", "failed");
     for method in local.metrics().calls.methods() {
-        let ended: u64 = method.handled.iter().map(mainstay_metrics::Counter::get).sum();
+        let failed: u64 = method.handled[1..].iter().map(mainstay_metrics::Counter::get).sum();
+        let ended = method.handled[0].get() + failed;
         let started = method.started.get();
         if started == 0 {
             continue;
         }
         let name = format!("/{}/{}", method.service, method.name);
-        let (running, failed) = (started.saturating_sub(ended), ended - method.handled[0].get());
+        let running = started.saturating_sub(ended);
         writeln!(page, "{name:<48} {running:>10} {ended:>10} {failed:>10}").expect("memory");
     }
     text(StatusCode::OK, page)

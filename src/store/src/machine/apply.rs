@@ -524,7 +524,7 @@ impl Step<'_> {
             set.writes.extend(lease::keys::moved(&change.key, change.from, change.to));
         }
         set.writes.extend(writes);
-        if std::mem::take(&mut self.machine.name_due) {
+        if std::mem::take(&mut self.machine.must_store_cluster_id) {
             set.writes.push(self.machine.shared.read().membership.cluster_row());
         }
         self.store.commit_with(set, publish, change);

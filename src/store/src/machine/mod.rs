@@ -141,7 +141,7 @@ pub struct Machine {
     shared: Arc<LockedState>,
     applied: LogPosition,
     /// Whether the next entry has to store the id of the cluster.
-    name_due: bool,
+    must_store_cluster_id: bool,
     /// A range with at least about this many keys is deleted lazily. This affects no outcome.
     lazy_delete_keys_min: u64,
     /// This member's id and boot number. Only a command whose `RequestId` matches both can have a
@@ -234,12 +234,12 @@ impl Machine {
     pub fn open(storage: Storage, options: MachineOptions) -> Result<Self, MachineError> {
         let applied = storage.applied();
         let mut state = tables::State::load(storage)?;
-        let name_due = state.name(options.cluster_id)?;
+        let must_store_cluster_id = state.adopt_cluster_id(options.cluster_id)?;
         let shared = Arc::new(LockedState::new(state));
         Ok(Self {
             shared,
             applied,
-            name_due,
+            must_store_cluster_id,
             lazy_delete_keys_min: LAZY_DELETE_KEYS_MIN,
             responds_to: None,
             supported_level: FormatLevel::NEWEST,
@@ -315,7 +315,7 @@ impl Machine {
         }
         let cluster_id = self.shared.read().membership.cluster_id();
         let mut state = tables::State::load(storage)?;
-        self.name_due = state.name(cluster_id)?;
+        self.must_store_cluster_id = state.adopt_cluster_id(cluster_id)?;
         let old = self.shared.replace(state);
         self.applied = snapshot;
         Ok(old)

@@ -120,7 +120,7 @@ impl State {
     /// Checks the stored cluster id against `asked`, and adopts `asked` if none is stored. If
     /// `asked` is 0, any stored id is accepted. Returns `true` if the id was adopted, and so must
     /// still be written.
-    pub(crate) fn name(&mut self, asked: ClusterId) -> Result<bool, MachineError> {
+    pub(crate) fn adopt_cluster_id(&mut self, asked: ClusterId) -> Result<bool, MachineError> {
         let stored = self.membership.cluster_id();
         if asked.0 == 0 || stored == asked {
             return Ok(false);

@@ -58,7 +58,7 @@ impl Store {
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
     pub fn range(&self, request: &Range) -> Result<RangeOutcome, Rejection> {
-        blocking(self.again(|| {
+        blocking(self.with_retries(|| {
             let published = self.inner.published();
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
@@ -138,7 +138,7 @@ impl Store {
     ///
     /// Returns `Ok(None)` if a non-blocking read would have to block. The caller must then repeat
     /// the read in blocking mode, on a thread that may block.
-    pub(super) fn again<T>(
+    pub(super) fn with_retries<T>(
         &self,
         mut read: impl FnMut() -> Result<T, Retry>,
     ) -> Result<Option<T>, Rejection> {
@@ -193,7 +193,7 @@ impl Store {
     /// that.
     fn read_in_mode(&self, request: &Range, mode: ReadMode) -> Result<Option<Read>, Rejection> {
         let sorting_bytes = self.sorting_bytes(request);
-        self.again(|| {
+        self.with_retries(|| {
             let published = self.inner.published();
             mode.permits(|| self.is_deferred(&request.range))?;
             let current = published.revision;

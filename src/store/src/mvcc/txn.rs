@@ -45,7 +45,7 @@ pub(super) trait ReadViews {
     fn read_view(&self) -> ReadView<'_, '_>;
     /// Reopens the view on the same state. Called after each batch of keys, because an open view
     /// keeps LMDB from reusing old pages.
-    fn rest(&mut self);
+    fn release_view(&mut self);
 }
 
 /// Evaluates the compares of a transaction, and of the nested ones in the chosen branch.
@@ -134,7 +134,7 @@ fn holds(read_views: &mut dyn ReadViews, compare: &Compare) -> Result<bool, Corr
         if after.is_none() || !all {
             break;
         }
-        read_views.rest();
+        read_views.release_view();
     }
     if any {
         return Ok(all);
@@ -241,7 +241,7 @@ impl Store {
     /// Returns `None` if it would block and `mode` forbids that.
     fn txn_in_mode(&self, txn: &Txn, mode: ReadMode) -> Result<Option<TxnOutcome>, Rejection> {
         assert!(txn.is_read_only(), "a transaction that writes goes through the log");
-        self.again(|| {
+        self.with_retries(|| {
             let published = self.inner.published();
             mode.permits(|| self.is_txn_deferred(txn))?;
             let (current, compact) = (published.revision, published.compact);
@@ -346,7 +346,7 @@ impl ReadViews for StateBefore<'_> {
         self.entered.as_ref().expect("there is a view").read_view(self.at)
     }
 
-    fn rest(&mut self) {
+    fn release_view(&mut self) {
         self.entered = None;
         self.entered = Some(self.store.enter());
     }

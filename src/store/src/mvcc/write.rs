@@ -97,7 +97,8 @@ pub type Defer<'s> = &'s dyn Fn(&DeleteRange) -> Option<Vec<LeaseChange>>;
 pub struct Writer<'s> {
     store: &'s Store,
     defer: Defer<'s>,
-    /// `None` while the view is released, so that LMDB can reuse old pages. See [`Writer::rest`].
+    /// `None` while the view is released, so that LMDB can reuse old pages. See
+    /// [`Writer::release_view`].
     view: Option<View<'s>>,
     position: LogPosition,
     /// The revision before this entry.
@@ -372,7 +373,7 @@ impl Writer<'_> {
             let mut keys = Vec::new();
             self.walk_keys(&fence, end.clone(), &mut |key, state| {
                 keys.push((Bytes::copy_from_slice(key), !state.tombstone));
-                if keys.len() < published.counts.split_look() { Flow::Go } else { Flow::Stop }
+                if keys.len() < published.counts.split_scan_limit() { Flow::Go } else { Flow::Stop }
             })?;
             let last = published.counts.split(&mut changes, &fence, &keys)?;
             rest = last.map(|fence| (fence, end));
@@ -382,7 +383,7 @@ impl Writer<'_> {
             let mut keys = 0;
             self.walk_keys(&left, end, &mut |_, _| {
                 keys += 1;
-                if keys < published.counts.merge_look() { Flow::Go } else { Flow::Stop }
+                if keys < published.counts.merge_scan_limit() { Flow::Go } else { Flow::Stop }
             })?;
             published.counts.merge(&mut changes, &left, &right, keys);
         }
@@ -416,7 +417,7 @@ impl Writer<'_> {
     ///
     /// An entry that reads many keys calls this after each batch of them, because an open view
     /// keeps LMDB from reusing old pages.
-    fn rest(&mut self) {
+    fn release_view(&mut self) {
         self.view = None;
         self.view = Some(self.store.storage().view());
     }
@@ -609,7 +610,7 @@ impl ReadViews for Writer<'_> {
         Writer::read_view(self)
     }
 
-    fn rest(&mut self) {
+    fn release_view(&mut self) {
         Writer::rest(self);
     }
 }

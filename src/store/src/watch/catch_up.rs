@@ -59,7 +59,7 @@ pub(super) struct CatchUpQueue {
 impl CatchUpQueue {
     /// Enqueues or dequeues a stream, depending on whether it is ready for history. `is_fresh`
     /// means that it has only just fallen behind. Returns whether it was newly enqueued.
-    pub(crate) fn file(&mut self, id: StreamId, stream: &mut Stream, is_fresh: bool) -> bool {
+    pub(crate) fn requeue(&mut self, id: StreamId, stream: &mut Stream, is_fresh: bool) -> bool {
         let lowest = stream.unsynced.first().filter(|_| stream.waits()).map(|(next, _)| *next);
         if let Some(old) = std::mem::replace(&mut stream.lowest, lowest) {
             self.by_revision.remove(&(old, id));
@@ -268,7 +268,7 @@ impl Hub {
                 stream.wake();
             }
             stream.queue.shrink();
-            self.turns.file(id, stream, false);
+            self.turns.requeue(id, stream, false);
         }
     }
 
@@ -312,7 +312,7 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(id) else { return };
         stream.unreadable = watchers.first().map(|watcher| watcher.key);
         stream.wake();
-        self.turns.file(*id, stream, false);
+        self.turns.requeue(*id, stream, false);
     }
 
     /// Cancels the stream's watcher whose history is damaged, if there is one, and returns its

@@ -489,7 +489,7 @@ impl Hub {
             stream.need = None;
             stream.credit.set(0);
         }
-        if self.turns.file(id, stream, is_fresh) {
+        if self.turns.requeue(id, stream, is_fresh) {
             self.catch_up.wake();
         }
     }
@@ -574,7 +574,7 @@ impl Hub {
         } else {
             stream.queue.charge.merge(charge);
         }
-        if self.turns.file(id, stream, false) {
+        if self.turns.requeue(id, stream, false) {
             self.catch_up.wake();
         }
     }
@@ -715,7 +715,7 @@ impl Hub {
         stream.queue.shrink();
         // A full stream accepts history again once its queue has drained to half the limit.
         stream.full &= stream.queue.sums().history_bytes > self.options.stream_bytes / 2;
-        if self.turns.file(id, stream, false) {
+        if self.turns.requeue(id, stream, false) {
             self.catch_up.wake();
         }
         stream

@@ -592,13 +592,13 @@ mod tests {
         fn maintain(&mut self) {
             while let Some((fence, end)) = self.counts.next_large() {
                 let mut keys = self.stretch(&fence, &end);
-                keys.truncate(self.counts.split_look());
+                keys.truncate(self.counts.split_scan_limit());
                 let mut changes = Vec::new();
                 self.counts.split(&mut changes, &fence, &keys).unwrap();
                 self.take(changes);
             }
             if let Some((left, right, end)) = self.counts.next_small() {
-                let keys = self.stretch(&left, &end).len().min(self.counts.merge_look());
+                let keys = self.stretch(&left, &end).len().min(self.counts.merge_scan_limit());
                 let mut changes = Vec::new();
                 self.counts.merge(&mut changes, &left, &right, keys);
                 self.take(changes);

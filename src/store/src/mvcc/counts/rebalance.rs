@@ -44,8 +44,8 @@ impl Counts {
     ///
     /// `keys` lists the bucket's keys in ascending order, including pending writes, with `true` for
     /// a live key and `false` for a tombstone. The caller cuts the list off at
-    /// [`split_look`](Self::split_look) keys. In that case, the last new bucket may still be too
-    /// large, and its start key is returned.
+    /// [`split_scan_limit`](Self::split_scan_limit) keys. In that case, the last new bucket may
+    /// still be too large, and its start key is returned.
     ///
     /// # Errors
     /// If the bucket's count contradicts the existing keys that were found in it.
@@ -59,7 +59,9 @@ impl Counts {
         // If `keys` was cut off at the limit, its last key starts a remainder bucket, which gets
         // all unread keys.
         let (keys, rest) = match keys.split_last() {
-            Some(((last, _), keys)) if keys.len() + 1 >= self.split_look() => (keys, Some(last)),
+            Some(((last, _), keys)) if keys.len() + 1 >= self.split_scan_limit() => {
+                (keys, Some(last))
+            }
             _ => (keys, None),
         };
         // If the keys overflow one bucket, spread them evenly over buckets that are at most 3/4
@@ -96,7 +98,7 @@ impl Counts {
     }
 
     /// Returns the maximum number of keys to read for one call of [`split`](Self::split).
-    pub(in crate::mvcc) fn split_look(&self) -> usize {
+    pub(in crate::mvcc) fn split_scan_limit(&self) -> usize {
         self.sizes.bucket * SPLIT_BUCKETS_MAX
     }
 
@@ -144,7 +146,7 @@ impl Counts {
 
     /// Merges the neighbouring buckets that start at `left` and `right` if they are small enough,
     /// and records that in `changes`. `keys` is their total number of keys, including tombstones.
-    /// The caller may stop counting at [`merge_look`](Self::merge_look).
+    /// The caller may stop counting at [`merge_scan_limit`](Self::merge_scan_limit).
     pub(in crate::mvcc) fn merge(
         &self,
         changes: &mut Vec<Change>,
@@ -163,7 +165,7 @@ impl Counts {
 
     /// Returns the smallest key count that rules out a [`merge`](Self::merge). The caller can stop
     /// counting there.
-    pub(in crate::mvcc) fn merge_look(&self) -> usize {
+    pub(in crate::mvcc) fn merge_scan_limit(&self) -> usize {
         self.sizes.merged() + 1
     }
 }

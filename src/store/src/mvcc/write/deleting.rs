@@ -56,7 +56,7 @@ impl Writer<'_> {
             if after.is_none() {
                 break;
             }
-            self.rest();
+            self.release_view();
         }
         self.buffer_states(written);
         Ok(deleted)
@@ -73,7 +73,7 @@ impl Writer<'_> {
                 self.buf = BytesMut::with_capacity(ROWS_BUFFER);
             }
             if at % BATCH_KEYS == 0 {
-                self.rest();
+                self.release_view();
             }
             // The lookup below does not see the deletions in `written`. A key that is out of order
             // may repeat one of them, so flush them first to avoid deleting it twice.
