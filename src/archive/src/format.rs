@@ -252,8 +252,8 @@ pub(crate) struct Loss {
 }
 
 impl Upkeep {
-    /// Records a loss at the history position `label`, unless one is already recorded there or
-    /// later.
+    /// Records that history is lost before `label` (a segment number and a time). Does nothing if
+    /// a recorded loss already reaches that far.
     pub(crate) fn note_loss(&mut self, label: Label, text: String) {
         if self.loss_label() < label {
             self.add_loss(label, text);

@@ -200,6 +200,7 @@ impl Archive {
             Ok(_) if newest.as_ref().is_some_and(|base| have_users_changed(end, base)) => {}
             Ok(_) => problems.push(Problem::warning(format!("{USERS_CHANGED}. {NEXT_BASE}"))),
             Err(Error::Rejected(text)) => problems.push(Problem::error(text)),
+            // The report on the archive itself is still valid if the cluster is unreachable.
             Err(_) => return,
         }
         report.is_compared = true;

@@ -219,7 +219,7 @@ impl Claim {
     pub fn hold(&self, bytes: usize) -> Result<Hold, Shortage> {
         if let Some(open) = &self.0 {
             let mut ledger = open.budget().ledger();
-            ledger.admit_held(open.account().id, bytes, false)?;
+            ledger.admit_held(open.account().id, bytes, /* is_vital */ false)?;
             ledger.update(open.id, |row| row.held += bytes);
         }
         Ok(Hold { claim: self.clone(), bytes })

@@ -96,8 +96,8 @@ impl Ledger {
         match pool {
             Pool::Clients => (left / TRANSIENT_COST).max(self.sizes.room_min),
             Pool::Unauthenticated => left.clamp(self.sizes.margin, self.sizes.budget / 4),
-            // Reservations start to wait at half of the room. Peer streams keep their buffers, so
-            // enlarge the room to keep them from waiting when the pool is only half full.
+            // This is the pool for peers, whose streams keep their buffers. Reservations wait once
+            // half of the room is used, so this factor delays that until the pool is 3/4 full.
             _ => self.sizes.peers / 2 * 3,
         }
     }

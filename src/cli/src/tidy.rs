@@ -96,7 +96,7 @@ fn test_code_is_known_by_its_attribute() {
         "use a;\n#[cfg(test)]\nmod tests {\n    fn f() {\n    }\n}\n// Comment.\nfn g() {}\n";
     assert_eq!(code(text), [(1, "use a;"), (8, "fn g() {}")]);
     let names: Vec<String> = production_files().into_iter().map(|(name, _)| name).collect();
-    assert!(names.iter().any(|name| name == "store/watch/hub.rs"));
+    assert!(names.iter().any(|name| name == "store/watch/hub/mod.rs"));
     assert!(!names.iter().any(|name| name == "store/watch/model.rs" || name == "cli/tidy.rs"));
     assert!(!names.iter().any(|name| name.starts_with("store/mvcc/tests/")));
 }

@@ -124,7 +124,7 @@ impl Exit {
 
 /// Parses a command line and an environment. `args[0]` is the name of the program.
 pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, Exit> {
-    parse_for(args, env, false)
+    parse_for(args, env, /* is_terminal */ false)
 }
 
 /// Like [`parse`]. If standard error `is_terminal`, the log format defaults to text, unless

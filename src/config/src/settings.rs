@@ -23,8 +23,6 @@ use super::url::{self, Url};
 
 /// All settings of one server. NB: Do not derive `PartialEq`. It would read every field, so the
 /// dead-code lint could no longer find settings that nothing uses.
-// NB: `PartialEq` must not be derived here. The compiler would count its comparison as a use of
-// every field.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The name of this member.

@@ -3,7 +3,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use std::io;
 
 use super::*;
-use mainstay_runtime::Listener;
+use mainstay_runtime::{Listener, Stream};
 
 const A: Host = Host(1);
 const B: Host = Host(2);

@@ -78,7 +78,13 @@ impl WriterEpoch<'_> {
             return self.try_base("the latest revisions have none").await;
         };
         if let Some(keep) = options.keep {
-            match archive.expire(Duration::from_millis(self.archiver.wall_ms()), keep, false).await
+            match archive
+                .expire(
+                    Duration::from_millis(self.archiver.wall_ms()),
+                    keep,
+                    /* is_dry_run */ false,
+                )
+                .await
             {
                 Ok(it) if it.bases == 0 => {}
                 Ok(it) => info!(bases = it.bases, segments = it.segments, "deleted old objects"),
@@ -140,7 +146,7 @@ impl WriterEpoch<'_> {
         end.upkeep = Some(self.collected().upkeep.clone());
         // List only the segments since the newest base, because the whole log can have millions.
         let first = archive.bases.last().map_or(0, |base| base.after.sequence);
-        let found = archive.survey(end, first, false).await?;
+        let found = archive.survey(end, first, /* verify */ false).await?;
         let has_other_users = self.has_other_users(found.newest.as_ref()).await?;
         let mut collected = self.collected();
         (collected.is_surveyed, collected.has_losses) = (true, !found.losses.is_empty());

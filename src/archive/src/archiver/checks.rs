@@ -104,7 +104,7 @@ impl WriterEpoch<'_> {
             }
             let archive = self.archiver.open().await?;
             waivers = archive.list(WAIVERS, "").await?;
-            let loss = archive.inventory(false).await?.last_loss();
+            let loss = archive.inventory(/* verify */ false).await?.last_loss();
             if let Some((_, text)) = &loss {
                 error!(loss = text, "history is lost; see `archive status`");
             }

@@ -107,7 +107,8 @@ impl Archive {
     /// Explains why `point` cannot be restored. The lines give the reason, the unusable objects,
     /// and the periods that can still be restored.
     pub async fn explain_missing(&self, point: RestorePoint, reason: &str) -> Vec<String> {
-        let left = match self.inventory(false).await.map(|inventory| inventory.windows) {
+        let left = match self.inventory(/* verify */ false).await.map(|inventory| inventory.windows)
+        {
             Ok(windows) if windows.is_empty() => vec!["nothing can be restored".to_owned()],
             Ok(windows) => windows.iter().map(|it| format!("restorable: {it}")).collect(),
             Err(error) => vec![error.to_string()],

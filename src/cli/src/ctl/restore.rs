@@ -352,7 +352,7 @@ fn occupy(
     }
     let lock = datadir::take(&*disk, paths).map_err(failed)?;
     // Check again under the lock, because another restore may have just finished.
-    check_room(&*disk, paths, data_dir, wal_dir, false)?;
+    check_room(&*disk, paths, data_dir, wal_dir, /* replaces */ false)?;
     let paths = paths.clone();
     removals.add(move || {
         // Capture the lock, so that the directory stays locked as long as this cleanup step exists.

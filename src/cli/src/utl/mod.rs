@@ -107,7 +107,7 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
         Some(("version", _)) => Ok(crate::ctl::text::version("etcdutl", args).into_bytes()),
         Some(("completion", sub_matches)) => completion::script(sub_matches, self::definition()),
         Some(("help", sub_matches)) => {
-            let path = sub_matches.get_raw("command").into_iter().flatten();
+            let path = sub_matches.get_raw("arguments").into_iter().flatten();
             let found = path
                 .fold(&definition, |parent, name| parent.find_subcommand(name).unwrap_or(parent));
             Ok(found.clone().render_help().to_string().into_bytes())

@@ -168,7 +168,7 @@ fn salvage(
     restore.run(
         runtime,
         &Image::open(file, path.display().to_string()).map_err(failed)?,
-        false,
+        /* skips_hash */ false,
         unfinished,
     )?;
     let fields = serde_json::json!({

@@ -219,7 +219,7 @@ async fn existing_owners<C: Cluster>(
             let uids = ObjectKey::parse(&kv.key).and_then(|it| wanted.get(it.name));
             candidates.extend(uids.map(|uids| (Bytes::copy_from_slice(&kv.key), uids)));
         };
-        cluster.list(root, true, note).await?;
+        cluster.list(root, /* keys_only */ true, note).await?;
     }
     let mut existing = BTreeSet::new();
     for (key, uids) in candidates {
@@ -254,7 +254,7 @@ async fn leave_out_clashing_services<C: Cluster>(
                 .map(|it| (it, (other.kv.key.to_vec(), other.title().1))),
         );
     };
-    cluster.list(&format!("{root}services/specs/"), false, note).await?;
+    cluster.list(&format!("{root}services/specs/"), /* keys_only */ false, note).await?;
     for entry in entries.iter_mut().filter(|it| it.is_put_of("services")) {
         let clash = allocations(entry).into_iter().find_map(|what| {
             Some((taken.get(&what).filter(|(key, _)| *key != entry.kv.key)?, what))

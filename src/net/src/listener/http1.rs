@@ -58,7 +58,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
                 response = poll_fn(unless_shed).await;
                 *lock(&responding) = if response.is_some() { claim } else { Claim::default() };
             }
-            let response = response.unwrap_or_else(|| overloaded(false));
+            let response = response.unwrap_or_else(|| overloaded(/* is_grpc */ false));
             Ok::<_, Infallible>(response.map(|body| Counted { body, queued, responding }))
         }
     });

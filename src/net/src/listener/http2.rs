@@ -89,7 +89,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         announced: first,
         began,
         round_trip: None,
-        heard: (0, began),
+        bytes_read: 0,
+        last_read: began,
         pinged: None,
         awaits_pong: false,
         timer: runtime.sleep(options.http2.keepalive_interval),
@@ -172,8 +173,8 @@ struct Link {
     /// When the server sent its SETTINGS frame. The delay until the ack is the `round_trip`.
     began: Instant,
     round_trip: Option<Duration>,
-    /// The total number of bytes read, and the time of the last read.
-    heard: (usize, Instant),
+    bytes_read: usize,
+    last_read: Instant,
     pings: PingPong,
     /// When the server sent a keepalive ping, if nothing has arrived since then.
     pinged: Option<Instant>,
@@ -192,13 +193,13 @@ impl Link {
         window_max: u32,
         connection: &mut Connection<T, Piece>,
     ) -> Result<(), BoxError> {
-        if state.read != self.heard.0 {
+        if state.read != self.bytes_read {
             let now = runtime.now();
             if state.has_acknowledged {
                 let round_trip = *self.round_trip.get_or_insert(now - self.began);
-                self.window.on_read(state.read - self.heard.0, now, round_trip, window_max);
+                self.window.on_read(state.read - self.bytes_read, now, round_trip, window_max);
             }
-            (self.heard, self.pinged) = ((state.read, now), None);
+            (self.bytes_read, self.last_read, self.pinged) = (state.read, now, None);
             // Announce a changed window. This fails until the client has acknowledged the previous
             // change, so a later read tries again.
             let window = self.window.bytes();
@@ -210,16 +211,18 @@ impl Link {
         let Http2 { keepalive_interval, keepalive_timeout, .. } = options.http2;
         while self.timer.as_mut().poll(cx).is_ready() {
             let now = runtime.now();
-            if self.pinged.is_none() && now >= self.heard.1 + keepalive_interval {
+            if self.pinged.is_none() && now >= self.last_read + keepalive_interval {
                 self.pinged = Some(now);
+                // h2 allows one ping at a time, so an unanswered earlier ping stands for this one.
                 if !self.awaits_pong || self.pings.poll_pong(cx).is_ready() {
                     self.pings.send_ping(Ping::opaque())?;
                     self.awaits_pong = true;
                     cx.waker().wake_by_ref();
                 }
             }
-            let due =
-                self.pinged.map_or(self.heard.1 + keepalive_interval, |at| at + keepalive_timeout);
+            let due = self
+                .pinged
+                .map_or(self.last_read + keepalive_interval, |at| at + keepalive_timeout);
             if now >= due {
                 return Err("the client does not respond to pings".into());
             }

@@ -312,7 +312,7 @@ impl ServerTls {
             // NB: rustls does not verify the certificate of a resumed session. Do it here, because
             // the certificate may have expired since.
             Some(HandshakeKind::Resumed) => self.judge(shown)?,
-            _ => self.options.allowed.check(shown, true)?,
+            _ => self.options.allowed.check(shown, /* verified */ true)?,
         };
         if let (Some(identity), true, Some(remote)) =
             (&identity, self.options.check_address, remote)
@@ -334,7 +334,7 @@ impl ServerTls {
             let verified = verifier.verify_client_cert(leaf, between, self.platform.unix_time());
             verified.map_err(|error| rejected(error.to_string()))?;
         }
-        self.options.allowed.check(shown, true)
+        self.options.allowed.check(shown, /* verified */ true)
     }
 }
 

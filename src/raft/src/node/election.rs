@@ -84,7 +84,7 @@ impl Node {
         if self.heartbeat_elapsed >= self.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
             self.peers.values_mut().for_each(|peer| peer.asked = true);
-            self.send_heartbeats(false);
+            self.send_heartbeats(/* voters_only */ false);
         }
     }
 
@@ -168,7 +168,7 @@ impl Node {
         if able && self.config.pre_vote {
             self.become_pre_candidate();
         } else if able {
-            self.become_candidate(false);
+            self.become_candidate(/* transfer */ false);
         }
         able
     }
@@ -324,7 +324,7 @@ impl Node {
 
     fn tally_pre_votes(&mut self) {
         match quorum::tally(&self.conf, |id| self.votes.get(&id).copied()) {
-            Tally::Won => self.become_candidate(false),
+            Tally::Won => self.become_candidate(/* transfer */ false),
             Tally::Lost => self.become_follower(self.term, None),
             Tally::Pending => {}
         }
@@ -349,7 +349,7 @@ impl Node {
                 // The candidate may be in an old configuration, because it does not know that a
                 // change is committed. If it needs this vote, it would ask for ever (script
                 // `rejected_vote_tells_commit`).
-                self.respond_to_pre_vote(from, self.term, false);
+                self.respond_to_pre_vote(from, self.term, /* granted */ false);
             }
             return;
         }
@@ -389,7 +389,7 @@ impl Node {
 
     pub(super) fn on_timeout_now(&mut self, from: NodeId) {
         if self.leader == Some(from) && self.may_campaign() {
-            self.become_candidate(true);
+            self.become_candidate(/* transfer */ true);
         }
     }
 

@@ -54,7 +54,7 @@ impl Node {
             // committed. The reads wait until the leader's first, empty entry is committed.
             let ready = self.has_committed_in_term();
             if ready && self.reads.begin_round(self.commit).is_some() {
-                self.send_heartbeats(true);
+                self.send_heartbeats(/* voters_only */ true);
                 self.confirm_reads(); // A single voter is its own quorum.
             }
         } else if let Some(leader) = self.leader

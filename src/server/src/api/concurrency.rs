@@ -320,7 +320,8 @@ impl Api {
             let before = queue.last_before(place.created);
             let success = vec![TxnOp::Range(own), TxnOp::Range(before)];
             let read = Txn { compares: Vec::new(), success, failure: Vec::new() };
-            let (read, _charge) = self.handle.txn(caller, read, true).await.map_err(fail)?;
+            let (read, _charge) =
+                self.handle.txn(caller, read, /* linearizable */ true).await.map_err(fail)?;
             // In a long queue, the store defers the search for the predecessor. Complete it here.
             let read = self.settled(caller, read).await?;
             let own = first_key(&read.responses[0]);
@@ -332,7 +333,9 @@ impl Api {
             };
             *waited = true;
             let keys = [&before.key, &place.key].map(|key| KeyRange::One(key.clone()));
-            Changes::watch(self, caller, &keys, read.revision, true)?.next().await?;
+            Changes::watch(self, caller, &keys, read.revision, /* only_deletes */ true)?
+                .next()
+                .await?;
         }
     }
 

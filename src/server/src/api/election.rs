@@ -140,7 +140,8 @@ impl Api {
     ) -> Result<(Revision, Option<KeyValue>), Status> {
         let success = vec![TxnOp::Range(queue.first())];
         let read = Txn { compares: Vec::new(), success, failure: Vec::new() };
-        let (read, mut charge) = self.handle.txn(caller, read, true).await.map_err(fail)?;
+        let (read, mut charge) =
+            self.handle.txn(caller, read, /* linearizable */ true).await.map_err(fail)?;
         charge.cover(if read.has_later() { CHUNK_BYTES } else { 0 }).await.map_err(no_memory)?;
         let read = self.settled(caller, read).await?;
         let leader = first_key(&read.responses[0]).cloned();
@@ -162,7 +163,13 @@ impl Api {
         loop {
             let (mut revision, mut leader) = self.leader_of(caller, queue).await?;
             if leader.is_none() {
-                let mut changes = Changes::watch(self, caller, &[queue.range()], revision, false)?;
+                let mut changes = Changes::watch(
+                    self,
+                    caller,
+                    &[queue.range()],
+                    revision,
+                    /* only_deletes */ false,
+                )?;
                 // The queue is empty, so the first key that is put belongs to the new leader.
                 while leader.is_none()
                     && let Some(events) = changes.next().await?
@@ -189,7 +196,8 @@ impl Api {
         after: Revision,
         responses: &Responses,
     ) -> Result<(), Status> {
-        let mut changes = Changes::watch(self, caller, &[key], after, false)?;
+        let mut changes =
+            Changes::watch(self, caller, &[key], after, /* only_deletes */ false)?;
         while let Some(events) = changes.next().await? {
             for (revision, event) in events {
                 match event {

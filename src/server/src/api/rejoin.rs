@@ -49,8 +49,8 @@ pub(super) async fn replace(
         return never("the cluster does not know this data directory, so it may be the only copy");
     }
     check_address(local, old, request.store_id).await?;
-    // A rejoin needs the level `SELF_HEALING`. A new cluster may have lost this member before
-    // raising its format level, so try to raise the level without the member.
+    // A rejoin needs the level `SELF_HEALING`. A new cluster starts below it, and raises its level
+    // when all members agree. This member may have been lost before then, so try without it.
     first_level::attempt(local, Some(old.id)).await.map_err(later)?;
     if local.reader().members().level() < level::SELF_HEALING {
         return never("the format level of the cluster is too low");

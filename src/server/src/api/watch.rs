@@ -551,7 +551,15 @@ impl Session {
             Delivery::Events { watch_id, revision, events, prev_kv, fragment } => {
                 let (head, mut events) =
                     (self.head(watch_id, revision), events.into_iter().peekable());
-                self.send_events(head, &mut events, true, prev_kv, fragment, backlog).await?;
+                self.send_events(
+                    head,
+                    &mut events,
+                    /* are_charged */ true,
+                    prev_kv,
+                    fragment,
+                    backlog,
+                )
+                .await?;
                 if events.peek().is_some() {
                     let events = events.collect();
                     backlog.deliveries.push_front(Delivery::Events {
@@ -571,7 +579,14 @@ impl Session {
                 if prev_kv || fragment {
                     let mut events = part.events().peekable();
                     return self
-                        .send_events(head, &mut events, false, prev_kv, fragment, backlog)
+                        .send_events(
+                            head,
+                            &mut events,
+                            /* are_charged */ false,
+                            prev_kv,
+                            fragment,
+                            backlog,
+                        )
                         .await;
                 }
                 let began = self.api.handle.runtime().now();
@@ -650,7 +665,7 @@ impl Session {
                 self.unless_gone(yield_now()).await?;
             }
         }
-        self.send_draft(draft, false).await?;
+        self.send_draft(draft, /* fragment */ false).await?;
         self.sent_events(count, began);
         Ok(())
     }

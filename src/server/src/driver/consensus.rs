@@ -251,7 +251,7 @@ impl Consensus {
     /// call this regularly during the copy.
     pub(super) fn keep_entries_for_copy(&mut self, peer: NodeId, at: Index, now: Instant) {
         self.retention.snapshot_begun(peer, at);
-        self.retention.snapshot_ended(peer, true, now);
+        self.retention.snapshot_ended(peer, /* ok */ true, now);
         self.node.step(Input::PeerCopies(peer, at));
     }
 

@@ -48,7 +48,8 @@ impl Driver {
     }
 
     /// If this member leads, sends a snapshot to each imported member in `wanted`. Those members
-    /// have asked for one with a `StateWanted` entry.
+    /// have asked for one with a `StateWanted` entry. A leader that is still completing its own
+    /// import sends nothing. Each snapshot must include the entry at `at_least`.
     pub(super) fn serve_wanted_states(&mut self, wanted: &[NodeId], at_least: Index) {
         let node = self.consensus.node();
         if node.role() != Role::Leader || self.imported.is_some() {
@@ -88,7 +89,7 @@ impl Driver {
     /// position.
     pub(super) fn use_arrived_state(&mut self) {
         if let Some(state) = self.imported.as_mut().and_then(Imported::take_state) {
-            self.snapshots.switch_store(state, true, &mut self.applier);
+            self.snapshots.switch_store(state, /* keeps_log */ true, &mut self.applier);
         }
     }
 }

@@ -224,7 +224,8 @@ impl LeaderLeases {
         }
     }
 
-    /// Updates the clock with the changes of the entries up to `applied`.
+    /// Updates the clock with the changes of the entries up to `applied`. Then forgets the
+    /// predicted effects of those entries, and retries the renewals that waited for them.
     pub(crate) fn applied(&mut self, changes: &[lease::Change], applied: Index, now: Instant) {
         changes.iter().for_each(|change| self.clock.on(change, now.0));
         self.ahead.fence.take_if(|index| *index <= applied);
@@ -243,7 +244,7 @@ impl LeaderLeases {
     /// because the clock has already recorded whether they arrived before the deadline.
     fn ask_again(&mut self, id: LeaseId, now: Instant) {
         for reply in self.waiting.remove(&id).unwrap_or_default() {
-            self.renew(id, now, now, false, reply);
+            self.renew(id, now, now, /* is_confirmed */ false, reply);
         }
     }
 

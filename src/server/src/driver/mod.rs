@@ -560,7 +560,11 @@ impl Driver {
         self.consensus.send_and_write(&mut ready);
         if let Some(meta) = ready.install.take() {
             match self.snapshots.take_staged(&meta) {
-                Some(state) => self.snapshots.switch_store(state, false, &mut self.applier),
+                Some(state) => self.snapshots.switch_store(
+                    state,
+                    /* keeps_log */ false,
+                    &mut self.applier,
+                ),
                 None => self.fail("the core asked for a snapshot that is not staged"),
             }
         }

@@ -139,7 +139,7 @@ impl Snapshots {
         if is_corrupt {
             // Report a failure. A corrupt leader soon steps down, and its successor sends the
             // snapshot.
-            self.sent(to, false, Index(0), consensus);
+            self.sent(to, /* ok */ false, Index(0), consensus);
             return;
         }
         let machine = applier.machine();

@@ -138,8 +138,8 @@ async fn run(local: &LocalMember, check: Check) -> Result<(), String> {
             let alarmed = local.reader().has_alarm(corrupt);
             if alarmed { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
         }
-        Check::SerializableRead => read_one_key(local, true).await,
-        Check::LinearizableRead => read_one_key(local, false).await,
+        Check::SerializableRead => read_one_key(local, /* serializable */ true).await,
+        Check::LinearizableRead => read_one_key(local, /* serializable */ false).await,
         // NB: Use the applied membership. `status().is_learner` may lag behind the entries that the
         // linearizable read has waited for.
         Check::NonLearner

@@ -53,7 +53,7 @@ impl Certificates {
             &client_urls,
             &fixtures.join("client"),
             wall,
-            false,
+            /* check_address */ false,
             &platform,
         )?;
         let peer = server_tls(
@@ -61,7 +61,7 @@ impl Certificates {
             &config.listen_peer_urls,
             &fixtures.join("peer"),
             wall,
-            true,
+            /* check_address */ true,
             &platform,
         )?;
         let settings = &config.peer_tls;

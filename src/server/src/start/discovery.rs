@@ -123,9 +123,9 @@ impl Registry {
     /// Reads the expected cluster size, the registered members (oldest first), and the revision of
     /// that read. Fails if the cluster is full without this member.
     async fn found(&self) -> Result<(usize, Vec<Entry>, i64), String> {
-        let size = self.read(&self.size_key, false).await;
+        let size = self.read(&self.size_key, /* prefix */ false).await;
         let size = size_of(&entries(size))?;
-        let response = self.read(&self.members_key, true).await;
+        let response = self.read(&self.members_key, /* prefix */ true).await;
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let members = members_of(entries(response));
         if is_full(&members, size, &self.own_key) {

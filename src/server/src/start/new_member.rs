@@ -141,7 +141,7 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             // Ask the peers first whether this member must rejoin, so that a rejoin does not depend
             // on the discovery service.
             if config.discovery.is_some()
-                && let Some(found) = ask_others(start, false).await
+                && let Some(found) = ask_others(start, /* joins */ false).await
                 && let Some(id) = found.predecessor(&config.name, &own_urls)
             {
                 return Err(known(id));
@@ -204,12 +204,12 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             })
         }
         ClusterState::Existing => {
-            let mut found = ask_others(start, true).await;
+            let mut found = ask_others(start, /* joins */ true).await;
             if found.is_none() {
                 // The members in the flags may have left long ago, so wait for a current one to
                 // call.
                 start.listen().await;
-                found = ask_others(start, false).await;
+                found = ask_others(start, /* joins */ false).await;
             }
             let Some(found) = found else {
                 if is_known {
@@ -276,7 +276,7 @@ async fn wait_for_end(
 ) -> Result<Option<PeerView>, StartError> {
     let (runtime, mut seen, mut warned) = (start.runtime, None, None);
     loop {
-        let found = ask_others(start, false).await;
+        let found = ask_others(start, /* joins */ false).await;
         let now = runtime.now();
         let is_due = |last: Option<Instant>, after| last.is_none_or(|last| now - last >= after);
         match found {

@@ -107,7 +107,8 @@ impl Import {
             _ => io(&path)(error).into(),
         })?;
         let image = Image::open(file, path.display().to_string())?;
-        let (member, wal) = read(disk, &image, &takeover::etcd_log(paths), false)?;
+        let (member, wal) =
+            read(disk, &image, &takeover::etcd_log(paths), /* is_live */ false)?;
         check_v2(disk, paths, &member, &wal, &options)?;
         let source = format!("{:?} {} {}", image.commit(), member.applied, wal.checksum);
         let stopped = Some((state(&wal, member.applied)?, lock));
@@ -123,7 +124,8 @@ impl Import {
         backup: Image,
         nonce: u64,
     ) -> Result<Self, ImportError> {
-        let (member, wal) = read(disk, &backup, &takeover::etcd_log(paths), true)?;
+        let (member, wal) =
+            read(disk, &backup, &takeover::etcd_log(paths), /* is_live */ true)?;
         check_v2(disk, paths, &member, &wal, &options)?;
         Self::new(disk, paths, options, backup, member, &nonce.to_string())
     }

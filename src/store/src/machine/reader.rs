@@ -147,7 +147,7 @@ impl Reader {
 
     /// Estimates the memory for deleting the keys of a lease. It stops counting above `most`.
     fn lease_end_bytes(&self, id: LeaseId, most: usize) -> usize {
-        self.weigh_lease(id, most, |len| Cost::deleted_key_bytes(len, true))
+        self.weigh_lease(id, most, |len| Cost::deleted_key_bytes(len, /* has_lease */ true))
     }
 
     /// Estimates the memory for applying a command now, by scanning all keys that it deletes.

@@ -513,7 +513,7 @@ impl Store {
         target: Revision,
         from: &RowKey,
     ) -> CompactionProgress {
-        let next = txn.repack(from, false);
+        let next = txn.repack(from, /* is_thorough */ false);
         if txn.has_failed() {
             return CompactionProgress::More;
         }

@@ -147,15 +147,15 @@ impl CostWalk {
         self.ranges.is_empty()
     }
 
-    /// Does a step that is short enough for a thread that serves clients.
+    /// Scans the first few keys of the command. It never blocks, so a serving thread may call it.
     pub fn begin(&mut self, store: &Store) {
-        self.step(store, FIRST_STEP_BYTES, false);
+        self.step(store, FIRST_STEP_BYTES, /* may_wait */ false);
     }
 
     /// Continues the scan for a few milliseconds. It can block for longer if the keys overlap a
     /// large range deletion whose per-key work was deferred.
     pub fn advance(&mut self, store: &Store) {
-        self.step(store, STEP_BYTES, true);
+        self.step(store, STEP_BYTES, /* may_wait */ true);
     }
 
     /// Does all remaining steps, and returns the cost.

@@ -51,13 +51,18 @@ impl<'a> EtcdRow<'a> {
     pub fn measure(key: &[u8], stored_bytes: usize) -> Result<Self, Corruption> {
         let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
         let room = room(stored_bytes);
-        Ok(Self { key: etcd_row_key(id, false), tombstone: false, value: &[], room })
+        Ok(Self {
+            key: etcd_row_key(id, /* tombstone */ false),
+            tombstone: false,
+            value: &[],
+            room,
+        })
     }
 
     /// Returns the empty marker row that etcd's `--bump-revision` adds
     /// ([`StoredFacts::keyless`](super::StoredFacts::keyless)).
     pub fn keyless(revision: Revision) -> Self {
-        let key = etcd_row_key(RowId::new(revision, 0), false);
+        let key = etcd_row_key(RowId::new(revision, 0), /* tombstone */ false);
         Self { key, tombstone: false, value: &[], room: 0 }
     }
 

@@ -407,7 +407,7 @@ impl Rows {
         let Some(id) = inner.keyless.map(|revision| RowId::new(revision, 0)) else { return };
         if !self.learning && from <= id && to.is_none_or(|to| id < to) {
             self.keeps_other = true;
-            self.add(id, false, &[], true);
+            self.add(id, /* tombstone */ false, &[], /* keep */ true);
         }
     }
 

@@ -188,7 +188,7 @@ impl Writer<'_> {
 
     /// Deletes a range.
     pub fn delete_range(&mut self, delete: &DeleteRange) -> Outcome {
-        match self.delete_op(delete, true) {
+        match self.delete_op(delete, /* is_last */ true) {
             Ok(OpOutcome::DeleteRange { revision, deleted, prevs }) => {
                 Outcome::DeleteRange { revision, deleted, prevs }
             }
@@ -477,7 +477,7 @@ impl Writer<'_> {
             let key = kv.key.clone();
             self.lease_changes.push(LeaseChange { key, from: old_lease, to: lease });
         }
-        self.write(state, false, kv)?;
+        self.write(state, /* tombstone */ false, kv)?;
         Ok(old.filter(|_| prev_kv))
     }
 
@@ -611,7 +611,7 @@ impl ReadViews for Writer<'_> {
     }
 
     fn release_view(&mut self) {
-        Writer::rest(self);
+        Writer::release_view(self);
     }
 }
 

@@ -66,8 +66,8 @@ impl BulkLoader {
     /// Creates the store in a directory that has none.
     pub fn create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
         let StorageOptions { unsynced, dirty_bytes_max, .. } = options;
-        let storage = Storage::create_with(dir, options, true)?;
-        storage.shared.read().lmdb.sync_commits(false)?;
+        let storage = Storage::create_with(dir, options, /* loading */ true)?;
+        storage.shared.read().lmdb.sync_commits(/* synced */ false)?;
         Ok(Self::new(storage, dirty_bytes_max, unsynced))
     }
 
@@ -76,7 +76,7 @@ impl BulkLoader {
     /// damaged.
     pub fn resume(dir: &Path, options: StorageOptions) -> Result<(Self, Bytes), StorageError> {
         let StorageOptions { unsynced, dirty_bytes_max, .. } = options;
-        let storage = Storage::open_with(dir, options, true)?;
+        let storage = Storage::open_with(dir, options, /* loading */ true)?;
         let mut loader = Self::new(storage, dirty_bytes_max, unsynced);
         (loader.is_resumed, loader.has_checkpoints) = (true, true);
         let checkpoint = loader.get(Table::Meta, META_LOADING)?;
@@ -255,7 +255,7 @@ impl BulkLoader {
     ) -> Result<Storage, StorageError> {
         self.write(|_| ())?;
         if !self.unsynced {
-            self.storage.shared.read().lmdb.sync_commits(true)?;
+            self.storage.shared.read().lmdb.sync_commits(/* synced */ true)?;
         }
         let used = self.write(|txn| {
             txn.delete(Table::Meta, META_LOADING);

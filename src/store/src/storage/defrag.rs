@@ -223,7 +223,7 @@ impl Storage {
         let from =
             if let Defrag::Yes(copy) = &*self.shared.defrag() { copy.repack_from } else { None };
         let Some(from) = from else { return Ok(false) };
-        let next = self.maintenance(|txn| txn.repack(&from, true))?;
+        let next = self.maintenance(|txn| txn.repack(&from, /* is_thorough */ true))?;
         if let Defrag::Yes(copy) = &mut *self.shared.defrag() {
             (copy.repack_from, copy.changes) = (next, Vec::new());
         }

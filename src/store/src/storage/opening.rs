@@ -35,7 +35,7 @@ impl Storage {
     /// interpret it: if the log has entries, the store was lost. If the file lacks pages, the error
     /// is [`StorageError::CutOff`].
     pub fn open(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
-        Self::open_with(dir, options, false)
+        Self::open_with(dir, options, /* loading */ false)
     }
 
     /// Like `open`. With `loading`, it also accepts an unfinished bulk load.
@@ -60,7 +60,7 @@ impl Storage {
     /// Creates an empty store, and its directory if necessary. Its position is before the first
     /// entry.
     pub fn create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
-        Self::create_with(dir, options, false)
+        Self::create_with(dir, options, /* loading */ false)
     }
 
     /// Opens the store in a directory, creating it if there is none.

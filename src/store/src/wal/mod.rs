@@ -578,8 +578,8 @@ impl Wal {
     pub fn retire(&mut self, number: u64) -> Result<(), WalError> {
         self.retired = self.retired.max(number);
         if number == *self.segment_numbers().end() {
-            // Declare the segment full and queue a record. The sync below then starts a new
-            // segment, which repeats the hard state.
+            // Force a rollover: leave no room in this segment, and queue a harmless record. The
+            // sync below then starts a new segment, which repeats the hard state.
             self.current.end = self.current.tail;
             record::put_metadata(&mut self.pending, &self.metadata);
             self.records += 1;

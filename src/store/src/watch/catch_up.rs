@@ -268,7 +268,7 @@ impl Hub {
                 stream.wake();
             }
             stream.queue.shrink();
-            self.turns.requeue(id, stream, false);
+            self.turns.requeue(id, stream, /* is_fresh */ false);
         }
     }
 
@@ -312,7 +312,7 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(id) else { return };
         stream.unreadable = watchers.first().map(|watcher| watcher.key);
         stream.wake();
-        self.turns.requeue(*id, stream, false);
+        self.turns.requeue(*id, stream, /* is_fresh */ false);
     }
 
     /// Cancels the stream's watcher whose history is damaged, if there is one, and returns its

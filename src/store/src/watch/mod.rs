@@ -65,7 +65,7 @@
 //! - A watcher is either in the index of synced watchers or among the unsynced ones of its stream.
 //!   A watcher whose history was compacted is in neither until its client cancels it.
 //! - If a watcher is unsynced, its `next` is at most the hub's revision. A synced watcher has got
-//! everything before `max(next, revision+1)`, unless a sweep (`publish.rs`) is unfinished.
+//!   everything before `max(next, revision+1)`, unless a sweep (`publish.rs`) is unfinished.
 //! - The queued events of a watcher are ascending. If the watcher is unsynced, they are before its
 //!   `next`.
 //! - Every queued ring event exists in the ring. A stream is woken when its queue gets its first

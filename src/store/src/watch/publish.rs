@@ -244,9 +244,9 @@ impl Hub {
         steps
     }
 
-    /// Does one step of shrinking an overfull ring: evicts the events up to the revision `cut` from
-    /// one stream's queue. Clears `self.cut` when no stream has any. Returns the number of work
-    /// steps.
+    /// Shrinks the overfull ring, which keeps an event until no stream has it queued. Each call
+    /// evicts the events up to revision `cut` from one stream, or clears `self.cut` if no stream
+    /// has any. Returns the amount of work done.
     fn cut_ring(&mut self, cut: Revision) -> usize {
         if let Some(&(_, id)) = self.heads.first().filter(|(head, _)| *head <= cut) {
             return self.give_up_live(id, cut);

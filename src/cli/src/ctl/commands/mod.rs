@@ -238,7 +238,8 @@ pub(super) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 
 /// Returns the range of all keys with this prefix. Without a prefix, these are all keys.
 fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
-    let (key, end) = range(prefix.as_bytes().to_vec(), None, true, false);
+    let (key, end) =
+        range(prefix.as_bytes().to_vec(), None, /* prefix */ true, /* from_key */ false);
     (key.into(), end.into())
 }
 

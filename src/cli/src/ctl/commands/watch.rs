@@ -92,7 +92,7 @@ fn wanted(matches: &ArgMatches, mut args: Vec<Vec<u8>>) -> Result<Wanted, String
         return Err("`range_end` and `--prefix` are mutually exclusive".to_owned());
     }
     let key = args.remove(0);
-    let (key, range_end) = range(key, end, matches.flag("prefix"), false);
+    let (key, range_end) = range(key, end, matches.flag("prefix"), /* from_key */ false);
     let spec = WatchSpec {
         key: key.into(),
         range_end: range_end.into(),

@@ -121,10 +121,10 @@ where
         let path = request.uri().path();
         let path = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
         let Some(method) = path.and_then(|path| self.methods.get(path)).cloned() else {
-            return error(&Status::not_found("Not Found"), false);
+            return error(&Status::not_found("Not Found"), /* streams */ false);
         };
         if request.method() != Method::POST {
-            return error(&Status::unimplemented("Method Not Allowed"), false);
+            return error(&Status::unimplemented("Method Not Allowed"), /* streams */ false);
         }
         let mut headers = HeaderMap::new();
         let streams = method.is_server_streaming();

@@ -258,7 +258,7 @@ impl Conversion {
             }
             row.key[..].clone_into(&mut self.at.pass.done);
             bytes_left = bytes_left.saturating_sub(bytes);
-            if bytes_left == 0 || self.loader.needs_checkpoint(true) {
+            if bytes_left == 0 || self.loader.needs_checkpoint(/* adds_plain_rows */ true) {
                 return Ok(false);
             }
         }
@@ -310,7 +310,7 @@ impl Conversion {
             }
             self.delete(&row)?;
             stored.ids.pop_front();
-            if self.loader.needs_checkpoint(true) {
+            if self.loader.needs_checkpoint(/* adds_plain_rows */ true) {
                 return Ok(false);
             }
         }

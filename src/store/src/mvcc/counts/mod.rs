@@ -52,7 +52,7 @@ pub(super) struct Counts {
     total: u64,
     sizes: Sizes,
     /// The writer updates this while it has only shared access to `Counts`, hence the mutex.
-    pending_fences: Mutex<PendingFences>,
+    pending_rebalance: Mutex<PendingRebalance>,
 }
 
 /// The size limits of buckets and groups. They never affect a result.
@@ -78,9 +78,9 @@ impl Sizes {
     }
 }
 
-/// The bucket splits and merges that the writer still has to do.
+/// The buckets that the writer still has to split or merge.
 #[derive(Debug, Default)]
-struct PendingFences {
+struct PendingRebalance {
     /// The start keys of the buckets that may be too large.
     large: BTreeSet<Bytes>,
     /// The start key of the last bucket that was split. The search for the next large bucket starts
@@ -156,10 +156,10 @@ impl Counts {
             }
             _ => groups.push(Group { live: u64::from(bucket.live), buckets: vec![bucket] }),
         };
-        let mut pending_fences = PendingFences::default();
+        let mut pending_rebalance = PendingRebalance::default();
         for (fence, live) in stored {
             if usize::try_from(live).is_ok_and(|live| live > sizes.bucket) {
-                pending_fences.large.insert(fence.clone());
+                pending_rebalance.large.insert(fence.clone());
             }
             if let Some(bucket) = first.take()
                 && !fence.is_empty()
@@ -172,7 +172,7 @@ impl Counts {
             push(bucket);
         }
         let total = groups.iter().map(|group| group.live).sum();
-        Self { groups, total, sizes, pending_fences: Mutex::new(pending_fences) }
+        Self { groups, total, sizes, pending_rebalance: Mutex::new(pending_rebalance) }
     }
 
     /// Returns the number of all existing keys.
@@ -263,8 +263,8 @@ impl Counts {
             // `"\0"` is the smallest valid key, so such a range includes the start of the first
             // bucket.
             Bound::Unbounded | Bound::Included([] | [0]) => Some((0, 0)),
-            Bound::Included(key) => self.begins_at(key, true),
-            Bound::Excluded(key) => self.begins_at(key, false),
+            Bound::Included(key) => self.begins_at(key, /* equal */ true),
+            Bound::Excluded(key) => self.begins_at(key, /* equal */ false),
         };
         let end = match to {
             Bound::Unbounded => None,
@@ -426,8 +426,8 @@ impl Counts {
             .map(|bucket| (&bucket.fence, bucket.live))
     }
 
-    fn pending_fences(&self) -> MutexGuard<'_, PendingFences> {
-        self.pending_fences.lock().expect("nobody panicked over the pending fences")
+    fn pending_rebalance(&self) -> MutexGuard<'_, PendingRebalance> {
+        self.pending_rebalance.lock().expect("nobody panicked over the pending fences")
     }
 
     /// Asserts the invariants.
@@ -511,13 +511,13 @@ impl Counts {
         }
         let keys = usize::try_from(u64::from(now.live) + u64::from(now.dead));
         if keys.is_ok_and(|keys| keys > self.sizes.bucket) {
-            self.pending_fences().large.insert(fence.clone());
+            self.pending_rebalance().large.insert(fence.clone());
         }
     }
 
     /// Removes the bucket that starts at the key `fence`, and its group if that becomes empty.
     fn remove(&mut self, fence: &Bytes) {
-        self.pending_fences().large.remove(fence);
+        self.pending_rebalance().large.remove(fence);
         let (at, bucket) = self.locate(fence);
         let group = &mut self.groups[at];
         let gone = group.buckets.remove(bucket);
@@ -694,7 +694,7 @@ mod tests {
         }
         assert_eq!(world.counts.total(), 0);
         world.physical_compaction();
-        while world.counts.pending_fences().sweep.is_some() {
+        while world.counts.pending_rebalance().sweep.is_some() {
             world.maintain();
         }
         let left = world.counts.buckets().count();

@@ -27,16 +27,16 @@ impl Counts {
 
     /// Dequeues the next bucket that may need splitting, round-robin, and returns its key range.
     pub(in crate::mvcc) fn next_large(&self) -> Option<(Bytes, RangeEnd)> {
-        let mut pending_fences = self.pending_fences();
-        let behind = (Bound::Excluded(&pending_fences.split), Bound::Unbounded);
-        let fence = pending_fences
+        let mut pending_rebalance = self.pending_rebalance();
+        let behind = (Bound::Excluded(&pending_rebalance.split), Bound::Unbounded);
+        let fence = pending_rebalance
             .large
             .range::<Bytes, _>(behind)
             .next()
-            .or(pending_fences.large.first())?
+            .or(pending_rebalance.large.first())?
             .clone();
-        pending_fences.large.remove(&fence);
-        pending_fences.split = fence.clone();
+        pending_rebalance.large.remove(&fence);
+        pending_rebalance.split = fence.clone();
         Some(self.stretch(self.locate(&fence)))
     }
 
@@ -116,7 +116,7 @@ impl Counts {
     /// Starts a search for buckets to merge, which [`next_small`](Self::next_small) continues. Call
     /// this after dead keys were removed.
     pub(in crate::mvcc) fn start_sweep(&self) {
-        self.pending_fences().sweep = Some(Bytes::new());
+        self.pending_rebalance().sweep = Some(Bytes::new());
     }
 
     /// Examines the next few buckets for two neighbours that may be small enough to merge. Returns
@@ -124,8 +124,8 @@ impl Counts {
     /// this call found no such pair.
     pub(in crate::mvcc) fn next_small(&self) -> Option<(Bytes, Bytes, RangeEnd)> {
         const LOOKS: usize = 32;
-        let mut pending_fences = self.pending_fences();
-        let mut at = self.locate(&pending_fences.sweep.take()?);
+        let mut pending_rebalance = self.pending_rebalance();
+        let mut at = self.locate(&pending_rebalance.sweep.take()?);
         for _ in 0..LOOKS {
             let next = self.after(at)?;
             let (left, right) = (self.bucket(at), self.bucket(next));
@@ -135,12 +135,12 @@ impl Counts {
                 let (_, end) = self.stretch(next);
                 // Resume at `right` next time. If the caller merges the two buckets, that key lies
                 // in the merged bucket, so the search resumes there.
-                pending_fences.sweep = Some(right.clone());
+                pending_rebalance.sweep = Some(right.clone());
                 return Some((left, right, end));
             }
             at = next;
         }
-        pending_fences.sweep = Some(self.bucket(at).fence.clone());
+        pending_rebalance.sweep = Some(self.bucket(at).fence.clone());
         None
     }
 

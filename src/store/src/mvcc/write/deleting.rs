@@ -27,7 +27,7 @@ impl Writer<'_> {
                 self.detach(key, &state);
                 self.write(
                     Some(state),
-                    true,
+                    /* tombstone */ true,
                     KeyValue { key: key.clone(), ..KeyValue::default() },
                 )?;
                 deleted = 1;
@@ -92,7 +92,11 @@ impl Writer<'_> {
     /// Buffers the row and the event for the deletion of a key, and returns the key's new state.
     fn tombstone(&mut self, key: Bytes, old: &KeyState) -> Result<(Bytes, PendingKey), Corruption> {
         let before = self.pending.keys.get(&key).map_or(Before::Alive, |it| it.before);
-        let (key, state) = self.change(Some(old), true, KeyValue { key, ..KeyValue::default() })?;
+        let (key, state) = self.change(
+            Some(old),
+            /* tombstone */ true,
+            KeyValue { key, ..KeyValue::default() },
+        )?;
         self.detach(&key, old);
         Ok((key, PendingKey { state, before }))
     }

@@ -28,7 +28,7 @@ const GROUP_MAX: usize = 64;
 
 /// Tracks the earlier log entries that share a writer, and so a commit, with the current entry.
 pub(super) struct Group {
-    /// The first entry of the writer.
+    /// The position of the group's first log entry.
     pub(super) first: LogPosition,
     /// The revision before the first entry.
     pub(super) base: Revision,

@@ -76,8 +76,10 @@ impl Writer<'_> {
             let lazily_deleted = LazyDeleted { range: range.clone(), keys };
             let all =
                 usize::try_from(self.store.estimate_keys(&KeyRange::all())).unwrap_or(usize::MAX);
-            let key_bytes =
-                Cost::deleted_key_bytes(self.store.storage().index_bytes() / all.max(1), false);
+            let key_bytes = Cost::deleted_key_bytes(
+                self.store.storage().index_bytes() / all.max(1),
+                /* has_lease */ false,
+            );
             self.lazy_delete = Some(LazyDelete { lazily_deleted, counts, main, before, key_bytes });
             self.lease_changes = leased;
         }
@@ -149,7 +151,8 @@ fn writes(
         let sub = u32::try_from(writes.len() / 2).expect("an entry has fewer changes");
         let id = RowId::new(main, sub);
         let kv = KeyValue { key: copier.keep(key), ..KeyValue::default() };
-        let (row, fields, state) = next_row(id, Some(&state), true, &kv, &mut buf)?;
+        let (row, fields, state) =
+            next_row(id, Some(&state), /* tombstone */ true, &kv, &mut buf)?;
         let key = row.slice(fields.key);
         buf.extend_from_slice(&codec::row_key(id));
         writes.push(Write::put(Table::Rows, buf.split().freeze(), row));

@@ -132,8 +132,12 @@ impl ChangeBuffer {
         if !self.filter.may_contain(key) {
             return None;
         }
-        let (own_table, own, value) =
-            self.change(self.slots.get(self.place(0..self.slots.len(), table, key, false))?);
+        let (own_table, own, value) = self.change(self.slots.get(self.place(
+            0..self.slots.len(),
+            table,
+            key,
+            /* includes_key */ false,
+        ))?);
         ((own_table, own) == (table, key)).then_some(value)
     }
 
@@ -141,13 +145,17 @@ impl ChangeBuffer {
     pub(crate) fn range(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Changes<'_> {
         let all = self.slots.len();
         let first = match from {
-            Bound::Included(key) => self.place(0..all, table, key, false),
-            Bound::Excluded(key) => self.place(0..all, table, key, true),
-            Bound::Unbounded => self.place(0..all, table, &[], false),
+            Bound::Included(key) => self.place(0..all, table, key, /* includes_key */ false),
+            Bound::Excluded(key) => self.place(0..all, table, key, /* includes_key */ true),
+            Bound::Unbounded => self.place(0..all, table, &[], /* includes_key */ false),
         };
         let end = match to {
-            Bound::Included(key) => self.place(first..all, table, key, true),
-            Bound::Excluded(key) => self.place(first..all, table, key, false),
+            Bound::Included(key) => {
+                self.place(first..all, table, key, /* includes_key */ true)
+            }
+            Bound::Excluded(key) => {
+                self.place(first..all, table, key, /* includes_key */ false)
+            }
             Bound::Unbounded => self.slots.partition_point(|slot| self.change(slot).0 <= table),
         };
         Changes { buffer: self, left: first..end }
@@ -215,7 +223,8 @@ impl ChangeBuffer {
             while name(next + reach).is_some_and(|own| own < (table, key)) {
                 reach *= 2;
             }
-            let place = self.place(next..all.min(next + reach), table, key, false);
+            let place =
+                self.place(next..all.min(next + reach), table, key, /* includes_key */ false);
             keep(&mut merged, next..place);
             merged.extend(newer, at..at + 1);
             next = place + usize::from(name(place) == Some((table, key)));
@@ -360,7 +369,7 @@ impl Journal {
             let buffer = old.merged(&swept, &newer);
             let next = old.slots.get(swept.end).map(|slot| old.change(slot));
             self.sweep_at = next.map_or(0, |(table, key, _)| {
-                buffer.place(0..buffer.slots.len(), table, key, false)
+                buffer.place(0..buffer.slots.len(), table, key, /* includes_key */ false)
             });
             buffer
         };

@@ -272,13 +272,13 @@ impl<'t> RowScan<'t> {
             blocks.check_current()?;
             let block = Block::parse(stored)?;
             let first = match &self.bounds.0 {
-                Bound::Included(from) => block.place(from, false),
-                Bound::Excluded(from) => block.place(from, true),
+                Bound::Included(from) => block.place(from, /* includes_key */ false),
+                Bound::Excluded(from) => block.place(from, /* includes_key */ true),
                 Bound::Unbounded => 0,
             };
             let end = match &self.bounds.1 {
-                Bound::Included(to) => block.place(to, true),
-                Bound::Excluded(to) => block.place(to, false),
+                Bound::Included(to) => block.place(to, /* includes_key */ true),
+                Bound::Excluded(to) => block.place(to, /* includes_key */ false),
                 Bound::Unbounded => block.rows(),
             };
             if self.order == Order::Ascending && end < block.rows() {
@@ -314,7 +314,8 @@ impl<'t> PhysicalRows<'t> {
             blocks.check_current()?;
             let block = Block::parse(stored)?;
             let deleted = self.deleted(&block)?;
-            for at in (block.place(after, true)..block.rows()).filter(|at| !is_marked(deleted, *at))
+            for at in (block.place(after, /* includes_key */ true)..block.rows())
+                .filter(|at| !is_marked(deleted, *at))
             {
                 sizes.push((block.key(at), block.sizes(at)?.1));
             }

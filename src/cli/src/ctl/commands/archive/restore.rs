@@ -181,7 +181,7 @@ fn make_directories(
         Restore::plan(&shell.runtime, matches, &member)?.tied_to(&digits(&written.hash))?.run(
             &shell.runtime,
             &image,
-            false,
+            /* skips_hash */ false,
             unfinished,
         )?;
     }

@@ -195,7 +195,7 @@ async fn scan(shell: &Shell, source: &Source, selection: &Selection) -> Outcome<
             usage.record(change.version == 0, (kv.key.len() + kv.value.len()) as u64);
             *is_object |= is_probable(&kv.key, &kv.value);
         };
-        match source.changes(shell, selection, None, false, count).await {
+        match source.changes(shell, selection, None, /* needs_state */ false, count).await {
             Err(failure) if attempt < ATTEMPTS && failure.is_compacted() => attempt += 1,
             result => return result.map(|_| keys),
         }

@@ -54,7 +54,8 @@ impl Selection {
     }
 
     pub(crate) fn prefix(prefix: &[u8]) -> Self {
-        let (key, end) = range(prefix.to_vec(), None, true, false);
+        let (key, end) =
+            range(prefix.to_vec(), None, /* prefix */ true, /* from_key */ false);
         Self::all_of(KeyRange::from_wire(key.into(), end.into()))
     }
 
@@ -341,7 +342,7 @@ async fn server_values(
     mut each: impl FnMut(KeyValue),
 ) -> Outcome<ResponseHeader> {
     if selection.namespace.is_none() {
-        return server_pages(shell, client, selection, revision, false, each).await;
+        return server_pages(shell, client, selection, revision, /* keys_only */ false, each).await;
     }
     // First list only the keys, to find the `[first, last]` key of the namespace within each
     // resource type. Then fetch the values of just those spans.
@@ -351,7 +352,8 @@ async fn server_values(
         Some([first, last]) if parent(first) == parent(&kv.key) => *last = kv.key.to_vec(),
         _ => spans.push([kv.key.to_vec(), kv.key.to_vec()]),
     };
-    let header = server_pages(shell, client, selection, revision, true, note).await?;
+    let header =
+        server_pages(shell, client, selection, revision, /* keys_only */ true, note).await?;
     for [first, last] in spans {
         let range = KeyRange::from_wire(first.into(), [&last[..], b"\0"].concat().into());
         server_pages(
@@ -359,7 +361,7 @@ async fn server_values(
             client,
             &Selection { range, namespace: selection.namespace.clone() },
             header.revision,
-            false,
+            /* keys_only */ false,
             &mut each,
         )
         .await?;

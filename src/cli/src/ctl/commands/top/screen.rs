@@ -68,8 +68,8 @@ impl Screen<'_> {
             prefixes(view, self.by_bytes, bottom.width).render(bottom, buffer);
         } else {
             let [left, right] = Layout::horizontal([Fill(1); 2]).spacing(4).areas(bottom);
-            prefixes(view, false, left.width).render(left, buffer);
-            prefixes(view, true, right.width).render(right, buffer);
+            prefixes(view, /* by_bytes */ false, left.width).render(left, buffer);
+            prefixes(view, /* by_bytes */ true, right.width).render(right, buffer);
         }
     }
 }

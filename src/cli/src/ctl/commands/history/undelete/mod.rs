@@ -212,7 +212,10 @@ impl Job<'_> {
         let note = |change: Change, _: &KeyValue| {
             deletions.extend((change.version == 0).then_some(change))
         };
-        let gaps = self.source.changes(self.shell, &self.selection, None, false, note).await?;
+        let gaps = self
+            .source
+            .changes(self.shell, &self.selection, None, /* needs_state */ false, note)
+            .await?;
         let revision = deletions
             .last()
             .ok_or_else(|| self.not_found("no recent deletion was found", &gaps))?

@@ -87,7 +87,13 @@ impl Job<'_> {
         };
         let gaps = self
             .source
-            .changes(self.shell, &selection, self.search_start(until), false, follow)
+            .changes(
+                self.shell,
+                &selection,
+                self.search_start(until),
+                /* needs_state */ false,
+                follow,
+            )
             .await?;
         let began = match deletion.began {
             _ if deletion.is_encrypted => {
@@ -205,7 +211,9 @@ impl Job<'_> {
         let Some(oldest) = search.oldest_revision() else { return Ok(None) };
         let note = |change: Change, kv: &KeyValue| search.note(change.revision, kv);
         let start = self.search_start(Some(oldest));
-        self.source.changes(self.shell, &self.selection, start, false, note).await?;
+        self.source
+            .changes(self.shell, &self.selection, start, /* needs_state */ false, note)
+            .await?;
         Ok(search.finish())
     }
 

@@ -1,21 +1,24 @@
 //! Applies the entries of the log. One `match` handles everything that a log can contain.
 
+mod admin;
+mod leases;
+
 use std::sync::Arc;
 
-use mainstay_raft::{ConfChange, Entry, Payload};
+use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::buggify;
-use mainstay_types::{FormatLevel, Index, LeaseId, LogPosition, Term};
+use mainstay_types::{LeaseId, LogPosition};
 
-use super::reader::{lease_key_from, lease_keys, lease_keys_up_to, leased_keys};
+use super::reader::{lease_key_from, lease_keys_up_to, leased_keys};
 use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, tables, terms};
 use crate::auth::{self, Auth, Identity};
-use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms, level};
+use crate::cluster::{Alarm, ChangeError, MembershipError, alarms, level};
 use crate::command::{
-    AlarmAction, AuthOp, Command, DeleteRange, Event, FenceChange, KeyRange, KeyValue, LeaseMark,
-    LeaseRemaining, Op, Outcome, Rejection, RequestId, Sender, Txn, TxnOp,
+    AuthOp, Command, DeleteRange, Event, KeyRange, KeyValue, Op, Outcome, Rejection, RequestId,
+    Sender, Txn, TxnOp,
 };
-use crate::lease::{self, Change, GrantError};
-use crate::mvcc::{Corruption, Defer, Finished, LeaseChange, Store, Writer};
+use crate::lease::{self, Change};
+use crate::mvcc::{Defer, Finished, LeaseChange, Store, Writer};
 use crate::storage::{Damage, Write};
 
 /// The base cost of applying one entry, in the simulator's units of work.
@@ -29,7 +32,7 @@ impl Machine {
     /// entry, or if the store is damaged. If the member continued, its state would differ from that
     /// of the other members.
     pub fn apply(&mut self, entries: &[Entry]) -> Applied {
-        let (applied, _, unknown) = self.apply_while(entries, false);
+        let (applied, _, unknown) = self.apply_while(entries, /* is_inline */ false);
         unknown.map_or(applied, |unknown| panic!("{unknown}"))
     }
 
@@ -42,7 +45,8 @@ impl Machine {
     /// # Panics
     /// If an entry is missing before this one.
     pub fn try_apply(&mut self, entry: &Entry) -> Result<Applied, ApplyError> {
-        let (applied, _, unknown) = self.apply_while(std::slice::from_ref(entry), false);
+        let (applied, _, unknown) =
+            self.apply_while(std::slice::from_ref(entry), /* is_inline */ false);
         unknown.map_or(Ok(applied), Err)
     }
 
@@ -55,7 +59,7 @@ impl Machine {
     /// # Panics
     /// As [`Machine::try_apply`].
     pub fn apply_inline(&mut self, entries: &[Entry]) -> (Applied, usize) {
-        let (applied, done, _) = self.apply_while(entries, true);
+        let (applied, done, _) = self.apply_while(entries, /* is_inline */ true);
         (applied, done)
     }
 
@@ -536,175 +540,6 @@ impl Step<'_> {
         }
     }
 
-    fn grant(&mut self, id: LeaseId, ttl: i64) -> Outcome {
-        let mut writes = Vec::new();
-        let index = self.position.index;
-        let result = self.machine.shared.write().leases.grant(index, id, ttl, &mut writes);
-        self.commit_tables(writes);
-        match result {
-            Ok(lease) => {
-                self.out.leases.push(Change::Granted(id, lease));
-                let ttl = lease.granted_seconds;
-                Outcome::LeaseGrant { id, ttl, revision: self.store.revision() }
-            }
-            Err(GrantError::NoId) => self.rejected(Rejection::LeaseNotFound),
-            Err(GrantError::TooLong) => self.rejected(Rejection::LeaseTtlTooLarge),
-            Err(GrantError::Exists) => self.rejected(Rejection::LeaseExists),
-        }
-    }
-
-    fn revoke(&mut self, id: LeaseId) -> Outcome {
-        if self.machine.shared.read().leases.get(id).is_none() {
-            self.commit_tables(Vec::new());
-            return self.rejected(Rejection::LeaseNotFound);
-        }
-        self.end_leases(&[id]);
-        Outcome::LeaseRevoke { revision: self.store.revision() }
-    }
-
-    /// Revokes the leases that the leader of `term` has found expired. It spares all of them if the
-    /// entry has another term, and any lease that was granted anew since the proposal.
-    fn expire(&mut self, term: Term, marks: &[LeaseMark]) -> Outcome {
-        let mut ended = Vec::new();
-        let state = self.machine.shared.read();
-        for LeaseMark { id, mark } in marks {
-            let may = state.leases.may_expire(self.position, term, *id, Index(*mark));
-            if may && !ended.contains(id) {
-                ended.push(*id);
-            } else {
-                self.out.leases.push(Change::Spared(*id));
-            }
-        }
-        drop(state);
-        self.end_leases(&ended);
-        Outcome::LeaseExpire { revision: self.store.revision(), revoked: ended }
-    }
-
-    /// Ends leases and deletes their keys. The leases are handled in the given order, and the keys
-    /// of each lease in byte order. All deletes have the same revision. Readers see the leases and
-    /// their keys go together.
-    fn end_leases(&mut self, ids: &[LeaseId]) {
-        let keys: Vec<_> =
-            ids.iter().flat_map(|id| or_halt(self.store, lease_keys(self.store, *id))).collect();
-        let writes = ids.iter().map(|id| lease::Leases::removal(*id)).collect();
-        self.out.leases.extend(ids.iter().map(|id| Change::Revoked(*id)));
-        let shared = self.machine.shared.clone();
-        let mut writer = self.store.writer(self.position);
-        let deleted = writer.delete_keys(&keys);
-        if usize::try_from(deleted) != Ok(keys.len()) {
-            return self.store.halt(Corruption::LeaseKeys(ids[0]));
-        }
-        drop(keys);
-        self.commit_with(writer.finish(), writes, || {
-            let mut state = shared.write();
-            for id in ids {
-                assert!(state.leases.revoke(*id), "{id} was there a moment ago");
-            }
-            state
-        });
-    }
-
-    /// Stores the reading of the leader's lease clock and the remaining TTLs of `leases`, so that
-    /// the next leader can keep their deadlines.
-    fn checkpoint(&mut self, term: Term, time_millis: u64, leases: &[LeaseRemaining]) -> Outcome {
-        let mut writes = Vec::new();
-        let mut state = self.machine.shared.write();
-        state.leases.advance(self.position, term, time_millis, &mut writes);
-        for LeaseRemaining { id, mark, remaining_millis } in leases {
-            let rest = (*id, Index(*mark), *remaining_millis);
-            if let Some(lease) = state.leases.checkpoint(self.position, term, rest, &mut writes) {
-                self.out.leases.push(Change::Checkpointed(*id, lease));
-            }
-        }
-        drop(state);
-        self.commit_tables(writes);
-        self.done()
-    }
-
-    fn alarm(&mut self, action: AlarmAction, alarm: Alarm) -> Outcome {
-        let mut writes = Vec::new();
-        let mut state = self.machine.shared.write();
-        let listed: Vec<Alarm> = match action {
-            AlarmAction::Get => state.alarms.list(alarm.kind),
-            AlarmAction::Activate => {
-                state.alarms.activate(alarm, &mut writes).into_iter().collect()
-            }
-            AlarmAction::ActivateAutomatic => {
-                state.alarms.activate_automatic(alarm, &mut writes).into_iter().collect()
-            }
-            AlarmAction::Deactivate => {
-                state.alarms.deactivate(alarm, &mut writes).into_iter().collect()
-            }
-            AlarmAction::Unknown(_) => Vec::new(),
-        };
-        drop(state);
-        self.out.alarms_changed |= !writes.is_empty();
-        self.commit_tables(writes);
-        Outcome::Alarm {
-            alarms: listed.into_iter().map(|alarm| (alarm.member, alarm.kind)).collect(),
-            revision: self.store.revision(),
-        }
-    }
-
-    fn set_version(&mut self, version: &str) -> Outcome {
-        let mut writes = Vec::new();
-        match version.parse::<Version>() {
-            Ok(version) => {
-                let mut state = self.machine.shared.write();
-                Arc::make_mut(&mut state.membership).set_version(version, &mut writes);
-                self.out.membership_changed = true;
-            }
-            Err(error) => tracing::error!(version, %error, "an invalid cluster version is ignored"),
-        }
-        self.commit_tables(writes);
-        self.done()
-    }
-
-    /// Starts a downgrade to `target`, or cancels one if `target` is `None`. An invalid target is
-    /// ignored. The proposer has checked it, but another entry may have invalidated it since.
-    fn set_downgrade(&mut self, target: Option<&str>) -> Outcome {
-        let mut writes = Vec::new();
-        let mut state = self.machine.shared.write();
-        let members = Arc::make_mut(&mut state.membership);
-        match target.map(str::parse::<Version>) {
-            None => members.cancel_downgrade(&mut writes),
-            Some(Ok(target)) if members.may_downgrade(target).is_ok() => {
-                members.downgrade(target, &mut writes);
-            }
-            Some(_) => {}
-        }
-        drop(state);
-        self.out.membership_changed |= !writes.is_empty();
-        self.commit_tables(writes);
-        self.done()
-    }
-
-    fn raise_level(&mut self, to: FormatLevel) -> Outcome {
-        let mut writes = Vec::new();
-        Arc::make_mut(&mut self.machine.shared.write().membership).raise_level(to, &mut writes);
-        self.out.membership_changed |= !writes.is_empty();
-        level::raise_store(self.store.storage(), to);
-        self.commit_tables(writes);
-        self.done()
-    }
-
-    /// Sets or lifts the fence that stops service for a return to etcd, as a compare-and-swap.
-    fn change_fence(&mut self, change: &FenceChange) -> Outcome {
-        let (mut writes, mut state) = (Vec::new(), self.machine.shared.write());
-        if state.membership.fence() == change.expected && change.new != change.expected {
-            Arc::make_mut(&mut state.membership).set_fence(change.new, &mut writes);
-            self.out.membership_changed = true;
-            if change.new.is_none() {
-                // No lease could be renewed while the cluster was fenced, so grant them all again.
-                // That also invalidates the expiries in flight, which refer to the old grants.
-                self.out.leases.extend(state.leases.grant_again(self.position.index, &mut writes));
-            }
-        }
-        drop(state);
-        self.commit_tables(writes);
-        self.done()
-    }
-
     fn change_auth(&mut self, op: &AuthOp) -> Outcome {
         let (mut writes, mut changes) = (Vec::new(), Vec::new());
         let index = self.position.index;
@@ -737,62 +572,6 @@ impl Step<'_> {
         outcome
     }
 
-    /// Applies a membership entry, and reports the result to Raft and to the waiting caller. `read`
-    /// is the decoded and authorised change, or the reason for its rejection.
-    fn change_members(&mut self, change: &ConfChange, read: Result<cluster::Change, Rejection>) {
-        let mut writes = Vec::new();
-        let result = read.and_then(|read| self.try_change_members(change, &read, &mut writes));
-        if result.is_err() {
-            writes.clear();
-        }
-        self.out.membership_changed |= !writes.is_empty();
-        self.commit_tables(writes);
-        if let Some(request) = conf::request(change) {
-            self.report_change(request, &result);
-        }
-        self.out.conf.push((self.position.index, result.map(|()| change.clone())));
-    }
-
-    /// Updates the membership and the Raft configuration, but only if both accept the change.
-    fn try_change_members(
-        &mut self,
-        change: &ConfChange,
-        read: &cluster::Change,
-        writes: &mut Vec<Write>,
-    ) -> Result<(), Rejection> {
-        let mut state = self.machine.shared.write();
-        let mut membership = (*state.membership).clone();
-        membership.apply(read, writes).map_err(|error| conf::rejection(error, read))?;
-        let conf_state = state.conf_state.changed(change).map_err(|error| {
-            let at = self.position;
-            tracing::warn!(index = at.index.0, %error, "a membership entry does not fit the \
-                configuration");
-            Rejection::UnhealthyCluster
-        })?;
-        if conf_state != state.conf_state {
-            writes.push(tables::conf_state_row(&conf_state));
-            state.conf_state = conf_state;
-        }
-        state.membership = Arc::new(membership);
-        if let cluster::Change::Replace { old, .. } = read {
-            // Clear the replaced member's alarms. They concern a data directory that is gone, and
-            // no member would ever clear them.
-            for alarm in state.alarms.list(0).into_iter().filter(|alarm| alarm.member == old.0) {
-                state.alarms.deactivate(alarm, writes);
-                self.out.alarms_changed = true;
-            }
-        }
-        Ok(())
-    }
-
-    fn report_change(&mut self, request: RequestId, result: &Result<(), Rejection>) {
-        let outcome = match result {
-            Ok(()) => self.done(),
-            Err(rejection) => self.rejected(rejection.clone()),
-        };
-        self.out.outcomes.push((request, outcome));
-    }
-
     fn done(&self) -> Outcome {
         Outcome::Done { revision: self.store.revision() }
     }
@@ -809,21 +588,4 @@ fn has_put(txn: &Txn) -> bool {
         TxnOp::Range(_) | TxnOp::DeleteRange(_) => false,
         TxnOp::Txn(txn) => has_put(txn),
     })
-}
-
-/// Converts a proposal of the lease clock into an operation for the log.
-impl From<lease::Proposal> for Op {
-    fn from(proposal: lease::Proposal) -> Self {
-        match proposal {
-            lease::Proposal::Expire { term, id, mark } => {
-                Self::LeaseExpire { term, leases: vec![LeaseMark { id, mark: mark.0 }] }
-            }
-            lease::Proposal::Checkpoint { term, time_millis, leases } => {
-                let leases = leases.into_iter().map(|(id, mark, remaining_millis)| {
-                    LeaseRemaining { id, mark: mark.0, remaining_millis }
-                });
-                Self::LeaseCheckpoint { term, time_millis, leases: leases.collect() }
-            }
-        }
-    }
 }

@@ -1,0 +1,158 @@
+//! Applies the commands about the cluster: alarms, versions, the fence and the members.
+
+use std::sync::Arc;
+
+use mainstay_raft::ConfChange;
+use mainstay_types::FormatLevel;
+
+use super::Step;
+use crate::cluster::{self, Alarm, Version, level};
+use crate::command::{AlarmAction, FenceChange, Outcome, Rejection, RequestId};
+use crate::machine::{conf, tables};
+use crate::storage::Write;
+
+impl Step<'_> {
+    pub(super) fn alarm(&mut self, action: AlarmAction, alarm: Alarm) -> Outcome {
+        let mut writes = Vec::new();
+        let mut state = self.machine.shared.write();
+        let listed: Vec<Alarm> = match action {
+            AlarmAction::Get => state.alarms.list(alarm.kind),
+            AlarmAction::Activate => {
+                state.alarms.activate(alarm, &mut writes).into_iter().collect()
+            }
+            AlarmAction::ActivateAutomatic => {
+                state.alarms.activate_automatic(alarm, &mut writes).into_iter().collect()
+            }
+            AlarmAction::Deactivate => {
+                state.alarms.deactivate(alarm, &mut writes).into_iter().collect()
+            }
+            AlarmAction::Unknown(_) => Vec::new(),
+        };
+        drop(state);
+        self.out.alarms_changed |= !writes.is_empty();
+        self.commit_tables(writes);
+        Outcome::Alarm {
+            alarms: listed.into_iter().map(|alarm| (alarm.member, alarm.kind)).collect(),
+            revision: self.store.revision(),
+        }
+    }
+
+    pub(super) fn set_version(&mut self, version: &str) -> Outcome {
+        let mut writes = Vec::new();
+        match version.parse::<Version>() {
+            Ok(version) => {
+                let mut state = self.machine.shared.write();
+                Arc::make_mut(&mut state.membership).set_version(version, &mut writes);
+                self.out.membership_changed = true;
+            }
+            Err(error) => tracing::error!(version, %error, "an invalid cluster version is ignored"),
+        }
+        self.commit_tables(writes);
+        self.done()
+    }
+
+    /// Starts a downgrade to `target`, or cancels one if `target` is `None`. An invalid target is
+    /// ignored. The proposer has checked it, but another entry may have invalidated it since.
+    pub(super) fn set_downgrade(&mut self, target: Option<&str>) -> Outcome {
+        let mut writes = Vec::new();
+        let mut state = self.machine.shared.write();
+        let members = Arc::make_mut(&mut state.membership);
+        match target.map(str::parse::<Version>) {
+            None => members.cancel_downgrade(&mut writes),
+            Some(Ok(target)) if members.may_downgrade(target).is_ok() => {
+                members.downgrade(target, &mut writes);
+            }
+            Some(_) => {}
+        }
+        drop(state);
+        self.out.membership_changed |= !writes.is_empty();
+        self.commit_tables(writes);
+        self.done()
+    }
+
+    pub(super) fn raise_level(&mut self, to: FormatLevel) -> Outcome {
+        let mut writes = Vec::new();
+        Arc::make_mut(&mut self.machine.shared.write().membership).raise_level(to, &mut writes);
+        self.out.membership_changed |= !writes.is_empty();
+        level::raise_store(self.store.storage(), to);
+        self.commit_tables(writes);
+        self.done()
+    }
+
+    /// Sets or lifts the fence that stops service for a return to etcd, as a compare-and-swap.
+    pub(super) fn change_fence(&mut self, change: &FenceChange) -> Outcome {
+        let (mut writes, mut state) = (Vec::new(), self.machine.shared.write());
+        if state.membership.fence() == change.expected && change.new != change.expected {
+            Arc::make_mut(&mut state.membership).set_fence(change.new, &mut writes);
+            self.out.membership_changed = true;
+            if change.new.is_none() {
+                // No lease could be renewed while the cluster was fenced, so grant them all again.
+                // That also invalidates the expiries in flight, which refer to the old grants.
+                self.out.leases.extend(state.leases.grant_again(self.position.index, &mut writes));
+            }
+        }
+        drop(state);
+        self.commit_tables(writes);
+        self.done()
+    }
+
+    /// Applies a membership entry, and reports the result to Raft and to the waiting caller. `read`
+    /// is the decoded and authorised change, or the reason for its rejection.
+    pub(super) fn change_members(
+        &mut self,
+        change: &ConfChange,
+        read: Result<cluster::Change, Rejection>,
+    ) {
+        let mut writes = Vec::new();
+        let result = read.and_then(|read| self.try_change_members(change, &read, &mut writes));
+        if result.is_err() {
+            writes.clear();
+        }
+        self.out.membership_changed |= !writes.is_empty();
+        self.commit_tables(writes);
+        if let Some(request) = conf::request(change) {
+            self.report_change(request, &result);
+        }
+        self.out.conf.push((self.position.index, result.map(|()| change.clone())));
+    }
+
+    /// Updates the membership and the Raft configuration, but only if both accept the change.
+    fn try_change_members(
+        &mut self,
+        change: &ConfChange,
+        read: &cluster::Change,
+        writes: &mut Vec<Write>,
+    ) -> Result<(), Rejection> {
+        let mut state = self.machine.shared.write();
+        let mut membership = (*state.membership).clone();
+        membership.apply(read, writes).map_err(|error| conf::rejection(error, read))?;
+        let conf_state = state.conf_state.changed(change).map_err(|error| {
+            let at = self.position;
+            tracing::warn!(index = at.index.0, %error, "a membership entry does not fit the \
+                configuration");
+            Rejection::UnhealthyCluster
+        })?;
+        if conf_state != state.conf_state {
+            writes.push(tables::conf_state_row(&conf_state));
+            state.conf_state = conf_state;
+        }
+        state.membership = Arc::new(membership);
+        if let cluster::Change::Replace { old, .. } = read {
+            // Clear the replaced member's alarms. They concern a data directory that is gone, and
+            // no member would ever clear them.
+            for alarm in state.alarms.list(0).into_iter().filter(|alarm| alarm.member == old.0) {
+                state.alarms.deactivate(alarm, writes);
+                self.out.alarms_changed = true;
+            }
+        }
+        Ok(())
+    }
+
+    fn report_change(&mut self, request: RequestId, result: &Result<(), Rejection>) {
+        let outcome = match result {
+            Ok(()) => self.done(),
+            Err(rejection) => self.rejected(rejection.clone()),
+        };
+        self.out.outcomes.push((request, outcome));
+    }
+}

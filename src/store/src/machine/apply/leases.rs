@@ -1,0 +1,118 @@
+//! Applies the commands that grant, end and checkpoint leases.
+
+use mainstay_types::{Index, LeaseId, Term};
+
+use super::{Step, or_halt};
+use crate::command::{LeaseMark, LeaseRemaining, Op, Outcome, Rejection};
+use crate::lease::{self, Change, GrantError};
+use crate::machine::reader::lease_keys;
+use crate::mvcc::Corruption;
+
+impl Step<'_> {
+    pub(super) fn grant(&mut self, id: LeaseId, ttl: i64) -> Outcome {
+        let mut writes = Vec::new();
+        let index = self.position.index;
+        let result = self.machine.shared.write().leases.grant(index, id, ttl, &mut writes);
+        self.commit_tables(writes);
+        match result {
+            Ok(lease) => {
+                self.out.leases.push(Change::Granted(id, lease));
+                let ttl = lease.granted_seconds;
+                Outcome::LeaseGrant { id, ttl, revision: self.store.revision() }
+            }
+            Err(GrantError::NoId) => self.rejected(Rejection::LeaseNotFound),
+            Err(GrantError::TooLong) => self.rejected(Rejection::LeaseTtlTooLarge),
+            Err(GrantError::Exists) => self.rejected(Rejection::LeaseExists),
+        }
+    }
+
+    pub(super) fn revoke(&mut self, id: LeaseId) -> Outcome {
+        if self.machine.shared.read().leases.get(id).is_none() {
+            self.commit_tables(Vec::new());
+            return self.rejected(Rejection::LeaseNotFound);
+        }
+        self.end_leases(&[id]);
+        Outcome::LeaseRevoke { revision: self.store.revision() }
+    }
+
+    /// Revokes the leases that the leader of `term` has found expired. It spares all of them if the
+    /// entry has another term, and any lease that was granted anew since the proposal.
+    pub(super) fn expire(&mut self, term: Term, marks: &[LeaseMark]) -> Outcome {
+        let mut ended = Vec::new();
+        let state = self.machine.shared.read();
+        for LeaseMark { id, mark } in marks {
+            let may = state.leases.may_expire(self.position, term, *id, Index(*mark));
+            if may && !ended.contains(id) {
+                ended.push(*id);
+            } else {
+                self.out.leases.push(Change::Spared(*id));
+            }
+        }
+        drop(state);
+        self.end_leases(&ended);
+        Outcome::LeaseExpire { revision: self.store.revision(), revoked: ended }
+    }
+
+    /// Ends leases and deletes their keys. The leases are handled in the given order, and the keys
+    /// of each lease in byte order. All deletes have the same revision. Readers see the leases and
+    /// their keys go together.
+    fn end_leases(&mut self, ids: &[LeaseId]) {
+        let keys: Vec<_> =
+            ids.iter().flat_map(|id| or_halt(self.store, lease_keys(self.store, *id))).collect();
+        let writes = ids.iter().map(|id| lease::Leases::removal(*id)).collect();
+        self.out.leases.extend(ids.iter().map(|id| Change::Revoked(*id)));
+        let shared = self.machine.shared.clone();
+        let mut writer = self.store.writer(self.position);
+        let deleted = writer.delete_keys(&keys);
+        if usize::try_from(deleted) != Ok(keys.len()) {
+            return self.store.halt(Corruption::LeaseKeys(ids[0]));
+        }
+        drop(keys);
+        self.commit_with(writer.finish(), writes, || {
+            let mut state = shared.write();
+            for id in ids {
+                assert!(state.leases.revoke(*id), "{id} was there a moment ago");
+            }
+            state
+        });
+    }
+
+    /// Stores the reading of the leader's lease clock and the remaining TTLs of `leases`, so that
+    /// the next leader can keep their deadlines.
+    pub(super) fn checkpoint(
+        &mut self,
+        term: Term,
+        time_millis: u64,
+        leases: &[LeaseRemaining],
+    ) -> Outcome {
+        let mut writes = Vec::new();
+        let mut state = self.machine.shared.write();
+        state.leases.advance(self.position, term, time_millis, &mut writes);
+        for LeaseRemaining { id, mark, remaining_millis } in leases {
+            let rest = (*id, Index(*mark), *remaining_millis);
+            if let Some(lease) = state.leases.checkpoint(self.position, term, rest, &mut writes) {
+                self.out.leases.push(Change::Checkpointed(*id, lease));
+            }
+        }
+        drop(state);
+        self.commit_tables(writes);
+        self.done()
+    }
+}
+
+/// Converts a proposal of the lease clock into an operation for the log.
+impl From<lease::Proposal> for Op {
+    fn from(proposal: lease::Proposal) -> Self {
+        match proposal {
+            lease::Proposal::Expire { term, id, mark } => {
+                Self::LeaseExpire { term, leases: vec![LeaseMark { id, mark: mark.0 }] }
+            }
+            lease::Proposal::Checkpoint { term, time_millis, leases } => {
+                let leases = leases.into_iter().map(|(id, mark, remaining_millis)| {
+                    LeaseRemaining { id, mark: mark.0, remaining_millis }
+                });
+                Self::LeaseCheckpoint { term, time_millis, leases: leases.collect() }
+            }
+        }
+    }
+}
