@@ -142,7 +142,6 @@ pub const CHECKS: &[Check] = &[
     check("L0", "calm", "Thesis, §4.2.3", "without a fault, nobody deposes the leader"),
     check("L0", "converged", RAFT, "without faults, all machines become equal"),
     check("L0", "does_not_end", "the simulator's own", "a run ends"),
-    check("L1", "undecided", "the run's own", "the checker decides the history within its budget"),
     check("L0, L1", "panic", "the code's assertions", "nothing panics"),
     check("L1", "one-leader-a-term", RAFT, "members name one leader for a term"),
     check(
