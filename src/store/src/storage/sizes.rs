@@ -13,7 +13,7 @@ impl Storage {
         state.packed.as_ref().map_or(0, |packed| packed.row_bytes).max(state.used_bytes)
     }
 
-    /// Sets [`StorageOptions::cache_bytes`] and resizes the row cache. Call it regularly, because
+    /// Sets `StorageOptions::cache_bytes` and resizes the row cache. Call it regularly, because
     /// an installed snapshot brings a new cache with its own size.
     pub fn fit_caches(&self, bytes: usize) {
         self.shared.cache_bytes.store(bytes, Ordering::Relaxed);
