@@ -12,21 +12,14 @@ pub struct Rng {
     state: [u64; 4],
 }
 
-fn splitmix(seed: &mut u64) -> u64 {
-    *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *seed;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
-
 impl Rng {
     /// Creates the random stream of a run that is named `purpose`.
     pub fn new(seed: u64, purpose: &str) -> Self {
-        let mut mixed = purpose.bytes().fold(seed ^ 0xcbf2_9ce4_8422_2325, |h, b| {
+        let mixed = purpose.bytes().fold(seed ^ 0xcbf2_9ce4_8422_2325, |h, b| {
             (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3)
         });
-        Self { state: std::array::from_fn(|_| splitmix(&mut mixed)) }
+        let mut splitmix = mainstay_raft::Random::new(mixed);
+        Self { state: std::array::from_fn(|_| splitmix.next_u64()) }
     }
 
     /// Draws any number.

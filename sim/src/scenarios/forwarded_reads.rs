@@ -69,8 +69,7 @@ pub(super) fn read_replica(options: &Options) -> Held {
         grant(&mut client, replica, 1, 100).await?;
         must(renew(&mut client, replica).await == Some(100), "the replica renews no lease")?;
         let (_send, requests) = Requests::<pb::WatchRequest>::new();
-        let mut request = tonic::Request::new(requests);
-        request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
+        let request = super::requiring_leader(requests);
         let Ok(watch) = client.watch(replica).watch(request).await else {
             return must(false, "the replica rejects a watch");
         };

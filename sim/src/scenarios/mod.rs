@@ -155,6 +155,13 @@ fn must(holds: bool, what: impl Into<String>) -> Act {
     if holds { Ok(()) } else { Err(Violation::new("scenario", what)) }
 }
 
+/// Makes a request that a member without a leader must reject.
+fn requiring_leader<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
+    request
+}
+
 /// Plays a scenario on a plan.
 fn play<F>(plan: Plan, options: &Options, act: F) -> Held
 where

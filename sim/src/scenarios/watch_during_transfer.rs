@@ -48,8 +48,7 @@ pub(super) fn run(options: &Options) -> Held {
 
         let mut client = scene.world.endpoint("apiserver");
         let (_send, requests) = Requests::<pb::LeaseKeepAliveRequest>::new();
-        let mut request = tonic::Request::new(requests);
-        request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
+        let request = super::requiring_leader(requests);
         scene.settle().await;
         let Ok(renewals) = client.lease("m1").lease_keep_alive(request).await else {
             return must(false, "m1 rejects a stream of renewals");
@@ -74,8 +73,7 @@ pub(super) fn run(options: &Options) -> Held {
 /// Opens a stream that requires a leader, and drops it.
 async fn open(client: &mut Endpoint, member: &str) -> Result<(), String> {
     let (_send, requests) = Requests::<pb::WatchRequest>::new();
-    let mut request = tonic::Request::new(requests);
-    request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
+    let request = super::requiring_leader(requests);
     client
         .watch(member)
         .watch(request)

@@ -101,16 +101,13 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
         Some(("snapshot", group)) => match group.subcommand() {
             Some(("status", sub_matches)) => snapshot::run_status(disk, sub_matches),
             Some(("restore", sub_matches)) => snapshot::run_restore(runtime, sub_matches),
-            _ => Ok(help_of(&mut definition, "snapshot")),
+            _ => Ok(help_of(&definition, ["snapshot"])),
         },
         Some(("rebuild", sub_matches)) => rebuild::run(disk, sub_matches),
         Some(("version", _)) => Ok(crate::ctl::text::version("etcdutl", args).into_bytes()),
         Some(("completion", sub_matches)) => completion::script(sub_matches, self::definition()),
         Some(("help", sub_matches)) => {
-            let path = sub_matches.get_raw("arguments").into_iter().flatten();
-            let found = path
-                .fold(&definition, |parent, name| parent.find_subcommand(name).unwrap_or(parent));
-            Ok(found.clone().render_help().to_string().into_bytes())
+            Ok(help_of(&definition, sub_matches.get_raw("arguments").into_iter().flatten()))
         }
         _ => Ok(definition.render_help().to_string().into_bytes()),
     };
@@ -127,10 +124,11 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
     }
 }
 
-/// Returns the help for a group of commands.
-fn help_of(definition: &mut Command, group: &str) -> Vec<u8> {
-    let group = definition.find_subcommand_mut(group).expect("the parser found it");
-    group.render_help().to_string().into_bytes()
+/// Returns the help for the command at `path`. Unknown names in the path are skipped.
+fn help_of(root: &Command, path: impl IntoIterator<Item: AsRef<std::ffi::OsStr>>) -> Vec<u8> {
+    let command =
+        path.into_iter().fold(root, |parent, name| parent.find_subcommand(name).unwrap_or(parent));
+    command.clone().render_help().to_string().into_bytes()
 }
 
 /// Renders a response in the format of `--write-out`.
