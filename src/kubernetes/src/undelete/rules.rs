@@ -52,8 +52,7 @@ pub enum Leases {
     Detach,
 }
 
-/// What planning finds besides the action for each object: the namespaces whose deletion must be
-/// stopped first, and warnings for the user.
+/// Holds the namespaces whose deletion the caller must stop first, and warnings for the user.
 #[derive(Default)]
 pub struct Surroundings {
     /// The keys of the namespaces that will be restored, but that Kubernetes is still deleting.

@@ -347,7 +347,8 @@ struct Sender<'a> {
     peer: &'a mut Progress,
 }
 
-/// What a peer needs next: an append, a disk read from the given index, or a snapshot.
+/// The leader's next step for a peer. It sends an append, reads entries from the disk starting at
+/// an index, or sends a snapshot.
 enum Sent {
     Append(Message),
     ReadNeeded(Index),

@@ -228,8 +228,8 @@ impl Changes {
     }
 }
 
-/// The result of a successful wait: the candidate's place, the revision at which it was seen to be
-/// the owner, and a channel on which the handler confirms that it is responding.
+/// The waiting task sends this when its candidate is first in the queue. A read at the given
+/// revision has shown that. The handler confirms on the channel that it responds to the client.
 type Owned = (Place, Revision, oneshot::Sender<()>);
 
 impl Api {

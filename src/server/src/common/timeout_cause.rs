@@ -11,7 +11,7 @@ use mainstay_types::NodeId;
 
 use super::error::ServeError;
 
-/// What this member knows about its leader and connections when a write times out.
+/// Describes this member's leader and connections. The member uses it to explain a write's timeout.
 #[derive(Debug)]
 pub(crate) struct TimeoutCause {
     pub(crate) own: NodeId,

@@ -1,11 +1,12 @@
 //! etcd's "strict reconfiguration". It rejects requests to change the membership if the cluster
 //! could easily lose its quorum after the change.
 //!
-//! These are pure functions. They need the membership and what the member that serves the request
-//! knows about the others: to whom it has been connected for five seconds, and how far a learner
-//! has caught up. They protect against mistakes of operators. Safety does not depend on them, and
-//! two requests at the same time may both be accepted. The order of the checks is etcd's: first
-//! started voters, then connected voters. The progress of a learner comes before both.
+//! The checks are pure functions of the membership and two observations. The serving member says
+//! which peers have been connected for five seconds, and how far a learner has caught up.
+//!
+//! The checks protect against mistakes of operators. Safety does not depend on them, and two
+//! concurrent requests may both pass. They run in etcd's order: a learner's progress, then the
+//! started voters, then the connected voters.
 
 use std::collections::BTreeSet;
 

@@ -28,8 +28,8 @@ const FAN: u64 = 16;
 /// The maximum number of skip-list levels. It is enough for 16^15 updates of one key.
 const LEVELS: usize = 15;
 
-/// The minimum size of the header before the protobuf part of a row: four bytes of checksum, and
-/// one each for the flags, the depth and the number of skip-list links.
+/// A row has at least this many bytes before its protobuf part. The checksum takes four bytes. The
+/// flags, the depth and the number of skip-list links take one byte each.
 pub(super) const ROW_HEADER_BYTES_MIN: usize = 7;
 
 const TOMBSTONE: u8 = 1;

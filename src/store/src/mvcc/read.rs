@@ -422,7 +422,7 @@ pub(super) fn read_at(
     }
 }
 
-/// What happens to a running read when a compaction passes its revision.
+/// Decides whether a running read fails when a compaction passes its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnCompaction {
     /// The read fails, because its rows may be gone.
