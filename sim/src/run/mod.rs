@@ -11,6 +11,7 @@
 //! is a violation as well. At the end, all members are killed and their disks are checked
 //! ([`invariants::storage`](crate::invariants::storage)).
 
+mod ground_truth;
 mod late_snapshot;
 mod limits;
 mod liveness;
@@ -308,7 +309,14 @@ fn judge(outcome: &mut Outcome) {
         return;
     }
     outcome.violations.extend(monotonic::check(&outcome.records));
-    let verdict = checker::verdict::check(&outcome.records, &outcome.judgement);
+    let check =
+        |truth| checker::verdict::check_with_truth(&outcome.records, &outcome.judgement, truth);
+    let truth = ground_truth::end();
+    // The first attempt uses only what the clients saw, as in a test of real processes.
+    let mut verdict = check(None);
+    if !verdict.undecided.is_empty() && truth.is_some() {
+        verdict = check(truth.as_ref());
+    }
     outcome.report.records = outcome.records.len();
     outcome.report.revision = verdict.stats.revision;
     outcome.report.events = verdict.stats.events;
@@ -412,6 +420,7 @@ pub(crate) fn bound(plan: &Plan) -> Duration {
 
 /// Does the whole run.
 async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcome {
+    ground_truth::begin();
     let names: Vec<String> = (1..=plan.members).map(|i| format!("m{i}")).collect();
     let members: Members = Arc::new(Mutex::new(names));
     let history = History::new(world.trace.clone());

@@ -19,10 +19,6 @@ const FIXED: u64 = 120;
 /// The most seeds that run at once. Each is a simulation on a thread of its own.
 const THREADS_MAX: usize = 8;
 
-/// The most fixed seeds on which the checker may give up. It does so if most writes of a run have
-/// unknown outcomes and no watcher has seen them. Such seeds do not count as held.
-const UNDECIDED_MAX: usize = 3;
-
 /// Runs seeds, at most until one fails. Returns the reports of those that held.
 fn run_all(seeds: &[u64]) -> Vec<Report> {
     let next = AtomicUsize::new(0);
@@ -35,9 +31,6 @@ fn run_all(seeds: &[u64]) -> Vec<Report> {
                     let Some(seed) = seeds.get(next.fetch_add(1, Ordering::SeqCst)) else { break };
                     match run::run(*seed, &Options::default()) {
                         Ok(report) => drop(reports.lock().unwrap().insert(*seed, report)),
-                        Err(failure) if failure.proven().is_none() => {
-                            println!("seed {seed} is undecided")
-                        }
                         Err(failure) => failures.lock().unwrap().push(failure),
                     }
                 }
@@ -76,7 +69,7 @@ fn median(mut of: Vec<u64>) -> u64 {
 fn the_fixed_seeds_hold() {
     let seeds: Vec<u64> = (0..FIXED).collect();
     let reports = run_all(&seeds);
-    assert!(reports.len() + UNDECIDED_MAX >= seeds.len(), "only {} seeds held", reports.len());
+    assert_eq!(reports.len(), seeds.len());
     reports.iter().for_each(ran_on_the_real_thing);
 
     let half = reports.len() / 2;

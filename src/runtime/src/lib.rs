@@ -59,6 +59,7 @@ mod limits;
 mod log_limit;
 mod lookups;
 mod memory;
+pub mod observe;
 mod process;
 pub mod secp521r1;
 pub mod tokio;

@@ -211,8 +211,15 @@ impl Applied {
     /// Adds the events of an entry.
     fn list(&mut self, events: Vec<Event>) {
         if let Some(event) = events.first() {
-            self.events.push((event.revision(), Changes::Listed(events)));
+            self.push(event.revision(), Changes::Listed(events));
         }
+    }
+
+    /// Adds the changes of a revision.
+    fn push(&mut self, revision: Revision, changes: Changes) {
+        let item = (revision, changes);
+        mainstay_runtime::observe::report(&item);
+        self.events.push(item);
     }
 
     /// Counts an applied command for the metrics. As in etcd, `Compacted` does not count as a

@@ -534,7 +534,7 @@ impl Step<'_> {
         self.store.commit_with(set, publish, change);
         self.rules = Rules::of(self.machine);
         if let Some(lazily_deleted) = lazily_deleted {
-            self.out.events.push((revision, Changes::LazyDeleted(lazily_deleted)));
+            self.out.push(revision, Changes::LazyDeleted(lazily_deleted));
         } else {
             self.out.list(events);
         }

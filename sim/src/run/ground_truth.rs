@@ -1,0 +1,91 @@
+//! Records what each revision changed, on the first member that applied it.
+//!
+//! If many writes have unknown outcomes and no watcher has seen them, the checker cannot try all
+//! their orders. This record tells it the order. The checker must still find a request or an
+//! expired lease for each revision, so a wrong record cannot make a wrong history pass.
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use checker::blob::Blob;
+use checker::op::{Change, EventKind, KeyValue};
+use checker::verdict::GroundTruth;
+use mainstay_store::command::Event;
+use mainstay_store::machine::Changes;
+use mainstay_types::Revision;
+
+use crate::runtime::memory::Heap;
+
+#[derive(Default)]
+struct Recorder {
+    truth: GroundTruth,
+    /// The keys that exist. A lazy deletion names only its range.
+    live: BTreeSet<Blob>,
+}
+
+thread_local! {
+    static RECORDER: RefCell<Option<Recorder>> = const { RefCell::new(None) };
+}
+
+/// Starts to record the run on this thread.
+pub(super) fn begin() {
+    mainstay_runtime::observe::install(observe);
+    RECORDER.set(Some(Recorder::default()));
+}
+
+/// Ends the recording. Returns `None` if there was none.
+pub(super) fn end() -> Option<GroundTruth> {
+    RECORDER.take().map(|recorder| recorder.truth)
+}
+
+fn observe(value: &dyn Any) {
+    let _simulator = Heap::NONE.enter();
+    RECORDER.with_borrow_mut(|recorder| {
+        if let Some(recorder) = recorder
+            && let Some((revision, changes)) = value.downcast_ref::<(Revision, Changes)>()
+        {
+            recorder.add(*revision, changes);
+        }
+    });
+}
+
+impl Recorder {
+    fn add(&mut self, revision: Revision, changes: &Changes) {
+        if self.truth.revisions.last().is_some_and(|(last, _)| revision.get() <= *last) {
+            return;
+        }
+        let changes: Vec<Change> = match changes {
+            Changes::Listed(events) => events.iter().map(change_of).collect(),
+            Changes::LazyDeleted(deleted) => {
+                let keys = self.live.iter().filter(|key| deleted.range.contains(key));
+                keys.map(|key| deletion(key, revision)).collect()
+            }
+        };
+        for Change { kind, kv } in &changes {
+            match kind {
+                EventKind::Put => self.live.insert(kv.key.clone()),
+                EventKind::Delete => self.live.remove(&kv.key),
+            };
+        }
+        self.truth.push(revision.get(), changes);
+    }
+}
+
+fn change_of(event: &Event) -> Change {
+    let Event::Put { kv, .. } = event else { return deletion(event.key(), event.revision()) };
+    let kv = KeyValue {
+        key: Blob::new(&kv.key),
+        value: Blob::new(&kv.value),
+        create_revision: kv.create_revision.get(),
+        mod_revision: kv.mod_revision.get(),
+        version: kv.version,
+        lease: kv.lease.get(),
+    };
+    Change { kind: EventKind::Put, kv }
+}
+
+fn deletion(key: &[u8], revision: Revision) -> Change {
+    let kv = KeyValue { key: Blob::new(key), mod_revision: revision.get(), ..KeyValue::default() };
+    Change { kind: EventKind::Delete, kv }
+}
