@@ -145,7 +145,8 @@ struct State {
     epochs: BTreeMap<Host, u64>,
     names: BTreeMap<String, Host>,
     listeners: BTreeMap<(Host, u16), mpsc::UnboundedSender<SimStream>>,
-    cut: BTreeSet<(Host, Host)>,
+    /// The number of cuts of each link. Faults overlap, and one must not heal the cut of another.
+    cut: BTreeMap<(Host, Host), u32>,
     slow: BTreeMap<(Host, Host), Duration>,
     links: BTreeMap<(Host, Host), Link>,
     silent: BTreeSet<Host>,
@@ -255,7 +256,9 @@ impl State {
     }
 
     fn is_cut(&self, from: Host, to: Host) -> bool {
-        self.cut.contains(&(from, to)) || self.silent.contains(&from) || self.silent.contains(&to)
+        self.cut.get(&(from, to)).is_some_and(|cuts| *cuts > 0)
+            || self.silent.contains(&from)
+            || self.silent.contains(&to)
     }
 
     fn epoch(&self, host: Host) -> u64 {
@@ -479,7 +482,7 @@ impl Network {
             epochs: BTreeMap::new(),
             names: BTreeMap::new(),
             listeners: BTreeMap::new(),
-            cut: BTreeSet::new(),
+            cut: BTreeMap::new(),
             slow: BTreeMap::new(),
             links: BTreeMap::new(),
             silent: BTreeSet::new(),
@@ -519,12 +522,12 @@ impl Network {
 
     /// Cuts one direction between two hosts.
     pub fn cut(&self, from: Host, to: Host) {
-        lock(&self.state).cut.insert((from, to));
+        *lock(&self.state).cut.entry((from, to)).or_default() += 1;
     }
 
-    /// Heals one direction between two hosts.
+    /// Undoes one call of [`cut`](Self::cut).
     pub fn heal(&self, from: Host, to: Host) {
-        lock(&self.state).cut.remove(&(from, to));
+        lock(&self.state).cut.entry((from, to)).and_modify(|cuts| *cuts = cuts.saturating_sub(1));
     }
 
     /// Heals every cut and slow link. Hosts without power stay silent.

@@ -67,7 +67,10 @@ fn a_cut_link_delays_and_then_breaks() {
         let mut buf = [0; 4];
         far.read_exact(&mut buf).await.unwrap();
         assert!(elapsed() > Duration::from_secs(3) && elapsed() < Duration::from_secs(6));
+        // Of two overlapping faults, only one ends.
         network.cut(A, B);
+        network.cut(A, B);
+        network.heal(A, B);
         near.write_all(b"lost").await.unwrap();
         let error = near.read(&mut buf).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
