@@ -21,6 +21,10 @@ const UNDIALLED_LIMIT: Duration = Duration::from_secs(8);
 /// How many of a million rare paths may be active if a member has to keep that limit.
 const STEADY_BUGGIFY: u32 = 150_000;
 
+/// Rare paths that excuse a member from that limit. With the first one, it may need a snapshot. The
+/// others break connections, at some rates so often that no leader lasts.
+const EXCUSES: [&str; 3] = ["driver_trims_all", "transport_hangs_up", "transport_stops_listening"];
+
 /// More entries than a member misses until it is connected again.
 const MISSED_MAX: u64 = 150;
 
@@ -127,8 +131,8 @@ impl Injection {
         }
         if judged {
             let mut admin = self.nemesis.admin();
-            let trims = || crate::runtime::buggify::fired("driver_trims_all");
-            let (trims_before, mut last) = (trims(), String::new());
+            let excuses = || EXCUSES.map(crate::runtime::buggify::fired);
+            let (excuses_before, mut last) = (excuses(), String::new());
             let served = within(UNDIALLED_LIMIT, async {
                 // Reading the list needs a read barrier, and so a quorum.
                 while let Err(error) = admin.member_list(&name).await {
@@ -137,7 +141,7 @@ impl Injection {
                 }
             });
             if served.await.is_none()
-                && trims() == trims_before
+                && excuses() == excuses_before
                 && self.world().phase(i) == Phase::Serving
             {
                 let text = format!("{name} can connect to the others but does not serve: {last}");
