@@ -256,6 +256,27 @@ fn packed(dir: &Path) -> Storage {
 }
 
 #[test]
+fn a_block_from_release_0_2_0_keeps_the_marks_of_its_deleted_rows() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
+    let (sender, receiver) = (packed(dirs[0].path()), packed(dirs[1].path()));
+    sender.set_block_bytes(BLOCK_BYTES);
+    apply(&sender, (1..500).map(|at| Write::put(Table::Rows, row_key(at), row(at, 0))).collect());
+    flush(&sender);
+    let (key, value) = sender.view().block_after(&[], &[0xff], user_key).unwrap().unwrap();
+    let parse = |marks: &[u8]| {
+        let sent = [value.as_deref().expect("a whole block"), marks].concat();
+        crate::storage::SentBlock::parse(&key, &sent.into()).unwrap().unwrap()
+    };
+    // That release appends one bit for each row. This one marks the second row.
+    let mut marks = vec![0; parse(&[]).keys().count().div_ceil(8)];
+    marks[0] = 0b10;
+    receiver.maintenance(|txn| txn.append_block(&parse(&marks))).expect("written");
+    let view = receiver.view();
+    let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
+    assert_eq!(Vec::from_iter(rows.take(2).map(|(key, _)| key.to_bytes())), [1, 3].map(row_key));
+}
+
+#[test]
 fn rows_take_little_space_and_give_it_back() {
     for (kind, percent_max) in [(2, 25), (3, 118)] {
         let dir = tempfile::tempdir().expect("a temporary directory");
