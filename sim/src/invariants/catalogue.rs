@@ -164,6 +164,12 @@ pub const CHECKS: &[Check] = &[
         "the simulator's own",
         "no process ends or refuses to start by itself",
     ),
+    check(
+        "L1",
+        "unexplained-repair",
+        "the simulator's own",
+        "no member needs a repair unless its disk has failed or lost data",
+    ),
     check("L1", "does-not-end", "the run's own", "a run ends"),
     check("L1", "undecided", "the run's own", "the checker decides the history within its budget"),
     check(

@@ -244,10 +244,23 @@ impl Nemesis {
                 if self.found.any() {
                     return;
                 }
+                self.judge_repair(i);
                 if let Some(end) = self.world.supervise(i).await {
                     self.judge_end(i, &end);
                 }
             }
+        }
+    }
+
+    /// Requires a cause for each repair. Otherwise, repairs would hide the bugs that lose data.
+    fn judge_repair(&self, i: usize) {
+        let now = self.world.time.elapsed();
+        if let Some(line) = self.world.logs.take_repair(&self.world.slots[i].name)
+            && lock(&self.excused).get(&i).is_none_or(|until| *until <= now)
+            && !lock(&self.damaged).contains(&i)
+            && !lock(&self.removed).contains(&i)
+        {
+            self.found.add(Violation::new("unexplained-repair", line));
         }
     }
 

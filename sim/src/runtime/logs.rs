@@ -30,6 +30,8 @@ struct State {
     names: BTreeMap<u64, String>,
     recent: BTreeMap<u64, VecDeque<String>>,
     violation: Option<String>,
+    /// By machine, the first line that announced a repair and was not taken yet.
+    repairs: BTreeMap<String, String>,
     lines: u64,
 }
 
@@ -60,6 +62,11 @@ impl Logs {
     /// Returns the first line that is a violation.
     pub fn violation(&self) -> Option<String> {
         lock(&self.state).violation.clone()
+    }
+
+    /// Returns the line with which a machine has announced a repair since the last call.
+    pub fn take_repair(&self, name: &str) -> Option<String> {
+        lock(&self.state).repairs.remove(name)
     }
 
     /// Returns the newest lines of a machine.
@@ -133,6 +140,9 @@ impl Subscriber for Catcher {
             && state.violation.is_none()
         {
             state.violation = Some(text.clone());
+        }
+        if line.message == "this member needs a repair" {
+            state.repairs.entry(name).or_insert_with(|| text.clone());
         }
         let recent = state.recent.entry(node).or_default();
         recent.push_back(text);

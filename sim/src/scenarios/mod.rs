@@ -336,11 +336,14 @@ impl Scene {
     async fn power_cycle(&mut self, names: &[String], model: Persistence) -> Act {
         for name in names {
             self.world.power_loss(self.at(name), model).await;
+            self.world.logs.take_repair(name);
         }
         for name in names {
             self.world.start(self.at(name)).await;
         }
-        self.all_serve(Duration::from_secs(60)).await
+        self.all_serve(Duration::from_secs(60)).await?;
+        let repair = names.iter().find_map(|name| self.world.logs.take_repair(name));
+        must(repair.is_none(), format!("a power loss has caused a repair: {repair:?}"))
     }
 
     /// At the end of every scenario, the members are equal, and they hold what the history says.

@@ -2,8 +2,7 @@
 //! If the store is ahead, the log has lost its end, and promises with it (`datadir::boot`).
 //!
 //! Only one crash may leave the store ahead: the one between the two halves of a snapshot's
-//! installation. Then the store is still exactly at the snapshot's position. still stands exactly
-//! where the snapshot left it.
+//! installation. Then the store is still exactly at the snapshot's position.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
