@@ -12,6 +12,7 @@ mod fence;
 mod forwarded_reads;
 pub mod from_etcd;
 mod hanging_log;
+mod idle_connections;
 mod lagging_authority;
 mod leader_kill;
 mod locks;
@@ -95,6 +96,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("large-write-on-slow-link", slow_links::large_write),
     ("interrupted-snapshot", slow_links::interrupted_snapshot),
     ("long-entry", long_entry::run),
+    ("idle-connections", idle_connections::run),
     ("hanging-log", hanging_log::run),
     ("hanging-receiver", sick_member::hanging_receiver),
     ("hanging-machine", sick_member::hanging_machine),

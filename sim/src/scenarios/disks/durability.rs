@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::run::Options;
 use crate::runtime::disk::Persistence;
-use crate::runtime::time::sleep;
 use crate::scenarios::{Held, calm, must, play};
 use crate::world::Phase;
 
@@ -37,15 +36,10 @@ pub(crate) fn torn_tail(options: &Options) -> Held {
             for _ in 0..5 {
                 scene.put(&leader, "k").await;
             }
-            // One more request is in progress when the power goes.
-            let (world, mut admin) = (scene.world.clone(), scene.admin.clone());
-            let to = leader.clone();
-            drop(crate::runtime::spawn(async move {
-                // This asks only for the status, because a write here would not be recorded in the
-                // history.
-                let _ = (world, admin.status(&to).await);
-            }));
-            sleep(Duration::from_micros(300 * (round + 1))).await;
+            // The next write spans several sectors, and no member completes its sync.
+            (0..3).for_each(|i| scene.world.lose_power_in_log_sync(i, 1));
+            let put = scene.put_padded(&leader, "k", 1000 * (round + 1)).await;
+            must(put.is_err(), "a put is acknowledged although no member has synced it")?;
             let all = scene.names.clone();
             scene.power_cycle(&all, Persistence::Torn).await?;
         }

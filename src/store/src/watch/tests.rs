@@ -435,6 +435,19 @@ fn a_watcher_whose_history_is_damaged_ends_and_the_others_go_on() {
     hub.check();
 }
 
+#[test]
+fn each_of_many_watchers_is_told_that_its_history_is_compacted() {
+    let (mut hub, mut store, (_budget, account)) =
+        (hub_with_small_slices(), Store::new(), account(64 << 20));
+    (0..3).for_each(|_| put(&mut hub, &mut store, 1, 1));
+    hub.expire_guards();
+    store.compact = store.revision();
+    let stream = watch_all(&mut hub, &account.claim(), 700, 1);
+    while round(&mut hub, |from| store.read(from, 10)) {}
+    let deliveries = (0..700).flat_map(|_| hub.take(stream, usize::MAX).deliveries);
+    assert_eq!(deliveries.filter(|it| matches!(it, Delivery::Compacted { .. })).count(), 700);
+}
+
 fn hub_with_small_slices() -> Hub {
     Hub::new(Revision(1), HubOptions { slice: 32, ..HubOptions::default() }, Arc::new(Silent))
 }

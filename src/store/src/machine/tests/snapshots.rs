@@ -160,6 +160,19 @@ fn a_snapshot_of_packed_rows_has_their_blocks() {
 }
 
 #[test]
+fn a_key_of_which_only_a_tombstone_is_left_stays_in_the_index() {
+    let mut world = sample();
+    // The last revision deletes ten keys, and a compaction keeps the rows of its own revision.
+    let revision = world.machine().reader().revision().get();
+    world.apply_op(Op::Compact { revision, physical: false });
+    world.flush();
+    (0..20).for_each(|_| physical_compaction(&mut world, 100));
+    let (dir, sent) = (TempDir::new().unwrap(), chunks(&mut Sender::new(world.machine())));
+    let storage = receive(dir.path(), sent).unwrap();
+    assert_eq!(storage.view().scan(Table::Keys, Bound::Unbounded, Bound::Unbounded).count(), 150);
+}
+
+#[test]
 fn the_number_of_commits_does_not_grow_with_the_keys() {
     let commits = |keys: usize| {
         let mut world = World::new();
