@@ -334,7 +334,8 @@ impl Scene {
         Ok(self.world.time.elapsed() - began)
     }
 
-    /// Takes the power of some members in the same instant, and starts them again.
+    /// Takes the power of some members in the same instant, and starts them again. None of them may
+    /// need a repair then.
     async fn power_cycle(&mut self, names: &[String], model: Persistence) -> Act {
         for name in names {
             self.world.power_loss(self.at(name), model).await;

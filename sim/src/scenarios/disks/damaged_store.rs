@@ -31,7 +31,10 @@ pub(crate) fn everywhere(options: &Options) -> Held {
     play(calm(3, 12), options, async |scene| {
         damage(scene, 3).await?;
         serves_the_rest(scene, 3).await?;
-        scene.power_cycle(&scene.names.clone(), Persistence::Nothing).await?;
+        for i in 0..3 {
+            scene.world.power_loss(i, Persistence::Nothing).await;
+        }
+        scene.raise().await?;
         serves_the_rest(scene, 3).await?;
         // The final checks need intact stores.
         for i in 0..3 {
