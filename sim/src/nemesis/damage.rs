@@ -86,6 +86,8 @@ impl Injection {
             sleep(Duration::from_millis(50)).await;
             disk.spare();
             self.await_repair(i).await;
+            // A skip of the damage can be over before the supervisor has seen it.
+            self.world().logs.take_repair(&name);
             lock(&self.nemesis.removed).remove(&i);
             return Some(disk.counters().damages > before);
         }

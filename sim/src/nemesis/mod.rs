@@ -252,11 +252,15 @@ impl Nemesis {
         }
     }
 
+    /// Tells whether a recent fault of its disk explains that a member fails.
+    fn is_excused(&self, i: usize) -> bool {
+        lock(&self.excused).get(&i).is_some_and(|until| *until > self.world.time.elapsed())
+    }
+
     /// Requires a cause for each repair. Otherwise, repairs would hide the bugs that lose data.
     fn judge_repair(&self, i: usize) {
-        let now = self.world.time.elapsed();
         if let Some(line) = self.world.logs.take_repair(&self.world.slots[i].name)
-            && lock(&self.excused).get(&i).is_none_or(|until| *until <= now)
+            && !self.is_excused(i)
             && !lock(&self.damaged).contains(&i)
             && !lock(&self.removed).contains(&i)
         {
@@ -267,7 +271,7 @@ impl Nemesis {
     fn judge_end(&self, i: usize, end: &End) {
         let name = &self.world.slots[i].name;
         let now = self.world.time.elapsed();
-        let excused = lock(&self.excused).get(&i).is_some_and(|until| *until > now);
+        let excused = self.is_excused(i);
         let removed = lock(&self.removed).contains(&i);
         if matches!(end, End::Rejected(_)) {
             *lock(&self.rejections).entry(i).or_default() += 1;

@@ -141,7 +141,8 @@ impl Subscriber for Catcher {
         {
             state.violation = Some(text.clone());
         }
-        if line.message == "this member needs a repair" {
+        let announcements = ["this member needs a repair", "skipped damage in a part of the log"];
+        if announcements.iter().any(|start| line.message.starts_with(start)) {
             state.repairs.entry(name).or_insert_with(|| text.clone());
         }
         let recent = state.recent.entry(node).or_default();
