@@ -314,7 +314,7 @@ fn judge(outcome: &mut Outcome) {
     let truth = ground_truth::end();
     // The first attempt uses only what the clients saw, as in a test of real processes.
     let mut verdict = check(None);
-    if !verdict.undecided.is_empty() && truth.is_some() {
+    if verdict.violations.is_empty() && !verdict.undecided.is_empty() && truth.is_some() {
         verdict = check(truth.as_ref());
     }
     outcome.report.records = outcome.records.len();
