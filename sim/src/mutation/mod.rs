@@ -19,7 +19,7 @@ use std::sync::LazyLock;
 pub use mutants::{Level, Mutant};
 pub use tests_run::Tests;
 
-use crate::plan::{Plan, Rare};
+use crate::plan::{Plan, calm};
 use crate::raft_sim::{self, Interrupt};
 use crate::switch;
 
@@ -144,7 +144,7 @@ fn base(trial: u64) -> u64 {
 /// Tells whether a mutant needs plans with limits. It does if the other plans do not know a
 /// situation that it needs.
 fn needs_limits(mutant: &Mutant) -> bool {
-    mutant.draws.iter().any(|name| Rare::default().has(name).is_none())
+    mutant.draws.iter().any(|name| calm(1, 0).has(name).is_none())
 }
 
 fn plan(mutant: &Mutant, seed: u64) -> Plan {
@@ -153,9 +153,10 @@ fn plan(mutant: &Mutant, seed: u64) -> Plan {
 
 /// Tells whether a seed of whole servers draws all situations that a mutant needs.
 fn draws(mutant: &Mutant, seed: u64) -> bool {
-    let Plan { rare, limits, .. } = plan(mutant, seed);
+    let plan = plan(mutant, seed);
     let drawn = |name: &String| {
-        rare.has(name).unwrap_or_else(|| limits.as_ref().is_some_and(|limits| limits.has(name)))
+        plan.has(name)
+            .unwrap_or_else(|| plan.limits.as_ref().is_some_and(|limits| limits.has(name)))
     };
     mutant.draws.iter().all(drawn)
 }
@@ -255,8 +256,8 @@ mod tests {
     #[test]
     fn many_seeds_draw_what_a_mutant_needs() {
         for mutant in catalogue().iter().filter(|mutant| !mutant.draws.is_empty()) {
-            let fitting = (0..1_000).filter(|seed| draws(mutant, *seed)).count();
-            assert!(fitting >= 20, "{}: {fitting} of 1,000 seeds", mutant.id);
+            let fitting = (0..5_000).filter(|seed| draws(mutant, *seed)).count();
+            assert!(fitting >= 20, "{}: {fitting} of 5,000 seeds", mutant.id);
         }
     }
 

@@ -454,6 +454,25 @@ impl Plan {
         self.faults.retain(|(fault, _)| *fault != Fault::Undialled);
     }
 
+    /// Tells whether the run has a situation that a mutant needs. Returns `None` if no situation of
+    /// a run with faults has this name.
+    pub fn has(&self, name: &str) -> Option<bool> {
+        let injects = |fault| self.faults.iter().any(|(it, _)| *it == fault);
+        let sends = |kind| self.load.mix.iter().any(|(it, _)| *it == kind);
+        Some(match name {
+            "colliding-ids" => self.colliding_ids,
+            "crowd" => self.rare.crowd > 0,
+            "few-descriptors" => self.descriptors.is_some() && injects(Fault::IdleConnections),
+            "five-members" => self.members == 5,
+            "frequent-elections" => self.overlap && !self.tuning.pre_vote && self.members > 1,
+            "long-entries" => self.is_healthy() && self.background_load.computing > 0,
+            "long-values" => self.load.value_max > 4_096,
+            "renewals" => sends(Kind::Lease) && sends(Kind::KeepAlive),
+            "short-log" => self.tuning.catchup <= 20,
+            _ => return self.rare.has(name),
+        })
+    }
+
     /// Returns the longest time in milliseconds that a request may take while leadership moves and
     /// nothing else happens.
     pub fn response_limit(&self) -> u64 {

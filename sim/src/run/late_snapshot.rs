@@ -54,7 +54,14 @@ pub(super) async fn late_snapshot(
     let before = snapshots_sent(&admin, names).await;
     let first = admin.status(&leader).await.map_or(0, |status| status.raft_applied_index);
     *lock(&shared.members) = names.iter().filter(|name| **name != away).cloned().collect();
-    let mix = vec![(Kind::Put, 4), (Kind::Delete, 2), (Kind::Txn, 1), (Kind::Lease, 1)];
+    // The compactions leave keys of which the snapshot has only a tombstone.
+    let mix = vec![
+        (Kind::Put, 4),
+        (Kind::Delete, 4),
+        (Kind::Txn, 1),
+        (Kind::Lease, 1),
+        (Kind::Compact, 4),
+    ];
     let load = Load { mix, lull: (0, 0), ..plan.load.clone() };
     let draw = Draw::new(Rng::new(plan.seed, "load late"), load, LATE_CLIENT);
     let client = crate::runtime::spawn(workload::client(
