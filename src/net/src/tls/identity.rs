@@ -75,7 +75,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 /// connections.
 #[derive(Clone, Debug, Default)]
 pub struct Allowed {
-    /// A revocation list in DER format. Connections with a certificate on this list are closed.
+    /// Revocation lists in DER or PEM format. Connections with a listed certificate are closed.
     pub crl_file: Option<PathBuf>,
     /// If not empty, the common name of the other side must be one of these.
     pub cns: Vec<String>,

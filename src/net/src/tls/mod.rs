@@ -47,6 +47,7 @@ pub use identity::{Allowed, PeerIdentity};
 use load::{Pair, Roots};
 use mainstay_runtime::Runtime;
 pub(crate) use revocation::Revocable;
+pub use revocation::check_revocation_list;
 use revocation::{Revocation, RevocationList};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;

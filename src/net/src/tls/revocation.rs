@@ -14,15 +14,19 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use mainstay_runtime::{BoxFuture, Instant, Runtime};
-use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use x509_parser::num_bigint::BigUint;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-use super::{load, rejected};
+use super::{TlsError, load, rejected};
 
 /// How often an open connection checks the CRL, and how long one read of the file is cached.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The first byte of a list in DER format.
+const SEQUENCE_TAG: u8 = 0x30;
 
 type Serials = BTreeSet<BigUint>;
 
@@ -34,10 +38,35 @@ pub(super) fn check(path: &Path, chain: &[CertificateDer<'_>]) -> io::Result<()>
     }
 }
 
-fn read(path: &Path) -> io::Result<Serials> {
-    let der = load::read(path)?;
-    let (_, list) = parse_x509_crl(&der).map_err(|_| rejected("x509: malformed crl"))?;
-    Ok(list.iter_revoked_certificates().map(|revoked| revoked.serial().clone()).collect())
+/// Checks that a file can serve as a revocation list.
+///
+/// # Errors
+/// If the file cannot be read, or does not consist of complete lists.
+pub fn check_revocation_list(path: &Path) -> Result<(), TlsError> {
+    read(path).map(drop)
+}
+
+/// Returns the serial numbers of all lists in a file. It is in DER format, or in PEM format, which
+/// etcd accepts up to 3.5.
+fn read(path: &Path) -> Result<Serials, TlsError> {
+    let malformed = || load::contents(path, "x509: malformed crl");
+    let mut der = load::read(path)?;
+    if der.first() != Some(&SEQUENCE_TAG) {
+        let pem = std::mem::take(&mut der);
+        for list in CertificateRevocationListDer::pem_slice_iter(&pem) {
+            der.extend_from_slice(&list.map_err(|_| malformed())?);
+        }
+    }
+    let (mut unread, mut revoked) = (&der[..], Serials::new());
+    loop {
+        let (rest, list) = parse_x509_crl(unread).map_err(|_| malformed())?;
+        revoked.extend(list.iter_revoked_certificates().map(|it| it.serial().clone()));
+        // Like etcd, ignore trailing bytes such as a newline.
+        unread = rest.trim_ascii_start();
+        if unread.first() != Some(&SEQUENCE_TAG) {
+            return Ok(revoked);
+        }
+    }
 }
 
 fn serials(chain: &[CertificateDer<'_>]) -> io::Result<Serials> {

@@ -111,6 +111,12 @@ impl Certificates {
     }
 }
 
+/// Checks that the revocation lists of clients and peers are usable.
+pub(super) fn check_revocation_lists(config: &Config) -> Result<(), tls::TlsError> {
+    let files = [&config.client_tls.crl_file, &config.peer_tls.crl_file];
+    files.into_iter().flatten().try_for_each(|path| tls::check_revocation_list(path))
+}
+
 /// Returns the restrictions on the other side's certificate. As in etcd, they apply to both
 /// incoming and outgoing connections.
 fn allowed(settings: &TlsSettings) -> Allowed {

@@ -348,12 +348,13 @@ pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Serv
     })
 }
 
-/// Checks the certificates and keys of a configuration, as a start would. It opens no port.
+/// Checks the certificates, keys and revocation lists of a configuration. It opens no port.
 ///
 /// # Errors
 /// If one of them cannot be used.
 pub fn check_config(config: &Config, runtime: &Runtime) -> Result<(), StartError> {
     Certificates::load(config, runtime)?;
+    certificates::check_revocation_lists(config)?;
     token_kind(config, runtime).map(drop)
 }
 
@@ -361,6 +362,10 @@ pub fn check_config(config: &Config, runtime: &Runtime) -> Result<(), StartError
 async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server, StartError> {
     addresses::use_default_host(&mut config, &runtime);
     let mut tls = Certificates::load(&config, &runtime)?;
+    // As in etcd, the member starts anyway. The list may arrive later.
+    if let Err(error) = certificates::check_revocation_lists(&config) {
+        tracing::warn!(%error, "connections with certificates fail until this list is usable");
+    }
     let tokens = token_kind(&config, &runtime)?;
     let tracer = config.tracing.as_ref().map(|settings| traces::start(&runtime, settings));
     let tracer = tracer.transpose().map_err(StartError::Bootstrap)?;
