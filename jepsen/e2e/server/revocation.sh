@@ -23,10 +23,21 @@ done
 await 1 2 3
 use 1
 revoke m3
+
 soon "the revoked member loses its leader" 'has_leader 0' curl -s "${clients[3]}/metrics"
 soon "the others go on" '^OK$' e put secret new
 sleep 1
 same "the revoked member gets no writes" "" "$(at=3 e get secret --consistency s)"
+
+# The member is on the second of two lists in PEM format.
+openssl crl -inform der -in list.crl -out second.pem
+revoke client
+soon "a member returns when it is off the list" 'has_leader 1' curl -s "${clients[3]}/metrics"
+openssl crl -inform der -in list.crl | cat - second.pem >new.crl && mv new.crl list.crl
+soon "each list in PEM format counts" 'has_leader 0' curl -s "${clients[3]}/metrics"
+head -c 100 list.crl >cut.crl
+soon "check-config rejects a truncated list" 'cut.crl: x509: malformed crl' \
+    "$server" check-config --peer-crl-file cut.crl
 
 for name in root thief owner; do
     e user add $name:old
@@ -39,10 +50,20 @@ for name in thief owner; do
     spawn $name "$etcdctl" --endpoints "${clients[2]}" --user $name:old watch a --rev 1
     soon "$name watches" before cat $name.log
 done
+own=("$mainstayctl" --endpoints "${clients[2]}" --user owner:old)
+spawn own_watch "${own[@]}" watch a --rev 1
+spawn own_lock "${own[@]}" lock --ttl 3 job sleep 60
+soon "mainstayctl watches" before cat own_watch.log
+soon "mainstayctl has a lock" job/ e get --prefix job/
 e user passwd thief --interactive=false <<<new >/dev/null
 e user passwd owner --interactive=false <<<old >/dev/null
 e put a after >/dev/null
 soon "a client with the right password resumes" $'\nafter' cat owner.log
 same "it gets each event once" 2 "$(grep -c ^PUT owner.log)"
 same "a client with the old password gets nothing more" 1 "$(grep -c ^PUT thief.log)"
+soon "mainstayctl resumes too" $'\nafter' cat own_watch.log
+sleep 5
+soon "mainstayctl keeps its lock" job/ e get --prefix job/
+e lease revoke "$(e lease list | tail -n 1)" >/dev/null
+soon "mainstayctl warns of a lost lock" 'still runs' cat own_lock.log
 verdict

@@ -47,15 +47,16 @@ pub(super) enum Token {
     Known(AsciiMetadataValue),
 }
 
-/// Tells whether the server rejected the token, and not the request. Such a request had no effect.
-pub(super) fn is_stale(status: &Status) -> bool {
-    matches!(
-        status.message(),
-        "etcdserver: invalid auth token"
-            | "etcdserver: revision of auth store is old"
-            | "etcdserver: user name is empty"
-    )
-}
+/// The most logins for one request. A change of permissions can invalidate even a new token.
+const LOGINS_MAX: u32 = 3;
+
+/// The errors with which a server rejects the token, and not the request. Such a request had no
+/// effect.
+const STALE_TOKEN: [&str; 3] = [
+    "etcdserver: invalid auth token",
+    "etcdserver: revision of auth store is old",
+    "etcdserver: user name is empty",
+];
 
 /// Adds a token to a request.
 pub(super) fn signed<T>(mut request: Request<T>, token: Option<AsciiMetadataValue>) -> Request<T> {
@@ -121,30 +122,32 @@ impl Client {
         }
     }
 
-    /// Forgets the token, so that the next call authenticates anew. Returns `false` if the client
-    /// has no password to get a new token with.
-    pub(super) fn renew_token(&self) -> bool {
-        let can_help = matches!(self.shared.credentials, Credentials::Password { .. });
+    /// Tells whether a rejected request should be repeated after a new login. If so, forgets the
+    /// token and increments `logins`, the request's count. `reason` is the message of a status, or
+    /// the reason for which a watch was cancelled.
+    pub(super) fn renews_token(&self, reason: &str, logins: &mut u32) -> bool {
+        let can_help = matches!(self.shared.credentials, Credentials::Password { .. })
+            && STALE_TOKEN.iter().any(|message| reason.ends_with(message))
+            && *logins < LOGINS_MAX;
         if can_help {
+            *logins += 1;
             *self.shared.token.lock().unwrap_or_else(PoisonError::into_inner) = Token::Unknown;
         }
         can_help
     }
 
     /// Calls `open` to open a stream with the client's auth token. If the server rejects the token,
-    /// retries once with a new token. Returns the stream and its channel.
+    /// retries with a new token. Returns the stream and its channel.
     pub(super) async fn open_signed<T, F, A>(&self, mut open: F) -> Result<(T, Channel), Error>
     where
         F: FnMut(Channel, Option<AsciiMetadataValue>) -> A,
         A: Future<Output = Result<T, Status>>,
     {
-        let mut renewed = false;
+        let mut logins = 0;
         loop {
             let (channel, token) = self.authenticated().await?;
             match self.unless_frozen(&channel, open(channel.clone(), token)).await {
-                Err(status) if is_stale(&status) && !renewed && self.renew_token() => {
-                    renewed = true;
-                }
+                Err(status) if self.renews_token(status.message(), &mut logins) => {}
                 Err(status) if was_not_sent(&status) => self.move_on(),
                 result => return Ok((result.map_err(Error::of)?, channel)),
             }

@@ -48,6 +48,7 @@ impl KeepAlive {
         if let Some(pause) = self.pause {
             self.client.runtime().sleep(pause).await;
         }
+        let mut logins = 0;
         loop {
             match self.renew().await {
                 Ok(response) => {
@@ -56,7 +57,14 @@ impl KeepAlive {
                     self.pause = Some(third.max(PAUSE_MIN));
                     return Ok(response);
                 }
-                Err(error) if error.code() == Code::Unavailable => {
+                Err(Error::Status(status))
+                    if self.client.renews_token(status.message(), &mut logins) =>
+                {
+                    self.stream = None
+                }
+                Err(error)
+                    if matches!(error.code(), Code::Unavailable | Code::ResourceExhausted) =>
+                {
                     self.stream = None;
                     self.client.move_on();
                     self.client.runtime().sleep(PAUSE_MIN).await;

@@ -88,6 +88,10 @@ pub use self::watch::WatchSpec;
 /// fills a link of 1 Gbit/s with a round trip of 130 ms.
 const WINDOW_BYTES: usize = 16 << 20;
 
+/// Without TLS, a server closes connections that send pings more often than this. It is the default
+/// of `--grpc-keepalive-min-time`.
+const PLAIN_PING_INTERVAL_MIN: Duration = Duration::from_secs(5);
+
 /// The connection settings of a client.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -101,7 +105,8 @@ pub struct Options {
     pub tls_by_default: bool,
     /// The time limit for one attempt to connect.
     pub dial_timeout: Duration,
-    /// After this time without data on a connection, the client sends a ping.
+    /// After this time without data on a connection, the client sends a ping. Without TLS, it waits
+    /// for at least five seconds.
     pub keepalive_time: Duration,
     /// How long to wait for the response to that ping.
     pub keepalive_timeout: Duration,
@@ -207,10 +212,11 @@ impl Client {
         let channels = endpoints.into_iter().map(|endpoint| {
             let (tell, failure) = (tell.clone(), failure.clone());
             let tls = tls.clone().filter(|_| speaks_tls(&endpoint));
+            let interval_min = if tls.is_some() { Duration::ZERO } else { PLAIN_PING_INTERVAL_MIN };
             let channel_options = ChannelOptions {
                 tls,
                 http2: Http2 {
-                    keepalive_interval: options.keepalive_time,
+                    keepalive_interval: options.keepalive_time.max(interval_min),
                     keepalive_timeout: options.keepalive_timeout,
                     ..Http2::default()
                 },
@@ -318,7 +324,7 @@ impl Client {
     {
         let runtime = &self.shared.runtime;
         let deadline = limit.map(|limit| runtime.now() + limit);
-        let (mut attempts, mut renewed) = (0, false);
+        let (mut attempts, mut logins) = (0, 0);
         loop {
             let (channel, token) = self.until(deadline, self.authenticated()).await??;
             let response = call(channel.clone(), token);
@@ -338,8 +344,7 @@ impl Client {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
-            if auth::is_stale(&status) && !renewed && self.renew_token() {
-                renewed = true;
+            if self.renews_token(status.message(), &mut logins) {
                 continue;
             }
             attempts += 1;

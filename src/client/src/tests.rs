@@ -230,9 +230,7 @@ fn a_server_that_freezes_later_is_passed_over() {
             relay(&rt, serving[0].address(), frozen.clone()).await,
             serving[1].address().to_string(),
         ];
-        let keepalive_time = Duration::from_millis(100);
-        let options = Options { endpoints, keepalive_time, ..Options::default() };
-        let client = Client::new(&rt, &options).expect("a client");
+        let client = client(&rt, &endpoints);
         // The client uses the connection that is there first. So the second endpoint must not be
         // it.
         client.shared.channels[0].connect();
@@ -242,7 +240,7 @@ fn a_server_that_freezes_later_is_passed_over() {
         client.put(PutRequest::default(), LIMIT).await.expect("by the first endpoint");
         assert_eq!(first.calls(), 1);
         frozen.notify_one();
-        client.range(RangeRequest::default(), LIMIT).await.expect("by the second endpoint");
+        client.range(RangeRequest::default(), None).await.expect("by the second endpoint");
         client.put(PutRequest::default(), LIMIT).await.expect("as well");
         assert_eq!((first.calls(), second.calls()), (1, 2));
     });
@@ -286,5 +284,19 @@ fn a_connection_to_a_learner_does_not_hide_a_voter_that_has_returned() {
         let address = Address::Unix(dir.path().join("nobody"));
         let _voter = server_at(&rt, &Moody::default(), &address).await;
         while client.put(PutRequest::default(), LIMIT).await.is_err() {}
+    });
+}
+
+#[test]
+fn pings_are_not_so_frequent_that_the_server_disconnects() {
+    run(|rt| async move {
+        let serving = server(&rt, &Moody::default()).await;
+        let (endpoints, keepalive_time) =
+            (vec![serving.address().to_string()], Duration::from_millis(20));
+        let options = Options { endpoints, keepalive_time, ..Options::default() };
+        let client = Client::new(&rt, &options).expect("a client");
+        client.put(PutRequest::default(), LIMIT).await.expect("a response");
+        rt.sleep(Duration::from_millis(500)).await;
+        assert_eq!(client.last_failure(), None);
     });
 }

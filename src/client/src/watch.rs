@@ -83,6 +83,7 @@ impl Watcher {
     /// # Errors
     /// When the server permanently rejects the request.
     pub async fn next(&mut self) -> Result<WatchResponse, Error> {
+        let mut logins = 0;
         loop {
             let result = match &mut self.stream {
                 Some((stream, channel)) => {
@@ -97,8 +98,18 @@ impl Watcher {
                     Err(error) => return Err(error),
                 },
             };
+            let reason = match &result {
+                Ok(Some(response)) => &response.cancel_reason,
+                Ok(None) => "",
+                Err(status) => status.message(),
+            };
+            if self.client.renews_token(reason, &mut logins) && (self.resumes || !self.created) {
+                self.stream = None;
+                continue;
+            }
             match result {
                 Ok(Some(response)) => {
+                    logins = 0;
                     self.advance(&response);
                     if response.created
                         && !response.canceled

@@ -136,7 +136,15 @@ pub(super) async fn run_lock(shell: &Shell, matches: &ArgMatches) -> Outcome {
         return session.hold(shell, &mut signal, "session expired").await;
     }
     let revision = own.header.as_ref().map_or(0, |header| header.revision);
-    let ran = execute(shell, exec, &kv.key, revision).await;
+    let mut command = std::pin::pin!(execute(shell, exec, &kv.key, revision));
+    let ran = tokio::select! {
+        biased;
+        ran = &mut command => ran,
+        _ = &mut session.ended => {
+            eprintln!("Warning: the lock's lease cannot be renewed, but the command still runs");
+            command.await
+        }
+    };
     let ended = session.end(shell).await;
     ran.and(ended)
 }
