@@ -26,6 +26,10 @@ done
 same "/livez/serializable_read" 'ok  200' "$(page /livez/serializable_read)"
 same "/livez/nothing" '404 page not found  404' "$(page /livez/nothing)"
 same "/nothing" '404 page not found  404' "$(page /nothing)"
+# An etcd that forwards a request takes a 404 to mean that the lease or member is gone.
+for path in /leases /leases/internal /members/promote/1; do
+    like "$path at the peer port" ' (405|503)$' "$(client=$peer page $path)"
+done
 e alarm list >/dev/null
 curl -s "$client/v3/maintenance/alarm" -d '{"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}' \
     >/dev/null
@@ -54,7 +58,7 @@ echo "-- other pages"
 like "/version" \
     '^\{"etcdserver":"3\.7\.[0-9]+","etcdcluster":"3\.7\.0","storage":"3\.7\.0"\} 200$' \
     "$(page /version)"
-like "/metrics" 'etcd_server_has_leader 1.* 200$' "$(page /metrics)"
+like "/metrics" 'gauge etcd_server_has_leader 1.* 200$' "$(page /metrics)"
 like "the limit on open files is raised" '^[0-9]{4,}$' "$(curl -s "$client/metrics" |
     awk '/^process_max_fds/ { printf "%d", $2 }')"
 same "nobody else can read the data" "" "$(find "$dir/pages.etcd" -perm /077)"

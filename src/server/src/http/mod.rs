@@ -70,7 +70,9 @@ pub(crate) fn peer_routes(local: LocalMember) -> Router {
         .route("/version", any(version))
         .route("/members", any(members))
         .route("/raft/stream/{kind}/{id}", any(stranded_etcd::stream))
-        .fallback(not_found)
+        // During a migration, an etcd may forward requests here. It would take a 404 to mean that
+        // the lease or member does not exist, and its clients would end their sessions.
+        .fallback(async || (StatusCode::SERVICE_UNAVAILABLE, "no such page on the peer port\n"))
         .with_state(local)
 }
 
