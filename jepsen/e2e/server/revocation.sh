@@ -13,6 +13,7 @@ revoke() {
         openssl crl -outform der -out new.crl && mv new.crl list.crl
 } >/dev/null 2>&1
 revoke client || die "no list"
+openssl crl -inform der -in list.crl -out first.pem
 peer_scheme=https
 initial_cluster 1 2 3
 for n in 1 2 3; do
@@ -29,12 +30,11 @@ soon "the others go on" '^OK$' e put secret new
 sleep 1
 same "the revoked member gets no writes" "" "$(at=3 e get secret --consistency s)"
 
-# The member is on the second of two lists in PEM format.
 openssl crl -inform der -in list.crl -out second.pem
-revoke client
-soon "a member returns when it is off the list" 'has_leader 1' curl -s "${clients[3]}/metrics"
-openssl crl -inform der -in list.crl | cat - second.pem >new.crl && mv new.crl list.crl
-soon "each list in PEM format counts" 'has_leader 0' curl -s "${clients[3]}/metrics"
+cp first.pem new.crl && mv new.crl list.crl
+soon "a list in PEM format admits the member" $'has_leader 1\n' curl -s "${clients[3]}/metrics"
+cat first.pem second.pem >new.crl && mv new.crl list.crl
+soon "a second list in the file counts too" 'has_leader 0' curl -s "${clients[3]}/metrics"
 head -c 100 list.crl >cut.crl
 soon "check-config rejects a truncated list" 'cut.crl: x509: malformed crl' \
     "$server" check-config --peer-crl-file cut.crl
