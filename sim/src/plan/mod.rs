@@ -464,7 +464,6 @@ impl Plan {
             "crowd" => self.rare.crowd > 0,
             "few-descriptors" => self.descriptors.is_some() && injects(Fault::IdleConnections),
             "five-members" => self.members == 5,
-            "frequent-elections" => self.overlap && !self.tuning.pre_vote && self.members > 1,
             "long-entries" => self.is_healthy() && self.background_load.computing > 0,
             "long-values" => self.load.value_max > 4_096,
             "renewals" => sends(Kind::Lease) && sends(Kind::KeepAlive),
