@@ -103,12 +103,19 @@ fi
 both "snapshot save from Mainstay" "$mainstayctl" --endpoints "$client" "${access[@]}" snapshot \
     save "$dir/back" \
     -- "$etcdctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/back-by-them"
+# This token's index must be beyond the log of the restored etcd.
+for i in {1..30}; do
+    token=$(curl -s "$client/v3/auth/authenticate" -d '{"name":"anna","password":"pw"}' |
+        jq -r .token)
+done
 stop
 rm -rf "$dir"/{ours,theirs,by-us,by-them,back-by-them}
 both "snapshot restore of Mainstay's backup" "$mainstayutl" snapshot restore "$dir/back" \
     "${identity[@]}" --data-dir "$dir/ours" \
     -- "$etcdutl" snapshot restore "$dir/back" "${identity[@]}" --data-dir "$dir/theirs"
 serve "$etcd" "$dir/theirs"
+like "etcd rejects Mainstay's token at once" 'invalid auth token' \
+    "$(curl -sm 5 "$client/v3/kv/range" -H "Authorization: $token" -d '{"key":"YQ=="}')"
 is_same "a member of etcd from Mainstay's backup"
 stop
 serve "$server" "$dir/ours"

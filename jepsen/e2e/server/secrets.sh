@@ -55,7 +55,7 @@ seen gateway post "auth/authenticate?password=${secret[wrong]}" "{}"
 
 echo "-- tokens"
 secret[token]=$(token ann "${secret[user]}")
-like "a token" '^[A-Za-z]{16}\.[0-9]+$' "${secret[token]}"
+like "a token" '^m\.[A-Za-z]{16}\.[0-9]+$' "${secret[token]}"
 key='{"key":"YQ=="}'
 like "a token in the header" '"kvs"' "$(post kv/range "$key" -H "Authorization: ${secret[token]}")"
 seen gateway post kv/range "$key" -H "Authorization: Bearer ${secret[token]}"

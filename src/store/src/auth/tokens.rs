@@ -1,8 +1,8 @@
 //! Simple tokens, which are random letters that stand for a user.
 //!
-//! A token has the form `letters.index`. The index is that of the log entry that created the token.
-//! Every member learns the token from that entry, so a client may use it on any member. A member
-//! that has not applied the entry yet waits for it.
+//! A token has the form `m.letters.index`, or `letters.index` below format level 3. The index is
+//! that of the log entry that created the token. Every member learns the token from that entry, so
+//! a client may use it on any member. A member that has not applied the entry yet waits for it.
 //!
 //! Invariants
 //! - Tokens exist only in memory. After a restart, clients authenticate again.
@@ -132,7 +132,7 @@ impl Tokens {
 /// Returns the index of the entry that created a token, or `None` if the string is not a simple
 /// token.
 pub fn token_index(token: &[u8]) -> Option<Index> {
-    let (_, index) = std::str::from_utf8(token).ok()?.split_once('.')?;
+    let (_, index) = std::str::from_utf8(token).ok()?.rsplit_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
     if digits { index.parse().ok().map(Index) } else { None }
 }
@@ -254,7 +254,8 @@ mod tests {
     #[test]
     fn a_token_names_its_entry() {
         assert_eq!(token_index(b"abc.17"), Some(Index(17)));
-        for bad in ["", "abc", "abc.", "abc.x", "abc.+1", "a.1.2", "abc.99999999999999999999"] {
+        assert_eq!(token_index(b"m.abc.17"), Some(Index(17)));
+        for bad in ["", "abc", "abc.", "abc.x", "abc.+1", "abc.99999999999999999999"] {
             assert_eq!(token_index(bad.as_bytes()), None, "{bad}");
         }
     }
