@@ -81,7 +81,7 @@ impl Client {
             let channel = self.connected().await;
             attempts += 1;
             match self.token(&channel).await {
-                Err(error) if error.code() == Code::Unavailable && attempts < RETRIES_MAX => {}
+                Err(Error::Status(_)) if attempts < RETRIES_MAX => {}
                 token => return Ok((channel, token?)),
             }
             self.move_on();
@@ -90,7 +90,8 @@ impl Client {
     }
 
     /// Returns the cached auth token, or authenticates over `channel` to get one. Returns `None` if
-    /// the client has no credentials, or authentication is off.
+    /// the client has no credentials, or authentication is off. Fails with `Error::Status` only if
+    /// another attempt may succeed.
     async fn token(&self, channel: &Channel) -> Result<Option<AsciiMetadataValue>, Error> {
         let known = self.shared.token.lock().unwrap_or_else(PoisonError::into_inner).clone();
         match known {
@@ -108,7 +109,9 @@ impl Client {
                 match self.unless_frozen(channel, client.authenticate(request)).await {
                     Ok(response) => Token::Known(ascii(&response.into_inner().token)?),
                     Err(status) if is_off(&status) => Token::None,
-                    Err(status) if status.code() == Code::Unavailable => {
+                    Err(status)
+                        if status.code() == Code::Unavailable || self.needs_voter(&status) =>
+                    {
                         return Err(Error::of(status));
                     }
                     Err(status) => return Err(Error::Authenticate(status)),

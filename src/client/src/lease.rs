@@ -5,6 +5,7 @@ use std::time::Duration;
 use mainstay_net::Channel;
 use mainstay_proto::etcdserverpb::lease_client::LeaseClient;
 use mainstay_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use mainstay_runtime::Instant;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
@@ -13,17 +14,21 @@ use super::auth::signed;
 use super::{Client, Error};
 
 /// The lease is renewed after a third of its TTL, so there is time for three attempts.
-const BEATS: u64 = 3;
+const BEATS: u32 = 3;
 
 /// The minimum pause between two renewals.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
+
+/// The pause after a failed attempt.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Renews a lease as long as the caller calls [`next`](Self::next).
 pub struct KeepAlive {
     client: Client,
     id: i64,
     stream: Option<Stream>,
-    pause: Option<Duration>,
+    /// When the server last confirmed the lease, and its TTL then.
+    confirmed: Option<(Instant, Duration)>,
 }
 
 /// The request sender and the responses of a keep-alive stream, and the connection that carries it.
@@ -33,44 +38,59 @@ impl Client {
     /// Starts to keep a lease alive. Nothing is sent before the first `next`.
     #[must_use]
     pub fn keep_alive(&self, id: i64) -> KeepAlive {
-        KeepAlive { client: self.clone(), id, stream: None, pause: None }
+        KeepAlive { client: self.clone(), id, stream: None, confirmed: None }
     }
 }
 
 impl KeepAlive {
-    /// Waits for a third of the TTL (except in the first call), renews the lease, and returns the
-    /// response. If the lease does not exist any more, the TTL in the response is not above zero.
-    /// If the connection breaks, a new one is made, because repeating a renewal does no harm.
+    /// Notes that the server has just granted or renewed the lease for `ttl` seconds.
+    pub fn confirm(&mut self, ttl: i64) {
+        let ttl = Duration::from_secs(u64::try_from(ttl).unwrap_or(0));
+        self.confirmed = Some((self.client.runtime().now(), ttl));
+    }
+
+    /// Waits for a third of the TTL if that is known, renews the lease, and returns the response.
+    /// Its TTL is not above zero if the lease has ended. As in etcd's client, a lease also counts
+    /// as ended when no server has confirmed it for a whole TTL.
     ///
     /// # Errors
     /// When the server permanently rejects the request.
     pub async fn next(&mut self) -> Result<LeaseKeepAliveResponse, Error> {
-        if let Some(pause) = self.pause {
-            self.client.runtime().sleep(pause).await;
-        }
-        let mut logins = 0;
+        let client = self.client.clone();
+        let pause = self.confirmed.map(|(_, ttl)| (ttl / BEATS).max(PAUSE_MIN));
+        client.runtime().sleep(pause.unwrap_or_default()).await;
+        let expiry = self.confirmed.map(|(time, ttl)| time + ttl);
+        let ended = LeaseKeepAliveResponse { id: self.id, ..Default::default() };
+        // A slow server is still the best choice if it is the only one.
+        let attempt_limit = pause.filter(|_| client.shared.channels.len() > 1);
+        let renewal = client.until(expiry, self.renew_anywhere(attempt_limit));
+        let response = renewal.await.unwrap_or(Ok(ended))?;
+        self.confirm(response.ttl);
+        Ok(response)
+    }
+
+    /// Tries the endpoints in turn, each for at most `limit`. Repeating a renewal does no harm.
+    async fn renew_anywhere(
+        &mut self,
+        limit: Option<Duration>,
+    ) -> Result<LeaseKeepAliveResponse, Error> {
+        let (client, mut logins) = (self.client.clone(), 0);
         loop {
-            match self.renew().await {
-                Ok(response) => {
-                    let ttl = u64::try_from(response.ttl).unwrap_or(0);
-                    let third = Duration::from_secs(ttl) / u32::try_from(BEATS).unwrap_or(1);
-                    self.pause = Some(third.max(PAUSE_MIN));
-                    return Ok(response);
-                }
-                Err(Error::Status(status))
-                    if self.client.renews_token(status.message(), &mut logins) =>
+            let deadline = limit.map(|limit| client.runtime().now() + limit);
+            match client.until(deadline, self.renew()).await {
+                Ok(Err(Error::Status(status)))
+                    if client.renews_token(status.message(), &mut logins) => {}
+                Ok(Err(Error::Status(status)))
+                    if client.needs_voter(&status)
+                        || matches!(status.code(), Code::Unavailable | Code::ResourceExhausted) =>
                 {
-                    self.stream = None
+                    client.move_on()
                 }
-                Err(error)
-                    if matches!(error.code(), Code::Unavailable | Code::ResourceExhausted) =>
-                {
-                    self.stream = None;
-                    self.client.move_on();
-                    self.client.runtime().sleep(PAUSE_MIN).await;
-                }
-                Err(error) => return Err(error),
+                Err(_) => client.move_on(),
+                Ok(result) => return result,
             }
+            self.stream = None;
+            client.runtime().sleep(RETRY_PAUSE).await;
         }
     }
 

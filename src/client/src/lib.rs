@@ -271,11 +271,13 @@ impl Client {
             changes.mark_unchanged();
             let count = shared.channels.len();
             let first = shared.first.load(Ordering::Relaxed) % count;
-            let in_order = || (0..count).map(|i| &shared.channels[(first + i) % count]);
-            if let Some(channel) = in_order().find(|channel| channel.is_connected()) {
-                return channel.clone();
+            let mut in_order = (first..count).chain(0..first);
+            if let Some(i) = in_order.find(|i| shared.channels[*i].is_connected()) {
+                // If this channel fails, `move_on` must choose the one after it.
+                shared.first.store(i, Ordering::Relaxed);
+                return shared.channels[i].clone();
             }
-            in_order().for_each(Channel::connect);
+            shared.channels.iter().for_each(Channel::connect);
             tokio::select! {
                 biased;
                 // `changed` cannot fail, because the channels keep its sender alive.
@@ -308,6 +310,12 @@ impl Client {
     fn move_on(&self) {
         self.shared.channels.iter().for_each(Channel::connect);
         self.shared.first.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Tells whether a learner has rejected a request, and there is another endpoint to try. Such a
+    /// request had no effect, so even a write can be repeated.
+    fn needs_voter(&self, status: &Status) -> bool {
+        Rejection::of(status) == Some(Rejection::Learner) && self.shared.channels.len() > 1
     }
 
     /// Runs a unary `call` with retries, until it succeeds, fails permanently, or exceeds `limit`.
@@ -348,14 +356,9 @@ impl Client {
                 continue;
             }
             attempts += 1;
-            let may_repeat = effect == Effect::Reads
-                && status.code() == Code::Unavailable
-                && attempts < RETRIES_MAX;
-            // A learner rejects a request before executing it, so even a write can be retried.
-            // Allow one attempt per endpoint to find a voter.
-            let is_learner = Rejection::of(&status) == Some(Rejection::Learner)
-                && u32::try_from(self.shared.channels.len()).is_ok_and(|count| attempts < count);
-            if !may_repeat && !is_learner && !was_not_sent(&status) {
+            let may_repeat = self.needs_voter(&status)
+                || (effect == Effect::Reads && status.code() == Code::Unavailable);
+            if !(was_not_sent(&status) || (may_repeat && attempts < RETRIES_MAX)) {
                 return Err(Error::of(status));
             }
             self.move_on();

@@ -121,7 +121,7 @@ impl Watcher {
                 }
                 // The stream ended without an error, because the server is stopping.
                 Ok(None) => {}
-                Err(status) if is_final(&status) => {
+                Err(status) if is_final(&status) && !self.client.needs_voter(&status) => {
                     // Switch endpoints, so that the caller's next watch goes to another member.
                     self.client.move_on();
                     return Err(Error::of(status));

@@ -48,8 +48,9 @@ impl Session {
     async fn start(shell: &Shell, ttl: i64) -> Outcome<Self> {
         let client = shell.client()?;
         let ttl = if ttl > 0 { ttl } else { TTL_SECONDS };
-        let lease = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }, None).await?.id;
-        let mut beats = client.keep_alive(lease);
+        let granted = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }, None).await?;
+        let (lease, mut beats) = (granted.id, client.keep_alive(granted.id));
+        beats.confirm(granted.ttl);
         let (mut tell, ended) = oneshot::channel();
         shell.runtime.spawn(Executor::Serve, "keep alive", async move {
             let renew =
