@@ -70,10 +70,18 @@ pub(crate) fn peer_routes(local: LocalMember) -> Router {
         .route("/version", any(version))
         .route("/members", any(members))
         .route("/raft/stream/{kind}/{id}", any(stranded_etcd::stream))
-        // During a migration, an etcd may forward requests here. It would take a 404 to mean that
-        // the lease or member does not exist, and its clients would end their sessions.
-        .fallback(async || (StatusCode::SERVICE_UNAVAILABLE, "no such page on the peer port\n"))
+        .fallback(unknown_peer_path)
         .with_state(local)
+}
+
+/// Responds to a path that the peer port does not serve. During a migration, an etcd may forward
+/// requests here. It would take a 404 to mean that the lease or member does not exist, and its
+/// clients would end their sessions.
+async fn unknown_peer_path(uri: Uri) -> Response {
+    if ["/leases", "/members/promote/"].iter().any(|path| uri.path().starts_with(path)) {
+        return (StatusCode::SERVICE_UNAVAILABLE, "this member runs Mainstay\n").into_response();
+    }
+    not_found().await
 }
 
 async fn not_found() -> Response {
