@@ -267,7 +267,8 @@ corrupt_alarm() {
     like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
     start 3
     finds "the alarm CORRUPT" \
-        'rebuild of m3 waits: --auto-repair is off.*alarm CORRUPT is on for m3.*exit 2'
+        'rebuild of m3 waits: --auto-repair is off.*alarm CORRUPT is on for m3.*exit 2' \
+        --supervisor=systemd
     obey
     recovered
 }
