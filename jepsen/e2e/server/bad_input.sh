@@ -140,7 +140,7 @@ like "--auto-tls" '"health":"true"' "$(curl -skf "$client/health")"
 denied "--auto-tls with a client that checks" curl -sf "$client/health"
 stop
 with_metrics=1 launch metrics --log-level error
-soon "--listen-metrics-urls: /metrics" $'has_leader 1\n' curl \
+soon "--listen-metrics-urls: /metrics" $'etcd_server_has_leader 1\n' curl \
     -sf "${metrics[metrics]}/metrics"
 soon "--listen-metrics-urls: /health" '"health":"true"' curl -sf "${metrics[metrics]}/health"
 stop
