@@ -240,7 +240,7 @@ fn a_server_that_freezes_later_is_passed_over() {
         client.put(PutRequest::default(), LIMIT).await.expect("by the first endpoint");
         assert_eq!(first.calls(), 1);
         frozen.notify_one();
-        client.range(RangeRequest::default(), None).await.expect("by the second endpoint");
+        client.range(RangeRequest::default(), LIMIT).await.expect("by the second endpoint");
         client.put(PutRequest::default(), LIMIT).await.expect("as well");
         assert_eq!((first.calls(), second.calls()), (1, 2));
     });
