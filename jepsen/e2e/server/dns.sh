@@ -62,6 +62,9 @@ like "the log names the reason" "10.9.0.9.* does not match any of DNSNames .*\*\
 echo "PTR 10.9.0.8 m8.$domain" >>"$dir/records"
 same "the same machine with a new name in DNS" 200 "$(visit 10.9.0.8)"
 sed -i /10.9.0.8/d "$dir/records"
+# The member keeps an answer for six times as long as the lookup took.
+is_rejected() { [ "$(visit 10.9.0.8)" = 000 ]; }
+until_true 10 is_rejected
 same "the same machine without the name again" 000 "$(visit 10.9.0.8)"
 
 echo "-- another service name, without TLS"
