@@ -132,7 +132,8 @@ impl Tokens {
 /// Returns the index of the entry that created a token, or `None` if the string is not a simple
 /// token.
 pub fn token_index(token: &[u8]) -> Option<Index> {
-    let (_, index) = std::str::from_utf8(token).ok()?.rsplit_once('.')?;
+    let token = token.strip_prefix(b"m.").unwrap_or(token);
+    let (_, index) = std::str::from_utf8(token).ok()?.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
     if digits { index.parse().ok().map(Index) } else { None }
 }
@@ -255,7 +256,7 @@ mod tests {
     fn a_token_names_its_entry() {
         assert_eq!(token_index(b"abc.17"), Some(Index(17)));
         assert_eq!(token_index(b"m.abc.17"), Some(Index(17)));
-        for bad in ["", "abc", "abc.", "abc.x", "abc.+1", "abc.99999999999999999999"] {
+        for bad in ["", "abc", "abc.", "abc.x", "abc.+1", "a.1.2", "abc.99999999999999999999"] {
             assert_eq!(token_index(bad.as_bytes()), None, "{bad}");
         }
     }
