@@ -140,17 +140,20 @@ impl Client {
     }
 
     /// Calls `open` to open a stream with the client's auth token. If the server rejects the token,
-    /// retries with a new token. Returns the stream and its channel.
-    pub(super) async fn open_signed<T, F, A>(&self, mut open: F) -> Result<(T, Channel), Error>
+    /// retries with a new token. `logins` counts these retries. Returns the stream and its channel.
+    pub(super) async fn open_signed<T, F, A>(
+        &self,
+        logins: &mut u32,
+        mut open: F,
+    ) -> Result<(T, Channel), Error>
     where
         F: FnMut(Channel, Option<AsciiMetadataValue>) -> A,
         A: Future<Output = Result<T, Status>>,
     {
-        let mut logins = 0;
         loop {
             let (channel, token) = self.authenticated().await?;
             match self.unless_frozen(&channel, open(channel.clone(), token)).await {
-                Err(status) if self.renews_token(status.message(), &mut logins) => {}
+                Err(status) if self.renews_token(status.message(), logins) => {}
                 Err(status) if was_not_sent(&status) => self.move_on(),
                 result => return Ok((result.map_err(Error::of)?, channel)),
             }

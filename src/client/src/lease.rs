@@ -13,7 +13,7 @@ use tonic::{Code, Request, Streaming};
 use super::auth::signed;
 use super::{Client, Error};
 
-/// The lease is renewed after a third of its TTL, so there is time for three attempts.
+/// The lease is renewed after a third of its TTL, so there is time for a second attempt.
 const BEATS: u32 = 3;
 
 /// The minimum pause between two renewals.
@@ -61,33 +61,49 @@ impl KeepAlive {
         client.runtime().sleep(pause.unwrap_or_default()).await;
         let expiry = self.confirmed.map(|(time, ttl)| time + ttl);
         let ended = LeaseKeepAliveResponse { id: self.id, ..Default::default() };
-        // A slow server is still the best choice if it is the only one.
-        let attempt_limit = pause.filter(|_| client.shared.channels.len() > 1);
-        let renewal = client.until(expiry, self.renew_anywhere(attempt_limit));
+        let renewal = client.until(expiry, self.renew_with_fallback(pause));
         let response = renewal.await.unwrap_or(Ok(ended))?;
         self.confirm(response.ttl);
         Ok(response)
     }
 
-    /// Tries the endpoints in turn, each for at most `limit`. Repeating a renewal does no harm.
-    async fn renew_anywhere(
+    /// Renews the lease. If that takes longer than `delay`, also tries the next endpoint. The first
+    /// attempt continues, because the other servers may be just as slow.
+    async fn renew_with_fallback(
         &mut self,
-        limit: Option<Duration>,
+        delay: Option<Duration>,
     ) -> Result<LeaseKeepAliveResponse, Error> {
+        let Some(delay) = delay else { return self.renew_anywhere().await };
+        let mut fallback = self.client.keep_alive(self.id);
+        let second_attempt = async {
+            fallback.client.runtime().sleep(delay).await;
+            fallback.client.move_on();
+            fallback.renew_anywhere().await
+        };
+        tokio::select! {
+            biased;
+            result = self.renew_anywhere() => result,
+            result = second_attempt => {
+                self.stream = fallback.stream;
+                result
+            }
+        }
+    }
+
+    /// Tries the endpoints in turn. Repeating a renewal does no harm.
+    async fn renew_anywhere(&mut self) -> Result<LeaseKeepAliveResponse, Error> {
         let (client, mut logins) = (self.client.clone(), 0);
         loop {
-            let deadline = limit.map(|limit| client.runtime().now() + limit);
-            match client.until(deadline, self.renew()).await {
-                Ok(Err(Error::Status(status)))
+            match self.renew(&mut logins).await {
+                Err(Error::Status(status))
                     if client.renews_token(status.message(), &mut logins) => {}
-                Ok(Err(Error::Status(status)))
+                Err(Error::Status(status))
                     if client.needs_voter(&status)
                         || matches!(status.code(), Code::Unavailable | Code::ResourceExhausted) =>
                 {
                     client.move_on()
                 }
-                Err(_) => client.move_on(),
-                Ok(result) => return result,
+                result => return result,
             }
             self.stream = None;
             client.runtime().sleep(RETRY_PAUSE).await;
@@ -95,7 +111,7 @@ impl KeepAlive {
     }
 
     /// Sends one renewal and waits for its response. Opens the stream first if necessary.
-    async fn renew(&mut self) -> Result<LeaseKeepAliveResponse, Error> {
+    async fn renew(&mut self, logins: &mut u32) -> Result<LeaseKeepAliveResponse, Error> {
         if self.stream.is_none() {
             let id = self.id;
             let open = |channel, token| async move {
@@ -107,7 +123,7 @@ impl KeepAlive {
                 let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
                 Ok((sender, responses.into_inner()))
             };
-            self.stream = Some(self.client.open_signed(open).await?);
+            self.stream = Some(self.client.open_signed(logins, open).await?);
         } else if let Some(((sender, _), _)) = &self.stream
             && sender.send(LeaseKeepAliveRequest { id: self.id }).await.is_err()
         {

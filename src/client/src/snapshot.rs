@@ -20,11 +20,11 @@ impl Client {
     pub async fn snapshot(&self, limit: Duration) -> Result<Snapshot, Error> {
         let deadline = Some(self.runtime().now() + limit);
         self.until(deadline, self.connected()).await?;
-        let opened = self.open_signed(|channel, token| async move {
+        let open = |channel, token| async move {
             let request = signed(Request::new(SnapshotRequest {}), token);
             MaintenanceClient::new(channel).snapshot(request).await
-        });
-        let (response, _) = opened.await?;
+        };
+        let (response, _) = self.open_signed(&mut 0, open).await?;
         Ok(Snapshot(response.into_inner()))
     }
 }

@@ -8,12 +8,14 @@ use std::time::Duration;
 use mainstay_net::grpc::Grpc;
 use mainstay_net::{Endpoint, Security, Serving, serve};
 use mainstay_proto::etcdserverpb::kv_server::{Kv, KvServer};
+use mainstay_proto::etcdserverpb::lease_server::{Lease, LeaseServer};
 use mainstay_proto::etcdserverpb::*;
 use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_runtime::{Address, Executor, Runtime, timeout};
 use tokio::sync::Notify;
-use tonic::codegen::tokio_stream::Empty;
-use tonic::{Code, Request, Response, Status};
+use tonic::codegen::tokio_stream::{Empty, Once, once};
+use tonic::service::Routes;
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{Client, Error, Options};
 
@@ -92,8 +94,12 @@ async fn server(rt: &Runtime, kv: &Moody) -> Serving {
 }
 
 async fn server_at(rt: &Runtime, kv: &Moody, at: &Address) -> Serving {
-    let routes = tonic::service::Routes::new(KvServer::new(kv.clone())).prepare();
-    let service = Grpc::new(rt, &["etcdserverpb.KV"], routes.into_axum_router());
+    serve_routes(rt, Routes::new(KvServer::new(kv.clone())), at).await
+}
+
+async fn serve_routes(rt: &Runtime, routes: Routes, at: &Address) -> Serving {
+    let names = &["etcdserverpb.KV", "etcdserverpb.Lease"];
+    let service = Grpc::new(rt, names, routes.prepare().into_axum_router());
     let listener = rt.listen(at).await.expect("listen");
     let options = mainstay_net::Options::new(Endpoint::Client, Security::Plain);
     serve(rt, listener, options, service)
@@ -298,5 +304,71 @@ fn pings_are_not_so_frequent_that_the_server_disconnects() {
         client.put(PutRequest::default(), LIMIT).await.expect("a response");
         rt.sleep(Duration::from_millis(500)).await;
         assert_eq!(client.last_failure(), None);
+    });
+}
+
+/// Confirms a lease with a TTL of nine seconds, after a delay.
+struct SlowLease(Runtime, Duration);
+
+#[tonic::async_trait]
+impl Lease for SlowLease {
+    type LeaseKeepAliveStream = Once<Result<LeaseKeepAliveResponse, Status>>;
+
+    async fn lease_keep_alive(
+        &self,
+        _: Request<Streaming<LeaseKeepAliveRequest>>,
+    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+        self.0.sleep(self.1).await;
+        Ok(Response::new(once(Ok(LeaseKeepAliveResponse { ttl: 9, ..Default::default() }))))
+    }
+
+    async fn lease_grant(
+        &self,
+        _: Request<LeaseGrantRequest>,
+    ) -> Result<Response<LeaseGrantResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn lease_revoke(
+        &self,
+        _: Request<LeaseRevokeRequest>,
+    ) -> Result<Response<LeaseRevokeResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        _: Request<LeaseTimeToLiveRequest>,
+    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn lease_leases(
+        &self,
+        _: Request<LeaseLeasesRequest>,
+    ) -> Result<Response<LeaseLeasesResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+}
+
+/// Renews a lease through two servers with these delays, and returns its TTL.
+async fn renewed_ttl(rt: &Runtime, delays_millis: [u64; 2]) -> i64 {
+    let mut servers = Vec::new();
+    for millis in delays_millis {
+        let lease = LeaseServer::new(SlowLease(rt.clone(), Duration::from_millis(millis)));
+        servers.push(serve_routes(rt, Routes::new(lease), &Address::tcp("127.0.0.1", 0)).await);
+    }
+    let endpoints: Vec<_> = servers.iter().map(|it| it.address().to_string()).collect();
+    let mut lease = client(rt, &endpoints).keep_alive(1);
+    lease.confirm(9);
+    lease.next().await.expect("no server rejects the renewal").ttl
+}
+
+#[test]
+fn a_lease_survives_if_one_server_hangs_or_all_are_slow() {
+    run(|rt| async move {
+        let ttl = |delays| renewed_ttl(&rt, delays);
+        let ttls = tokio::join!(biased; ttl([60_000, 0]), ttl([3300; 2]), ttl([60_000; 2]));
+        assert_eq!(ttls, (9, 9, 0));
     });
 }

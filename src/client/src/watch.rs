@@ -89,7 +89,7 @@ impl Watcher {
                 Some((stream, channel)) => {
                     self.client.unless_frozen(channel, stream.responses.message()).await
                 }
-                None => match self.open().await {
+                None => match self.open(&mut logins).await {
                     Ok(stream) => {
                         self.stream = Some(stream);
                         continue;
@@ -166,7 +166,7 @@ impl Watcher {
         }
     }
 
-    async fn open(&self) -> Result<(Stream, Channel), Error> {
+    async fn open(&self, logins: &mut u32) -> Result<(Stream, Channel), Error> {
         let create = WatchCreateRequest {
             key: self.spec.key.clone(),
             range_end: self.spec.range_end.clone(),
@@ -192,6 +192,6 @@ impl Watcher {
                 Ok(Stream { requests, responses: responses.into_inner() })
             }
         };
-        self.client.open_signed(open).await
+        self.client.open_signed(logins, open).await
     }
 }
