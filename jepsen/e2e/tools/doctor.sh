@@ -267,8 +267,7 @@ corrupt_alarm() {
     like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
     start 3
     finds "the alarm CORRUPT" \
-        'rebuild of m3 waits: --auto-repair is off.*alarm CORRUPT is on for m3.*exit 2' \
-        --supervisor=systemd
+        'rebuild of m3 waits: --auto-repair is off.*alarm CORRUPT is on for m3.*exit 2'
     obey
     recovered
 }

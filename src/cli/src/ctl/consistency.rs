@@ -49,13 +49,10 @@ pub(super) fn compare(
     probe: &Probe,
     limit: Duration,
 ) -> impl Future<Output = Comparison> + use<> {
-    let alarms = probe.alarms();
     let voters = probe.members.iter().filter(|seen| !seen.member.is_learner).map(|seen| {
         let client = match (&seen.status, prober.client(&seen.endpoint)) {
             (Ok(status), _) if status.leader == 0 => Err("has no leader".to_owned()),
-            (Ok(_), _) if alarms.contains(&("CORRUPT".to_owned(), seen.name())) => {
-                Err("has the alarm CORRUPT".to_owned())
-            }
+            (Ok(_), _) if probe.has_corrupt_alarm(seen) => Err("has the alarm CORRUPT".to_owned()),
             (Ok(_), Some(client)) => Ok(client.clone()),
             _ => Err("does not respond".to_owned()),
         };

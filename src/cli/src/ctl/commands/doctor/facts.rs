@@ -80,7 +80,13 @@ impl Facts {
         let mut prober = Prober::new(shell, matches, globals.dial_timeout)?;
         let before = prober.probe().await;
         let names: Vec<String> = before.members.iter().map(Seen::name).collect();
-        let client = before.newest().and_then(|(seen, _)| prober.client(&seen.endpoint));
+        // A corrupt member rejects reads.
+        let readable = before
+            .newest()
+            .into_iter()
+            .chain(before.responding())
+            .find(|(seen, _)| !before.has_corrupt_alarm(seen));
+        let client = readable.and_then(|(seen, _)| prober.client(&seen.endpoint));
         let (failed_reads, failed_write, shown, supervisor) = tokio::join!(
             biased;
             read_everywhere(shell, &prober, &before),
@@ -190,7 +196,7 @@ impl Facts {
     pub(crate) fn is_wrong(&self, seen: &Seen) -> bool {
         let verdict = self.comparison.as_ref().map(|it| &it.verdict);
         matches!(verdict, Some(Verdict::Wrong(ids)) if ids.contains(&NodeId(seen.member.id)))
-            || self.now.alarms().contains(&("CORRUPT".to_owned(), seen.name()))
+            || self.now.has_corrupt_alarm(seen)
     }
 
     /// Picks the member to send requests to: the most up-to-date one, or, if its keys are known to
