@@ -140,6 +140,7 @@ pub(crate) fn json_corpus() -> Vec<Vec<u8>> {
     let blown_up = [
         ("kv/txn", 7, r#"{"compare":[|{},|{}]}"#),
         ("kv/txn", 3, r#"{"success":[|{"request_range":{"key":"aw=="}},|{}]}"#),
+        ("kv/txn", 7, r#"{"success":[|{"request_range":{"key":"aw=="}},|{}]}"#),
         ("kv/range", 7, r#"{"key":"aw==","unknown":[|[],|0]}"#),
         ("watch", 4, r#"|{"create_request":{"key":"aw==","start_revision":1}}|"#),
     ];

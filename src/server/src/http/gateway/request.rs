@@ -39,6 +39,8 @@ struct Scanner {
     escaped: bool,
     /// An upper bound on the JSON values seen so far, used to estimate the cost of parsing.
     values: usize,
+    /// How many of these values are objects.
+    objects: usize,
 }
 
 impl Scanner {
@@ -57,7 +59,11 @@ impl Scanner {
             }
             match byte {
                 b' ' | b'\t' | b'\r' | b'\n' => {}
-                b'{' => (self.depth, self.values) = (self.depth + 1, self.values + 1),
+                b'{' => {
+                    self.depth += 1;
+                    self.values += 1;
+                    self.objects += 1;
+                }
                 _ if self.depth == 0 => return Some(text.len()),
                 b'"' => self.in_string = true,
                 b',' | b'[' => self.values += 1,
@@ -76,6 +82,8 @@ impl Scanner {
 
 /// The estimated memory of one parsed JSON value, in addition to its text.
 const VALUE_BYTES: usize = 256;
+/// The further memory of a parsed object. Its first field allocates a B-tree node for eleven.
+const OBJECT_BYTES: usize = 512;
 /// A JSON object with more values than this is parsed on a background thread.
 const INLINE_VALUES_MAX: usize = 4096;
 
@@ -201,14 +209,15 @@ impl Requests {
     /// `self.parsing`.
     fn parse(&mut self, text: Bytes) {
         self.ended |= !self.method.is_client_streaming();
-        let values = std::mem::take(&mut self.scanner).values;
+        let Scanner { values, objects, .. } = std::mem::take(&mut self.scanner);
         // Take over the buffer's whole charge, unless the buffer still holds further text.
         let mut charge = self.charge.split(if self.text.is_empty() { usize::MAX } else { 0 });
         let (kind, offload) = (self.method.input(), self.offload.clone());
         self.parsing = Some(Box::pin(async move {
             // Reserve for three copies of the data: the JSON text, the parsed message and its
             // protobuf encoding.
-            charge.cover(3 * text.len() + values * VALUE_BYTES).await.map_err(no_memory)?;
+            let bytes = 3 * text.len() + values * VALUE_BYTES + objects * OBJECT_BYTES;
+            charge.cover(bytes).await.map_err(no_memory)?;
             let parse = move || {
                 let message = framed(&kind, &text)?;
                 charge.set(message.len());
