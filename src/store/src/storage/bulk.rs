@@ -84,6 +84,9 @@ impl BulkLoader {
     }
 
     fn new(storage: Storage, dirty_bytes_max: usize, unsynced: bool) -> Self {
+        // A load reads only pages that it has written, so a missing page usually means that the
+        // page cache is too small. The kernel's read-ahead would then evict even more of the index.
+        storage.shared.read().lmdb.advise(/* is_random */ true);
         let (batch, batch_bytes_max) = (Memtable::default(), BATCH_BYTES_MAX.min(dirty_bytes_max));
         Self {
             storage,

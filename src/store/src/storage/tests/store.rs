@@ -80,6 +80,29 @@ fn opening_rejects_what_is_not_a_store_of_this_version() {
     open("fine").expect("opens");
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn a_bulk_load_turns_the_read_ahead_off() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().canonicalize().expect("it exists").join("data.mdb");
+    // The kernel shows the flag `rr` (random reads) for a map without read-ahead.
+    let reads_ahead = || {
+        let maps = std::fs::read_to_string("/proc/self/smaps").expect("readable");
+        let (_, map) = maps.split_once(file.to_str().expect("UTF-8")).expect("mapped");
+        !map.lines().find(|line| line.starts_with("VmFlags:")).expect("flags").contains(" rr")
+    };
+    let mut loader = BulkLoader::create(dir.path(), options()).expect("created");
+    assert!(!reads_ahead());
+    loader.checkpoint(b"half").expect("durable");
+    drop(loader);
+
+    let (loader, _) = BulkLoader::resume(dir.path(), options()).expect("resumed");
+    assert!(!reads_ahead());
+    let storage = loader.finish(at(1)).expect("finished");
+    storage.fit_read_ahead(usize::MAX);
+    assert!(reads_ahead(), "a finished store that fits the cache gets the read-ahead back");
+}
+
 /// Makes an LMDB environment whose database is not from Mainstay.
 fn foreign_lmdb(path: &Path) {
     let storage = Storage::create(path, options()).expect("created");
