@@ -6,6 +6,8 @@ use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 /// Returns an address that nobody uses.
 fn free_address() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("the kernel has a free port");
@@ -43,8 +45,7 @@ fn the_server_starts_serves_and_ends() {
     let response = health(&address);
     assert!(response.contains("\"health\":\"true\""), "{response}");
 
-    let id = server.id().to_string();
-    assert!(Command::new("kill").arg(id).status().expect("kill starts").success());
+    kill_process(Pid::from_child(&server), Signal::TERM).expect("the server runs");
     // The program ends with the signal, or its log would never end.
     lines.for_each(drop);
     assert!(!server.wait().expect("it has ended").success());
