@@ -22,8 +22,15 @@ const UNDIALLED_LIMIT: Duration = Duration::from_secs(8);
 const STEADY_BUGGIFY: u32 = 150_000;
 
 /// Rare paths that excuse a member from that limit. With the first one, it may need a snapshot. The
-/// others break connections, at some rates so often that no leader lasts.
-const EXCUSES: [&str; 3] = ["driver_trims_all", "transport_hangs_up", "transport_stops_listening"];
+/// others break connections or lose messages, at some rates so often that no follower serves.
+const EXCUSES: [&str; 6] = [
+    "driver_trims_all",
+    "message_is_lost",
+    "transport_hangs_up",
+    "transport_loses_a_batch",
+    "transport_queue_is_full",
+    "transport_stops_listening",
+];
 
 /// More entries than a member misses until it is connected again.
 const MISSED_MAX: u64 = 150;

@@ -588,8 +588,12 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     outcome.judgement.lease_slack_ns = ttl_max / 1_000_000 * drift * 2;
     // A leader that hands over rejects its own writes about leases as well.
     let hands_over = plan.faults.iter().any(|(fault, _)| *fault == Fault::MoveLeader);
-    // So does one that needs long to apply them, because the end of a lease is an entry as well.
-    let in_time = !hands_over && plan.background_load == BackgroundLoad::default();
+    // A lease's time starts when the leader applies the grant. If the leader applies slowly, that
+    // can be long after a follower has acknowledged it.
+    let applies_slowly = plan.background_load != BackgroundLoad::default()
+        || ["entry_is_offloaded", "pages_are_offloaded"].map(crate::runtime::buggify::fired)
+            != [0; 2];
+    let in_time = !hands_over && !applies_slowly;
     outcome.judgement.lease_late = in_time.then_some(drift);
     outcome.records = history.take();
     if plan.rare.restless {
