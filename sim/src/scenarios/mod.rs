@@ -91,6 +91,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("repair-interrupted-rejoin", repair::interrupted_rejoin),
     ("repair-slow-rebuild", repair::slow_rebuild),
     ("repair-slow-rejoin", repair::slow_rejoin),
+    ("repair-manual-replacement", repair::manual_replacement),
     ("forgotten-write", disks::forgotten_write::run),
     ("slow-snapshot", slow_snapshot::run),
     ("large-write-on-slow-link", slow_links::large_write),

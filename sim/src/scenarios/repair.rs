@@ -512,6 +512,40 @@ pub(super) fn foreign_caller(options: &Options) -> Held {
     })
 }
 
+/// An operator replaces a wiped member, which then starts behind a partition. Whenever the
+/// partition heals, the member must keep the id from `member add`, so that it can be promoted.
+pub(super) fn manual_replacement(options: &Options) -> Held {
+    play(calm(3, 48), options, async |scene| {
+        let [a, b, c] = scene.begin().await?;
+        let (leader, url) = (scene.name(a), scene.world.peer_url(&scene.name(b)));
+        let mut id = scene.id(&scene.name(b)).await;
+        for seconds in 0..16 {
+            scene.world.wipe(b).await;
+            scene.world.prepare_to_join(b, scene.world.cluster_flag(&scene.names));
+            // This start records that the member has lost its data.
+            scene.world.set_auto_repair(b, false);
+            scene.refuses(b, "has already been bootstrapped").await?;
+            scene.world.set_auto_repair(b, true);
+
+            scene.settle().await;
+            must(scene.admin.member_remove(&leader, id).await.is_ok(), "the removal fails")?;
+            let added = scene.admin.member_add(&leader, &url, true).await;
+            must(added.is_ok(), format!("the learner was not added: {added:?}"))?;
+            id = added.ok().and_then(|it| it.member).map_or(0, |it| it.id);
+
+            scene.cut(b, &[a, c]);
+            scene.world.start(b).await;
+            sleep(Duration::from_secs(seconds)).await;
+            scene.world.network.heal_all();
+            scene.all_serve(LIMIT).await?;
+            scene.settle().await;
+            let promoted = scene.admin.member_promote(&leader, id).await;
+            must(promoted.is_ok(), format!("after a partition of {seconds} s: {promoted:?}"))?;
+        }
+        scene.returns(b).await
+    })
+}
+
 /// Two blank members with `--join` are a majority of their flags, and must wait for the third. They
 /// join when they are added, also with the directory of a removed member and in spite of kills.
 pub(super) fn join(options: &Options) -> Held {

@@ -64,6 +64,7 @@ scenarios! {
     a_power_loss_in_any_call_of_a_rejoin_needs_no_operator = "repair-interrupted-rejoin",
     a_rebuild_ends_although_no_process_lives_long_enough = "repair-slow-rebuild",
     a_rejoin_ends_although_no_process_lives_long_enough = "repair-slow-rejoin",
+    a_member_that_an_operator_has_added_keeps_its_id = "repair-manual-replacement",
     a_member_that_lost_what_it_acknowledged_rejoins = "forgotten-write",
     a_follower_catches_up_by_a_snapshot_that_takes_long = "slow-snapshot",
     a_large_write_on_a_slow_link_causes_no_election = "large-write-on-slow-link",

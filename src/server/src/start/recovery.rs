@@ -332,7 +332,7 @@ impl<'a> Recovery<'a> {
             }
             let result = match refusal {
                 Some(refusal) => Err(Obstacle::Permanent(refusal.to_owned())),
-                None if repair == Repair::Rejoin => self.rejoin(&reason).await,
+                None if repair == Repair::Rejoin => self.rejoin(&error).await,
                 None => self.rebuild(&reason).await,
             };
             let remedy = remedy(loss, self.config, has_store(disk, paths));

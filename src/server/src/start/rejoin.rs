@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use mainstay_config::texts;
+use mainstay_config::{ClusterState, texts};
 use mainstay_proto::internal::{DescribeResponse, PeerMember, RejoinRequest};
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::level;
@@ -28,10 +28,15 @@ use crate::transport::grpc::client_at;
 /// address, and commits the replacement.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Tells whether a member has been added, but has not yet announced itself to the cluster.
+fn has_never_run(member: &PeerMember) -> bool {
+    member.store_id == 0 && member.client_urls.is_empty()
+}
+
 impl Recovery<'_> {
     /// Makes one attempt to rejoin: asks the leader for a new member id, quarantines the old files,
-    /// and creates an empty member. `reason` is saved in the repair record.
-    pub(super) async fn rejoin(&mut self, reason: &str) -> Result<(), Obstacle> {
+    /// and creates an empty member. `cause` is saved in the repair record.
+    pub(super) async fn rejoin(&mut self, cause: &StartError) -> Result<(), Obstacle> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
         // If the old directory may hold data of value, send its store id. The leader then rejects
         // the rejoin if it does not know that directory.
@@ -72,6 +77,15 @@ impl Recovery<'_> {
                  {name} --learner --peer-urls={urls}`"
             )));
         }
+        // `new_member` may have heard only from peers that missed this member's replacement. Its
+        // next attempt asks the leader too, and keeps the id that the operator needs to promote it.
+        let can_join = matches!(cause, StartError::Known(_))
+            && self.config.initial_cluster_state == ClusterState::Existing
+            && self.named.contains(url);
+        if can_join && own.is_some_and(has_never_run) {
+            let why = "this member has been added again, and is about to join";
+            return Err(Obstacle::Temporary(why.to_owned()));
+        }
         let is_new = self.config.join && own.is_some_and(|it| it.client_urls.is_empty());
         if let Some(owner) = owner
             && (owner.cluster_id.0 != leader.cluster_id
@@ -108,6 +122,7 @@ impl Recovery<'_> {
             );
         }
         self.make_room()?;
+        let reason = &cause.to_string();
         let give_up = |record: &mut Record| {
             record.note(Finding::Superseded, reason);
             record.unfinished = Some(Repair::Rejoin);
@@ -150,7 +165,7 @@ impl Recovery<'_> {
             .members
             .iter()
             .partition(|member| member.peer_urls.iter().any(|url| own_urls.contains(url)));
-        own.iter().any(|member| member.store_id == 0 && member.client_urls.is_empty())
+        own.into_iter().any(has_never_run)
             && !others
                 .iter()
                 .flat_map(|member| &member.peer_urls)
