@@ -95,9 +95,11 @@ impl Bundles {
     /// Returns the shared bundle for the CA file at `path`, or for the system's CAs if `path` is
     /// `None`. Fails on an invalid file, unless its bundle is already open.
     pub(super) fn open(&self, path: Option<&Path>) -> Result<Arc<Bundle>, TlsError> {
-        let path = match path {
-            Some(path) => path,
-            None => load::system_ca_file()?,
+        let Some(path) = path.or(load::system_ca_file()) else {
+            // As in etcd, only handshakes fail. A single member never verifies a peer.
+            warn!("no CA file was given and the system has none, so no certificate is trusted");
+            let state = Mutex::new(State { seen: None, roots: Arc::new(Roots::new(Vec::new())) });
+            return Ok(Arc::new(Bundle { path: PathBuf::new(), is_file: false, state }));
         };
         let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(bundle) = open.get(path).and_then(Weak::upgrade) {

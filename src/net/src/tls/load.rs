@@ -86,10 +86,9 @@ impl Roots {
     }
 }
 
-/// Returns the file with the CAs of the system, or an error if there is none.
-pub(super) fn system_ca_file() -> Result<&'static Path, TlsError> {
-    let path = SYSTEM_ROOTS.into_iter().map(Path::new).find(|path| path.exists());
-    path.ok_or_else(|| TlsError::Options("no CA file was given and the system has none".into()))
+/// Returns the file with the CAs of the system, if there is one.
+pub(super) fn system_ca_file() -> Option<&'static Path> {
+    SYSTEM_ROOTS.into_iter().map(Path::new).find(|path| path.exists())
 }
 
 /// Parses the certificates of a PEM file. There must be at least one.
