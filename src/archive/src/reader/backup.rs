@@ -104,15 +104,22 @@ impl State {
     /// Applies the archived lease changes to the base's `leases`. Every lease in `with_keys` is
     /// kept or created, because its keys would otherwise never expire. Returns the number of leases
     /// whose TTL had to be guessed.
-    fn update_leases(&self, leases: &mut Rows, with_keys: BTreeSet<i64>) -> usize {
+    pub(super) fn update_leases(&self, leases: &mut Rows, with_keys: BTreeSet<i64>) -> usize {
         let key = |id: i64| Bytes::copy_from_slice(&id.to_be_bytes());
         let row = |id, ttl| Bytes::from(Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec());
+        // A client may grant an id again. So once a lease has ended after the restore point, all
+        // further notes with its id are about another lease.
+        let mut ended_later = BTreeSet::new();
         for note in &self.leases {
-            let (has_keys, has_happened) =
-                (with_keys.contains(&note.id), note.seen_ms <= self.time_ms);
-            if note.ttl > 0 && (has_keys || has_happened) {
-                leases.insert(key(note.id), row(note.id, note.ttl));
-            } else if has_happened && !has_keys {
+            let has_keys = with_keys.contains(&note.id);
+            let has_happened = note.seen_ms <= self.time_ms;
+            if note.ttl > 0 {
+                if has_happened || (has_keys && !ended_later.contains(&note.id)) {
+                    leases.insert(key(note.id), row(note.id, note.ttl));
+                }
+            } else if !has_happened {
+                ended_later.insert(note.id);
+            } else if !has_keys {
                 leases.remove(&key(note.id));
             }
         }

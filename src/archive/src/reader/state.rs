@@ -422,6 +422,7 @@ pub(super) fn rows_of(revision: Revision) -> impl Iterator<Item = (RowKey, KeyVa
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt, stream};
+    use mainstay_proto::leasepb::Lease;
     use mainstay_proto::mvccpb::Event;
     use mainstay_store::etcdfile::Writer;
 
@@ -464,5 +465,19 @@ mod tests {
         let later = later.map(|leases| Ok(Segment { leases, ..Segment::default() }));
         state.find_ttls(stream::iter(later).boxed()).now_or_never().expect("done").expect("read");
         assert_eq!(state.leases, [note]);
+    }
+
+    #[test]
+    fn a_lease_keeps_its_ttl_if_its_id_is_granted_again_after_the_restore_point() {
+        let notes = [(3600, 10), (0, 20), (5, 30)];
+        let notes = notes.map(|(ttl, seen_ms)| LeaseNote { id: 7, ttl, seen_ms });
+        // At 5 and 25, a key already has the lease, but the archiver has not yet fetched the TTL.
+        for (time_ms, ttl) in [(5, 3600), (15, 3600), (25, 5), (35, 5)] {
+            let state = State { time_ms, leases: notes.to_vec(), ..empty_state() };
+            let mut rows = BTreeMap::new();
+            state.update_leases(&mut rows, [7].into());
+            let (_, row) = rows.pop_first().expect("the lease is restored");
+            assert_eq!(Lease::decode(row).expect("a lease").ttl, ttl, "at {time_ms}");
+        }
     }
 }
