@@ -25,11 +25,12 @@ fn health(address: &str) -> String {
     response
 }
 
-#[test]
-fn the_server_starts_serves_and_ends() {
+/// Starts the server, checks its health and stops it. Returns the log of its start.
+fn serve(environment: &[(&str, &str)]) -> String {
     let dir = tempfile::tempdir().expect("a directory");
     let address = free_address();
     let mut server = Command::new(env!("CARGO_BIN_EXE_mainstay"));
+    server.envs(environment.iter().copied());
     server.arg("--data-dir").arg(dir.path().join("data")).args([
         &format!("--listen-client-urls=http://{address}")[..],
         &format!("--advertise-client-urls=http://{address}"),
@@ -40,8 +41,10 @@ fn the_server_starts_serves_and_ends() {
     let mut server = server.stderr(Stdio::piped()).spawn().expect("the program starts");
     let log = BufReader::new(server.stderr.take().expect("a pipe"));
     let mut lines = log.lines().map(|line| line.expect("text"));
-    let serves = lines.any(|line| line.contains("serving client traffic insecurely"));
-    assert!(serves, "the log must say that the member serves clients");
+    let mut start = String::new();
+    while !start.contains("serving client traffic insecurely") {
+        start += &lines.next().unwrap_or_else(|| panic!("the server has ended: {start}"));
+    }
     let response = health(&address);
     assert!(response.contains("\"health\":\"true\""), "{response}");
 
@@ -49,6 +52,26 @@ fn the_server_starts_serves_and_ends() {
     // The program ends with the signal, or its log would never end.
     lines.for_each(drop);
     assert!(!server.wait().expect("it has ended").success());
+    start
+}
+
+#[test]
+fn the_server_starts_serves_and_ends() {
+    serve(&[]);
+}
+
+#[test]
+fn the_environment_names_the_cas_of_the_system_and_there_may_be_none() {
+    let fixture = |name| format!("{}/../net/src/tls/fixtures/{name}", env!("CARGO_MANIFEST_DIR"));
+    for (file, has_none) in [("missing", true), ("p521-ca.pem", false)] {
+        let log = serve(&[
+            ("ETCD_PEER_CERT_FILE", &fixture("p521.pem")),
+            ("ETCD_PEER_KEY_FILE", &fixture("p521.key")),
+            ("SSL_CERT_FILE", &fixture(file)),
+            ("SSL_CERT_DIR", &fixture("missing")),
+        ]);
+        assert_eq!(log.contains("no certificate is trusted"), has_none, "{log}");
+    }
 }
 
 #[test]

@@ -18,13 +18,12 @@ use tracing::{info, warn};
 use super::TlsError;
 use super::load::{self, Roots};
 
-/// The CAs of one file.
+/// The CAs of one file, or of the system.
 #[derive(Debug)]
 pub(super) struct Bundle {
-    path: PathBuf,
-    /// Whether `path` is a regular file. A pipe is never reloaded, because a second read would find
-    /// nothing or block forever.
-    is_file: bool,
+    /// The file to reload. It is `None` for the system's CAs, and for a pipe, from which a second
+    /// read would get nothing or block forever.
+    path: Option<PathBuf>,
     state: Mutex<State>,
 }
 
@@ -42,14 +41,12 @@ impl Bundle {
         // NB: Read the file under the lock. Otherwise, a slow thread could overwrite newer CAs with
         // the older ones that it has read.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if !self.is_file {
-            return state.roots.clone();
-        }
-        let read = load::read(&self.path);
+        let Some(path) = &self.path else { return state.roots.clone() };
+        let read = load::read(path);
         if read.as_ref().ok() != state.seen.as_ref() {
             state.seen = read.as_ref().ok().cloned();
-            let file = self.path.display();
-            match read.and_then(|pem| self.parse(&pem)) {
+            let file = path.display();
+            match read.and_then(|pem| Self::parse(path, &pem)) {
                 Ok(roots) => {
                     info!(%file, certificates = roots.certificates.len(), "CA file was reloaded");
                     if roots.certificates != state.roots.certificates {
@@ -66,11 +63,11 @@ impl Bundle {
 
     /// Parses the file on a reload. Startup skips malformed certificates, but a reload rejects
     /// them, because they may be damaged copies of CAs that are trusted now.
-    fn parse(&self, pem: &[u8]) -> Result<Roots, TlsError> {
-        let roots = Roots::new(load::certificates(&self.path, pem)?);
+    fn parse(path: &Path, pem: &[u8]) -> Result<Roots, TlsError> {
+        let roots = Roots::new(load::certificates(path, pem)?);
         let unknown_to_webpki = &roots.certificates[roots.anchors.len()..];
         if unknown_to_webpki.iter().any(|der| x509_parser::parse_x509_certificate(der).is_err()) {
-            return Err(load::contents(&self.path, "x509: malformed certificate"));
+            return Err(load::contents(path, "x509: malformed certificate"));
         }
         // The PEM parser silently skips a block with a damaged BEGIN line. Count the END lines to
         // detect that.
@@ -80,7 +77,7 @@ impl Bundle {
             .count()
             > roots.certificates.len()
         {
-            return Err(load::contents(&self.path, "a certificate has no valid BEGIN line"));
+            return Err(load::contents(path, "a certificate has no valid BEGIN line"));
         }
         Ok(roots)
     }
@@ -89,27 +86,31 @@ impl Bundle {
 /// The CA bundles in use, by path. All users of a file share one bundle, so that they all fall back
 /// to the same CAs if the file becomes invalid.
 #[derive(Default)]
-pub(super) struct Bundles(Mutex<BTreeMap<PathBuf, Weak<Bundle>>>);
+pub(super) struct Bundles(Mutex<BTreeMap<Option<PathBuf>, Weak<Bundle>>>);
 
 impl Bundles {
     /// Returns the shared bundle for the CA file at `path`, or for the system's CAs if `path` is
     /// `None`. Fails on an invalid file, unless its bundle is already open.
     pub(super) fn open(&self, path: Option<&Path>) -> Result<Arc<Bundle>, TlsError> {
-        let Some(path) = path.or(load::system_ca_file()) else {
-            // As in etcd, only handshakes fail. A single member never verifies a peer.
-            warn!("no CA file was given and the system has none, so no certificate is trusted");
-            let state = Mutex::new(State { seen: None, roots: Arc::new(Roots::new(Vec::new())) });
-            return Ok(Arc::new(Bundle { path: PathBuf::new(), is_file: false, state }));
-        };
+        let key = path.map(PathBuf::from);
         let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(bundle) = open.get(path).and_then(Weak::upgrade) {
+        if let Some(bundle) = open.get(&key).and_then(Weak::upgrade) {
             return Ok(bundle);
         }
-        let pem = load::read(path)?;
-        let roots = Arc::new(Roots::new(load::certificates(path, &pem)?));
-        let state = Mutex::new(State { seen: Some(pem), roots });
-        let bundle = Arc::new(Bundle { path: path.into(), is_file: path.is_file(), state });
-        open.insert(path.into(), Arc::downgrade(&bundle));
+        let (certificates, seen) = match path {
+            Some(path) => {
+                let pem = load::read(path)?;
+                (load::certificates(path, &pem)?, Some(pem))
+            }
+            None => (load::system_certificates(), None),
+        };
+        if certificates.is_empty() {
+            // As in etcd, only handshakes fail. A single member never verifies a peer.
+            warn!("no CA file was given and the system has none, so no certificate is trusted");
+        }
+        let state = Mutex::new(State { seen, roots: Arc::new(Roots::new(certificates)) });
+        let bundle = Arc::new(Bundle { path: key.clone().filter(|it| it.is_file()), state });
+        open.insert(key, Arc::downgrade(&bundle));
         Ok(bundle)
     }
 }

@@ -5,19 +5,11 @@ use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
+use rustls_native_certs::{load_certs_from_paths, load_native_certs};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor};
 
 use super::TlsError;
-
-/// The files in which distributions store the CAs of the system. The first existing one is read.
-const SYSTEM_ROOTS: [&str; 5] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// The content of a certificate file and its key file. Two values are equal if no byte has changed.
 #[derive(Clone, PartialEq, Eq)]
@@ -86,9 +78,17 @@ impl Roots {
     }
 }
 
-/// Returns the file with the CAs of the system, if there is one.
-pub(super) fn system_ca_file() -> Option<&'static Path> {
-    SYSTEM_ROOTS.into_iter().map(Path::new).find(|path| path.exists())
+/// Returns the CAs of the system, which may be none. Unreadable files are skipped.
+///
+/// As in Go's `crypto/x509`, `SSL_CERT_FILE` and `SSL_CERT_DIR` name further CAs. The default CAs
+/// are left out only if both variables are set.
+pub(super) fn system_certificates() -> Vec<CertificateDer<'static>> {
+    let mut found = load_native_certs().certs;
+    let is_set = |name| std::env::var_os(name).is_some();
+    if is_set("SSL_CERT_FILE") != is_set("SSL_CERT_DIR") {
+        found.extend(load_certs_from_paths(None, Some(Path::new("/etc/ssl/certs"))).certs);
+    }
+    found
 }
 
 /// Parses the certificates of a PEM file. There must be at least one.
