@@ -285,6 +285,7 @@ impl Scrubber {
                 Err(damage) => {
                     self.member.now()?.metrics().scrubs.store_findings.inc();
                     self.storage()?.report_damage(damage);
+                    break;
                 }
             }
         }

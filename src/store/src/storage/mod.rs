@@ -89,7 +89,7 @@ use std::any::Any;
 use std::fmt;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use bulk::BulkLoader;
@@ -177,6 +177,9 @@ struct OpenStore {
     poisoned: OnceLock<String>,
     /// The first error that has revealed damage.
     damage: OnceLock<Damage>,
+    /// Whether LMDB has failed to begin a read transaction. From then on, a failed read does not
+    /// prove damage, so it must not trigger a repair.
+    is_unreadable: AtomicBool,
     crash_point: Option<CrashPoint>,
     /// NB: Lock order: never take this lock while holding `state`.
     defrag: Mutex<Defrag>,
@@ -531,7 +534,8 @@ impl Storage {
         self.shared.damage.get()
     }
 
-    /// Records `damage`, unless other damage was recorded earlier. This does not stop the store.
+    /// Records `damage`, unless other damage was recorded earlier or LMDB has stopped serving
+    /// reads. This does not stop the store.
     pub fn report_damage(&self, damage: Damage) {
         self.shared.report_damage(damage);
     }
@@ -598,7 +602,7 @@ impl OpenStore {
     }
 
     fn report_damage(&self, damage: Damage) {
-        if self.damage.set(damage.clone()).is_ok() {
+        if !self.is_unreadable.load(Ordering::Acquire) && self.damage.set(damage.clone()).is_ok() {
             tracing::error!(%damage, "the store is damaged");
         }
     }

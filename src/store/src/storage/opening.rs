@@ -146,6 +146,7 @@ impl Storage {
             state: RwLock::new(state),
             poisoned: OnceLock::new(),
             damage: OnceLock::new(),
+            is_unreadable: false.into(),
             crash_point: options.crash_point,
             defrag: Mutex::default(),
             unfinished: Unfinished::default(),

@@ -9,10 +9,14 @@
 //! So no change waits for a view for more than some microseconds (`overlay.rs`).
 //!
 //! A read that meets damage returns it and records it in the store. Other reads go on.
+//!
+//! LMDB begins no transaction after it has failed to write its meta page. Until the member has
+//! stopped, the reads of new views then fail, but the store does not count as damaged.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
 use std::ops::Bound;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -34,7 +38,7 @@ pub struct View<'s> {
     packed: Option<Arc<Packed>>,
     lmdb: Arc<Lmdb>,
     applied: LogPosition,
-    /// `None` only while being dropped.
+    /// `None` if LMDB could not begin a transaction.
     txn: Option<ReadTxn>,
     /// Whether a read has failed. After some errors, LMDB rejects all further reads of a
     /// transaction, so it must not return to the pool.
@@ -52,19 +56,22 @@ impl<'s> View<'s> {
             packed,
             lmdb,
             applied,
-            txn: Some(txn),
+            txn,
             has_failed: Cell::new(false),
             _local: PhantomData,
         }
     }
 
-    fn txn(&self) -> &ReadTxn {
-        self.txn.as_ref().expect("a view has its transaction until it is dropped")
+    #[inline]
+    fn txn(&self) -> Result<&ReadTxn, StorageError> {
+        self.txn.as_ref().ok_or_else(|| {
+            self.shared.check_poison().expect_err("a failure to begin has poisoned the store")
+        })
     }
 
     #[inline]
-    fn physical(&self) -> PhysicalRows<'_> {
-        PhysicalRows::new(&self.lmdb, self.txn())
+    fn physical(&self) -> Result<PhysicalRows<'_>, StorageError> {
+        Ok(PhysicalRows::new(&self.lmdb, self.txn()?))
     }
 
     /// Returns the position of the newest change set in this view.
@@ -91,7 +98,7 @@ impl<'s> View<'s> {
             }
         }
         if let Some(packed) = &self.packed {
-            let physical = self.physical();
+            let physical = self.physical()?;
             if table == Table::Rows {
                 return physical.row(key, &packed.cache);
             } else if !packed.buffer.is_empty()
@@ -104,7 +111,7 @@ impl<'s> View<'s> {
                 return Ok(Some(Data::Mapped(value)));
             }
         }
-        Ok(self.lmdb.get(self.txn(), table, key)?.map(Data::Mapped))
+        Ok(self.lmdb.get(self.txn()?, table, key)?.map(Data::Mapped))
     }
 
     /// Records the error of a read. A read only follows pages in memory, so any error is damage.
@@ -145,7 +152,8 @@ impl<'s> View<'s> {
         if self.packed.is_none() {
             return Ok(None);
         }
-        self.physical().export(after, last, user_key).map_err(|error| self.failed(error))
+        let block = self.physical().and_then(|rows| rows.export(after, last, user_key));
+        block.map_err(|error| self.failed(error))
     }
 
     /// Returns the keys and sizes of the rows after the row `after`, up to the end of a block. It
@@ -154,7 +162,7 @@ impl<'s> View<'s> {
         if self.packed.is_none() {
             return Ok(Vec::new());
         }
-        self.physical().row_sizes(after).map_err(|error| self.failed(error))
+        self.physical().and_then(|rows| rows.row_sizes(after)).map_err(|error| self.failed(error))
     }
 
     /// Copies all entries of a table that fits into memory.
@@ -197,7 +205,7 @@ pub struct KeptView {
     packed: Option<Arc<Packed>>,
     lmdb: Arc<Lmdb>,
     applied: LogPosition,
-    txn: ReadTxn,
+    txn: Option<ReadTxn>,
 }
 
 impl KeptView {
@@ -219,7 +227,7 @@ impl KeptView {
             packed,
             lmdb,
             applied,
-            txn: Some(txn),
+            txn,
             has_failed: Cell::new(false),
             _local: PhantomData,
         })
@@ -321,19 +329,19 @@ impl<'v> Scan<'v> {
         }
         match &view.packed {
             Some(_) if table == Table::Rows => {
-                let rows = view.physical().scan(from, to, order)?;
+                let rows = view.physical()?.scan(from, to, order)?;
                 return self.add(Source::Rows(Box::new(rows)));
             }
             Some(packed) => {
                 self.add(Source::Buffer(packed.buffer.range(table, from, to)))?;
                 if table == Table::Keys {
-                    let keys = view.physical().scan_keys(from, to, order)?;
+                    let keys = view.physical()?.scan_keys(from, to, order)?;
                     self.add(Source::Keys(Box::new(keys)))?;
                 }
             }
             None => {}
         }
-        self.stored = Some(view.lmdb.cursor(view.txn(), table, from, to, order)?);
+        self.stored = Some(view.lmdb.cursor(view.txn()?, table, from, to, order)?);
         self.advance_stored()
     }
 
@@ -453,10 +461,14 @@ pub(crate) fn is_crossed(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
 
 impl OpenStore {
     /// Captures what a view needs under one lock: the memtables, the packed state, the environment,
-    /// the applied position, and a read transaction that sees everything flushed so far.
-    fn now(&self) -> (Layers, Option<Arc<Packed>>, Arc<Lmdb>, LogPosition, ReadTxn) {
+    /// the applied position, and a read transaction that sees everything flushed so far. If that
+    /// transaction cannot begin, the store is poisoned.
+    fn now(&self) -> (Layers, Option<Arc<Packed>>, Arc<Lmdb>, LogPosition, Option<ReadTxn>) {
         let state = self.read();
-        let txn = state.lmdb.reader().expect("there are more slots for readers than views");
-        (state.overlay.layers(), state.packed.clone(), state.lmdb.clone(), state.applied, txn)
+        let txn = state.lmdb.reader().inspect_err(|error| {
+            self.poison(error);
+            self.is_unreadable.store(true, Ordering::Release);
+        });
+        (state.overlay.layers(), state.packed.clone(), state.lmdb.clone(), state.applied, txn.ok())
     }
 }

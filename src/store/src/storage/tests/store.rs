@@ -157,6 +157,23 @@ fn a_batch_that_cannot_be_written_poisons_the_store_and_reads_go_on() {
     assert_eq!(storage.applied(), at(1));
 }
 
+/// A lack of reader slots stands in for a failed write of the meta page, which has the same effect.
+#[test]
+fn a_view_that_cannot_begin_fails_its_reads_and_is_not_damage() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let storage = Storage::create(dir.path(), options()).expect("created");
+    let views = std::iter::repeat_with(|| storage.view()).take(10_000);
+    let earlier: Vec<_> = views.take_while(|_| storage.poisoned().is_none()).collect();
+    assert!(earlier.len() >= options().max_readers as usize);
+
+    let view = storage.view();
+    assert!(view.try_get(Table::Keys, b"a").is_err());
+    storage.report_damage(view.read_table(Table::Keys).expect_err("it cannot scan"));
+    assert!(storage.poisoned().is_some());
+    assert_eq!(storage.damage(), None, "an intact store must not be rebuilt");
+    assert_eq!(earlier[0].read_table(Table::Keys), Ok(Vec::new()));
+}
+
 #[test]
 fn a_failed_step_of_maintenance_stores_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
