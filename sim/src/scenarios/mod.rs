@@ -67,6 +67,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("removed-while-away", membership::removed::run),
     ("removed-leader-thrown-away", membership::removed_leader::run),
     ("removed-leader-restarts", membership::removed_leader::restarts),
+    ("removed-leader-waits", membership::removed_leader::waits),
     ("follower-removes-itself", membership::leaving::run),
     ("promoted-too-soon", membership::learner::promoted_too_soon),
     ("damaged-store", disks::damaged_store::run),

@@ -40,6 +40,7 @@ scenarios! {
     a_member_that_was_removed_while_it_was_away_ends = "removed-while-away",
     a_leader_that_removed_itself_responds_once_it_is_not_needed = "removed-leader-thrown-away",
     a_removed_member_stays_for_the_campaign_of_the_last_voter = "removed-leader-restarts",
+    a_removed_member_waits_until_the_last_voter_confirms = "removed-leader-waits",
     a_follower_that_removes_itself_reports_the_success = "follower-removes-itself",
     a_learner_is_not_in_sync_at_once = "promoted-too-soon",
     a_member_with_a_damaged_store_is_rebuilt = "damaged-store",

@@ -33,7 +33,17 @@ pub(crate) fn run(options: &Options) -> Held {
 /// The other member crashes before it learns that the removal is committed, and returns after the
 /// leader has ended. One more start of the leader must tell it.
 pub(crate) fn restarts(options: &Options) -> Held {
-    play(calm(2, 12), options, async |scene| {
+    miss_the_commit(options, false)
+}
+
+/// The other member crashes in the same way, but returns after four seconds. The leader must wait
+/// for it, and then end.
+pub(crate) fn waits(options: &Options) -> Held {
+    miss_the_commit(options, true)
+}
+
+fn miss_the_commit(options: &Options, returns_soon: bool) -> Held {
+    play(calm(2, 12), options, async move |scene| {
         scene.raise().await?;
         scene.settle().await;
         let (leader, limit) = (scene.leader().await?, Duration::from_secs(20));
@@ -45,12 +55,20 @@ pub(crate) fn restarts(options: &Options) -> Held {
         let crash = async {
             sleep(Duration::from_millis(450)).await;
             world.kill(1 - i).await;
+            delay(Duration::ZERO);
+            if returns_soon {
+                sleep(Duration::from_secs(4)).await;
+                world.start(1 - i).await;
+            }
         };
-        let (removed, ()) = tokio::join!(scene.admin.member_remove(&leader, id), crash);
-        must(removed.is_ok(), format!("the leader was not removed: {removed:?}"))?;
-        scene.end_of(i, limit).await;
+        // The call may time out, because its response also waits for the other member.
+        let _ = tokio::join!(scene.admin.member_remove(&leader, id), crash);
+        let end = scene.end_of(i, limit).await;
+        must(end == Phase::Ended(End::Removed), format!("the leader was not removed: {end:?}"))?;
         world.kill(i).await;
-        delay(Duration::ZERO);
+        if returns_soon {
+            return scene.put_until_done(&other, "k", limit).await.map(drop);
+        }
         world.start(1 - i).await;
         scene.settle().await;
         must(world.phase(1 - i) != Phase::Serving, "the other member knows of the removal")?;

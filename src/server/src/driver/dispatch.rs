@@ -64,10 +64,7 @@ impl Driver {
                 self.messages_lost(peer);
                 self.consensus.peer_unreachable(peer);
             }
-            Event::ToldRemoved => {
-                self.member.removed(now);
-                self.pending_requests.told_removed(self.applier.reader());
-            }
+            Event::ToldRemoved(peer) => self.told_removed(peer, now),
             Event::Unreadable(what) => self.fail(&format!(
                 "{what}. Another member probably runs a newer release. Upgrade this member to \
                  that release"

@@ -6,7 +6,7 @@ use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::{Instant, timeout};
 use mainstay_store::command::{Command, Op};
 use mainstay_store::datadir::repair::Finding;
-use mainstay_types::Index;
+use mainstay_types::{Index, NodeId};
 use tokio::sync::oneshot;
 use tracing::warn;
 
@@ -16,6 +16,9 @@ use crate::common::{CHOOSE_HISTORY, StopReason};
 
 /// How long a member that stops waits until its last changes are in the store's file.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// For how many election timeouts a removed member waits for the last voter, which may be down.
+const LAST_VOTER_TIMEOUTS: u32 = 10;
 
 impl Driver {
     /// Begins to stop. A leader first transfers leadership.
@@ -30,16 +33,27 @@ impl Driver {
 
     /// Schedules this member's stop if it was removed from the cluster.
     pub(super) fn end_if_removed(&mut self) {
-        let members = self.member.members();
-        if members.is_removed(self.settings.id) {
-            // If this member and the last voter both crashed, that voter may have forgotten that
-            // the removal is committed. It learns that only from this member's response to its next
-            // campaign, so stay up for two more election timeouts.
-            let is_needed =
-                members.voters().count() == 1 && self.consensus.node().leader().is_none();
-            let ticks = if is_needed { 2 * self.settings.election_ticks } else { 0 };
-            self.member.removed(self.runtime.now() + self.settings.heartbeat_interval * ticks);
+        if self.member.members().is_removed(self.settings.id) {
+            let timeouts = if self.last_voter().is_some() { LAST_VOTER_TIMEOUTS } else { 0 };
+            let wait = self.settings.heartbeat_interval * self.settings.election_ticks * timeouts;
+            self.member.removed(self.runtime.now() + wait);
         }
+    }
+
+    /// Handles the report of `peer` that this member was removed.
+    pub(super) fn told_removed(&mut self, peer: NodeId, now: Instant) {
+        if self.last_voter().is_none_or(|voter| voter == peer) {
+            self.member.removed(now);
+        }
+        self.pending_requests.told_removed(self.applier.reader());
+    }
+
+    /// Returns the only remaining voter, if this member was removed. That voter has no quorum until
+    /// it learns that the removal is committed, so this member stays until the voter confirms it.
+    fn last_voter(&self) -> Option<NodeId> {
+        let members = self.member.members();
+        let is_last = members.is_removed(self.settings.id) && members.voters().count() == 1;
+        members.voters().next().filter(|_| is_last)
     }
 
     /// Records a finding for the next start if this member stops because of a fault in its data.

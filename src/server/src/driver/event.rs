@@ -84,7 +84,7 @@ pub(crate) enum Event {
     ConnectionLost(NodeId),
     /// A peer reports that this member was removed. This member's log may not contain the removal,
     /// because the other members stopped sending entries to it.
-    ToldRemoved,
+    ToldRemoved(NodeId),
     /// This member cannot follow the cluster, because it does not understand an entry or a
     /// snapshot. The message says which.
     Unreadable(String),

@@ -131,7 +131,7 @@ impl MemberState {
     }
 
     /// Notes that this member was removed from the cluster. It keeps running until `from` plus
-    /// [`REMOVED_LINGER`].
+    /// [`REMOVED_LINGER`]. Of several calls, the earliest `from` counts.
     ///
     /// NB: If a leader removes itself, it may be the only member that knows that the removal is
     /// committed. The other member of a cluster of two cannot find this out alone. So the leader
@@ -139,8 +139,8 @@ impl MemberState {
     pub(super) fn removed(&mut self, from: Instant) {
         if self.removed.is_none() {
             info!("this member was removed from the cluster");
-            self.removed = Some(from);
         }
+        self.removed = Some(self.removed.unwrap_or(from).min(from));
     }
 
     /// Returns when a removed leader stops waiting for a successor, and sends the membership

@@ -134,7 +134,7 @@ impl Inbox for PeerInbox {
         let _ = self.events.send(Event::Found(Finding::LostPromises, proof));
     }
 
-    fn removed(&self) {
-        let _ = self.events.send(Event::ToldRemoved);
+    fn removed(&self, peer: NodeId) {
+        let _ = self.events.send(Event::ToldRemoved(peer));
     }
 }

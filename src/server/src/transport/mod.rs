@@ -131,7 +131,7 @@ pub(crate) trait Inbox: Send + Sync + 'static {
 
     /// A peer rejected this member's stream, because this member was removed from the cluster. This
     /// is permanent.
-    fn removed(&self);
+    fn removed(&self, peer: NodeId);
 
     /// The peer at this URL expects this member to have a different data directory.
     fn disputed(&self, url: &str);

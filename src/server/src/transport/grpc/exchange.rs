@@ -85,7 +85,9 @@ impl Dialer {
                         self.warn(&url, status);
                     }
                     match (status.code(), status.message()) {
-                        (tonic::Code::FailedPrecondition, REMOVED) => self.inner.inbox.removed(),
+                        (tonic::Code::FailedPrecondition, REMOVED) => {
+                            self.inner.inbox.removed(self.id)
+                        }
                         (tonic::Code::FailedPrecondition, OTHER_STORE) => {
                             self.inner.inbox.disputed(&url)
                         }
