@@ -35,8 +35,7 @@ impl Driver {
     pub(super) fn end_if_removed(&mut self) {
         if self.member.members().is_removed(self.settings.id) {
             let timeouts = if self.last_voter().is_some() { LAST_VOTER_TIMEOUTS } else { 0 };
-            let wait = self.settings.heartbeat_interval * self.settings.election_ticks * timeouts;
-            self.member.removed(self.runtime.now() + wait);
+            self.member.removed(self.runtime.now() + self.settings.election_timeout() * timeouts);
         }
     }
 

@@ -384,7 +384,7 @@ impl Driver {
             own: self.settings.id,
             leader: self.consensus.node().leader(),
             leader_since: self.member.leader_since(),
-            election_timeout: interval * self.settings.election_ticks,
+            election_timeout: self.settings.election_timeout(),
             voters: self.member.members().voters().collect(),
             connected: self.consensus.transport().connected(),
         });
@@ -596,7 +596,7 @@ impl Driver {
             raft::Violation::TruncatesCommitted { from, index } => {
                 // A deposed leader may lack a later commit, but it steps down within two election
                 // timeouts. So report a fork only if the contradiction lasts longer.
-                let limit = self.settings.heartbeat_interval * self.settings.election_ticks * 3;
+                let limit = self.settings.election_timeout() * 3;
                 if self.member.contradicted(self.consensus.node().term(), now) > limit {
                     let text = format!("leader {:x} lacks the committed entry {}", from.0, index.0);
                     self.member.found(Finding::Forked, text);

@@ -61,6 +61,13 @@ pub(crate) struct Settings {
     pub(crate) authentication: Arc<Authentication>,
 }
 
+impl Settings {
+    /// Returns the election timeout, which is a multiple of the heartbeat interval.
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.heartbeat_interval * self.election_ticks
+    }
+}
+
 /// Returns the addresses of all other members.
 pub(crate) fn peer_addresses(
     membership: &Membership,

@@ -155,8 +155,7 @@ impl Transfers {
         if let Some(Stopping { transfer: Some((_, deadline)), .. }) = &mut self.stopping {
             // This member has stepped down, so wait at most one election timeout for the next
             // leader.
-            let time_limit = settings.heartbeat_interval * settings.election_ticks;
-            *deadline = (now + time_limit).min(*deadline);
+            *deadline = (now + settings.election_timeout()).min(*deadline);
         }
         let Some(leader) = leader else { return };
         let Some(transfer) = self.requested.take() else { return };
