@@ -62,7 +62,10 @@ fn miss_the_commit(options: &Options, returns_soon: bool) -> Held {
             }
         };
         // The call may time out, because its response also waits for the other member.
-        let _ = tokio::join!(scene.admin.member_remove(&leader, id), crash);
+        if let (Err(error), ()) = tokio::join!(scene.admin.member_remove(&leader, id), crash) {
+            let is_timeout = error == "no response in time" || error.contains("request timed out");
+            must(is_timeout, format!("the removal has failed: {error}"))?;
+        }
         let end = scene.end_of(i, limit).await;
         must(end == Phase::Ended(End::Removed), format!("the leader was not removed: {end:?}"))?;
         world.kill(i).await;
