@@ -50,6 +50,7 @@
 //! .unwrap();
 //! ```
 
+#![warn(missing_docs)]
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -93,6 +93,7 @@
 //! assert_eq!(drive(&mut node, Input::Propose(proposal)), [payload]);
 //! ```
 
+#![warn(missing_docs)]
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -33,6 +33,7 @@
 //! needs. Channels, `Notify` and `select!` (always with `biased;`) come from tokio directly,
 //! because they need no runtime.
 
+#![warn(missing_docs)]
 #![deny(unsafe_code)]
 
 use std::any::Any;
