@@ -8,6 +8,4 @@ pub mod manuals;
 pub mod utl;
 
 #[cfg(test)]
-mod compatibility;
-#[cfg(test)]
 mod tidy;

@@ -28,7 +28,7 @@ fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
 
 /// Returns every file below `src/`. Its name is its crate and its path in that crate, as in
 /// `store/mvcc/read.rs`.
-pub(crate) fn files() -> Vec<(String, String)> {
+fn files() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut paths = Vec::new();
     sources(&root, &mut paths);
@@ -40,7 +40,7 @@ pub(crate) fn files() -> Vec<(String, String)> {
 }
 
 /// Returns the path of the module in a file, as in `store/mvcc`.
-pub(crate) fn module_of(file: &str) -> &str {
+fn module_of(file: &str) -> &str {
     file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib")
 }
 
@@ -52,7 +52,7 @@ fn is_for_tests(line: &str) -> bool {
 
 /// Returns the files without those that are compiled only for tests. Their parent module declares
 /// them under `#[cfg(test)]`.
-pub(crate) fn production_files() -> Vec<(String, String)> {
+fn production_files() -> Vec<(String, String)> {
     let mut files = files();
     let mut tests = Vec::new();
     for (name, text) in &files {
