@@ -1,4 +1,5 @@
-# The index of scripts/. Each script also runs by itself, and its first lines explain its arguments.
+# The index of the scripts. Everyday commands are in scripts/, and long checks and measurements in
+# scripts/long/. Each script also runs by itself, and its first lines explain its arguments.
 
 set positional-arguments := true
 
@@ -38,12 +39,12 @@ sim *arguments:
 # Check that the tests kill the mutants
 [group("simulation")]
 mutation *arguments:
-    scripts/mutation "$@"
+    scripts/long/mutation "$@"
 
 # Test the simulator's timeline page in a headless browser
 [group("simulation")]
 timeline-check *arguments:
-    scripts/timeline-check "$@"
+    scripts/long/timeline-check "$@"
 
 # Run the long checks that have not passed on this code, and write the page of evidence
 [group("long checks")]
@@ -53,42 +54,42 @@ evidence *arguments:
 # Inject faults into real clusters (needs root)
 [group("long checks")]
 jepsen *arguments:
-    scripts/jepsen "$@"
+    scripts/long/jepsen "$@"
 
 # Check traces of the Raft core against the TLA+ spec of etcd's Raft library
 [group("long checks")]
 tla *arguments:
-    scripts/tla "$@"
+    scripts/long/tla "$@"
 
 # Fuzz the decoders and the ports of a member
 [group("long checks")]
 fuzz *arguments:
-    scripts/fuzz "$@"
+    scripts/long/fuzz "$@"
 
 # Migrate a cluster from etcd under load, and check the history
 [group("long checks")]
 replace-etcd *arguments:
-    scripts/replace-etcd "$@"
+    scripts/long/replace-etcd "$@"
 
 # Upgrade the previous release under a real kube-apiserver, and roll back
 [group("long checks")]
 upgrade-check *arguments:
-    scripts/upgrade-check "$@"
+    scripts/long/upgrade-check "$@"
 
 # Test kubeadm and the Helm chart with real kubelets (needs root)
 [group("long checks")]
 kubeadm-check *arguments:
-    scripts/kubeadm-check "$@"
+    scripts/long/kubeadm-check "$@"
 
 # Run a kube-apiserver with 1,000 CRDs on a member of 256 MB (needs root)
 [group("long checks")]
 crd-check *arguments:
-    scripts/crd-check "$@"
+    scripts/long/crd-check "$@"
 
 # Run an ARM64 member under QEMU
 [group("long checks")]
 arm-check *arguments:
-    scripts/arm-check "$@"
+    scripts/long/arm-check "$@"
 
 # Measure the speed of Mainstay and etcd alternately
 [group("measurements")]
@@ -98,17 +99,17 @@ bench *arguments:
 # Find the largest loads that a member carries in 128 MB and 512 MB (needs root)
 [group("measurements")]
 capacity *arguments:
-    scripts/capacity "$@"
+    scripts/long/capacity "$@"
 
 # Measure the pause of a migration from etcd, and of the way back
 [group("measurements")]
 migration-pause *arguments:
-    scripts/migration-pause "$@"
+    scripts/long/migration-pause "$@"
 
 # Damage one of three members 200 times, and count the recoveries (needs root)
 [group("measurements")]
 repair-trials *arguments:
-    scripts/repair-trials "$@"
+    scripts/long/repair-trials "$@"
 
 # Build the Debian package, the image and the tarball
 [group("release")]
@@ -118,7 +119,7 @@ package *arguments:
 # Test the packages under systemd (needs root)
 [group("release")]
 package-check *arguments:
-    scripts/package-check "$@"
+    scripts/long/package-check "$@"
 
 # Start a Kubernetes control plane on Mainstay
 [group("tools")]
@@ -128,7 +129,7 @@ kubernetes *arguments:
 # Generate the table of the fields of Kubernetes' objects
 [group("tools")]
 kubernetes-fields *arguments:
-    scripts/kubernetes-fields "$@"
+    src/kubernetes/generate_fields.py "$@"
 
 # Build the etcd that the tests compare with, and print its folder
 [group("tools")]

@@ -1,5 +1,5 @@
-//! Switches mutants on. This build has none. `scripts/mutation` builds a copy of the source with
-//! all mutants, and replaces this file there.
+//! Switches mutants on. This build has none. `scripts/long/mutation` builds a copy of the source
+//! with all mutants, and replaces this file there.
 
 /// Whether this build has mutants.
 pub const HAS_MUTANTS: bool = false;
@@ -13,5 +13,5 @@ pub fn program() -> String {
 
 /// Switches on exactly these mutants for this thread.
 pub fn activate(ids: &[String]) {
-    assert!(ids.is_empty(), "this program has no mutants; scripts/mutation builds one that has");
+    assert!(ids.is_empty(), "this program has no mutants; use scripts/long/mutation");
 }

@@ -1,7 +1,8 @@
 // The capacity benchmark finds the largest load that one member carries in a memory limit.
 //
 // The load comes from etcd's Go client, over TLS. It grows by a quarter in each step, until a
-// request fails or is retried, a client reconnects, or the server dies. scripts/capacity runs it.
+// request fails or is retried, a client reconnects, or the server dies. scripts/long/capacity runs
+// it.
 package main
 
 import (

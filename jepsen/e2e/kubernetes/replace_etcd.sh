@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Moves a control plane from etcd to Mainstay, back, and to Mainstay again. Only the program
 # changes, and a witness writes and watches all the time. $FROM lists the releases of etcd, and
-# $SIZES the numbers of members. scripts/kubeadm-check tests the same with static pods.
+# $SIZES the numbers of members. scripts/long/kubeadm-check tests the same with static pods.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"

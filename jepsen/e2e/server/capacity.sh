@@ -5,7 +5,7 @@ set -uo pipefail
 setup "$@"
 
 if needs capacity go && needs_cgroups capacity; then
-    "$repository/scripts/capacity" -check -megabytes 128 "$server" >report 2>&1
+    "$repository/scripts/long/capacity" -check -megabytes 128 "$server" >report 2>&1
     same "the exit code" 0 $?
     [ $failures = 0 ] || cat report
 fi

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # A rolling upgrade, a rollback, and the end of the upgrade. --format-level-max=1 stands for the
 # older release.
-# scripts/upgrade-check does the same with the real programs of that release.
+# scripts/long/upgrade-check does the same with the real programs of that release.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

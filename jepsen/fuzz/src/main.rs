@@ -8,9 +8,9 @@
 //! - The target finds that the meaning has changed, for example after another round through the
 //!   encoder.
 //!
-//! `scripts/fuzz` builds this program with the feature `libfuzzer`, which needs a C++ compiler.
-//! Without the feature, the program replays files: `jepsen-fuzz TARGET FILE…`. The tests run the
-//! valid inputs, damaged copies of them, and past failures.
+//! `scripts/long/fuzz` builds this program with the feature `libfuzzer`, which needs a C++
+//! compiler. Without the feature, the program replays files: `jepsen-fuzz TARGET FILE…`. The tests
+//! run the valid inputs, damaged copies of them, and past failures.
 //!
 //! A new decoder needs one function for its valid inputs, one that reads an input, and a row in
 //! [`TARGETS`].

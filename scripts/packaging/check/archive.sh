@@ -1,4 +1,4 @@
-# Runs the units of the archiver against a real S3 server with TLS, for scripts/package-check.
+# Runs the units of the archiver against a real S3 server with TLS, for scripts/long/package-check.
 
 . "$repository/jepsen/harness/s3.sh"
 

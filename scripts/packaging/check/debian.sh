@@ -1,4 +1,4 @@
-# Checks the Debian package under real systemd, for scripts/package-check.
+# Checks the Debian package under real systemd, for scripts/long/package-check.
 
 check_debian() {
     step "the package in a fresh Debian"

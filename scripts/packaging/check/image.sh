@@ -1,6 +1,6 @@
-# Runs the image in namespaces, for scripts/package-check. A container gets /proc and its volumes,
-# and no file of this machine.
-# The file $dir/NAME.json describes a container with its user, command, env and mounts.
+# Runs the image in namespaces, for scripts/long/package-check. A container gets /proc and its
+# volumes, and no file of this machine. The file $dir/NAME.json describes a container with its user,
+# command, env and mounts.
 
 declare -A networks containers
 

@@ -1,5 +1,5 @@
-# Boots systemd in a copy of the fresh Debian, for scripts/package-check. The machine has only a
-# loopback network.
+# Boots systemd in a copy of the fresh Debian, for scripts/long/package-check. The machine has only
+# a loopback network.
 
 machine= cgroup=
 

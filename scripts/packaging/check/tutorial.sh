@@ -1,4 +1,4 @@
-# Follows the steps that tutorials for etcd have in common, for scripts/package-check. Only the
+# Follows the steps that tutorials for etcd have in common, for scripts/long/package-check. Only the
 # download names Mainstay.
 
 check_tutorial() {

@@ -1,4 +1,5 @@
-# The step `chart` of scripts/kubeadm-check. The release is called mainstay, and is in $namespace.
+# The step `chart` of scripts/long/kubeadm-check. The release is called mainstay, and is in
+# $namespace.
 
 . "$repository/jepsen/harness/s3.sh"
 chart=$repository/scripts/chart namespace=store

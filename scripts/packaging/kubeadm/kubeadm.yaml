@@ -1,5 +1,5 @@
-# The configuration for `kubeadm init` on the first machine of scripts/kubeadm-check, which fills in
-# the words between @.
+# The configuration for `kubeadm init` on the first machine of scripts/long/kubeadm-check, which
+# fills in the words between @.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
 localAPIEndpoint: {advertiseAddress: 10.78.0.1}

@@ -1,6 +1,6 @@
-# The machines of scripts/kubeadm-check, and their images. Machine N is called nodeN and has the
-# address 10.78.0.N. It consists of namespaces and a cgroup, and its files are in $dir/nodeN. `boot`
-# describes what it can do.
+# The machines of scripts/long/kubeadm-check, and their images. Machine N is called nodeN and has
+# the address 10.78.0.N. It consists of namespaces and a cgroup, and its files are in $dir/nodeN.
+# `boot` describes what it can do.
 
 runtime=$repository/target/kubeadm/runtime
 cgroups=$(findmnt -n -o TARGET -t cgroup2 | head -n 1)/kubeadm-check-$$

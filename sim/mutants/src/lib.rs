@@ -1,7 +1,7 @@
 //! Mutants: known defects, each in a file `edits/SUBJECT/NAME.edit`. A test suite proves something
 //! only if it fails on code that is known to be wrong.
 //!
-//! The server's source contains no defect. `scripts/mutation` copies the source, applies all
+//! The server's source contains no defect. `scripts/long/mutation` copies the source, applies all
 //! mutants to the copy, and builds the copy once. Each mutant has a switch there, because one build
 //! per mutant would take too long.
 //!
@@ -153,7 +153,7 @@ mod tests {
             panic!(
                 "mutants no longer fit the source:\n{errors}\nChange the lines with `-` in these \
                  files of sim/mutants to what the source says now, and the lines with `+` so that \
-                 they still cause the defect. Then run `scripts/mutation --mutant` with their \
+                 they still cause the defect. Then run `scripts/long/mutation --mutant` with their \
                  names."
             );
         }

@@ -27,7 +27,7 @@ pub(crate) struct CrashMatrix {
     /// Leave out the power losses.
     #[arg(long)]
     flips_only: bool,
-    /// Switch on a mutant (needs the program that `scripts/mutation` builds).
+    /// Switch on a mutant (needs the program that `scripts/long/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
 }

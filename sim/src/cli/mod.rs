@@ -39,7 +39,7 @@ enum What {
     /// Run seeds of the bare Raft core.
     RaftSim(RaftSim),
     /// Record a run of the bare Raft core as a trace for a public TLA+ spec of Raft (see
-    /// scripts/tla).
+    /// scripts/long/tla).
     Trace(Trace),
     /// Run a seed in two fresh processes and compare their event hashes.
     Twice(Twice),
@@ -80,7 +80,7 @@ struct Run {
     /// Print only the event hash.
     #[arg(long)]
     hash: bool,
-    /// Switch on a mutant (needs the program that `scripts/mutation` builds).
+    /// Switch on a mutant (needs the program that `scripts/long/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
     /// Write the run as a page for a browser: members, clients, faults, log lines.
@@ -119,7 +119,7 @@ struct RaftSim {
     /// Go on after a failed seed.
     #[arg(long)]
     keep_going: bool,
-    /// Switch on a mutant (needs the program that `scripts/mutation` builds).
+    /// Switch on a mutant (needs the program that `scripts/long/mutation` builds).
     #[arg(long)]
     mutant: Option<String>,
     /// Print each seed's number of events, to find the long ones.

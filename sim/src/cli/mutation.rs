@@ -39,7 +39,7 @@ pub(crate) struct Mutation {
 /// Tests the mutants, and prints the table.
 pub(crate) fn run(args: &Mutation) -> ExitCode {
     if !sim::switch::HAS_MUTANTS {
-        eprintln!("this program has no mutants; scripts/mutation builds one that has, and runs it");
+        eprintln!("this program has no mutants; scripts/long/mutation builds one with them");
         return ExitCode::FAILURE;
     }
     let mut mutants: Vec<&'static Mutant> = Vec::new();

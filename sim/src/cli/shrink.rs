@@ -55,7 +55,7 @@ pub(crate) struct Shrink {
     /// The seed; it must fail.
     #[arg(long)]
     seed: u64,
-    /// Switch on a mutant (needs the program that `scripts/mutation` builds).
+    /// Switch on a mutant (needs the program that `scripts/long/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
     /// The longest time to spend, in real seconds.

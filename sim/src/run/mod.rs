@@ -62,7 +62,7 @@ use crate::world::endpoint::RootToken;
 pub struct Options {
     /// Print log lines as they come.
     pub echo: bool,
-    /// Mutants to switch on; needs the program that `scripts/mutation` builds.
+    /// Mutants to switch on; needs the program that `scripts/long/mutation` builds.
     pub mutants: Vec<String>,
     /// Write the history here.
     pub history: Option<std::path::PathBuf>,

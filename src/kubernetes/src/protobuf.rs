@@ -3,8 +3,8 @@
 //! The crate k8s-pb is not used, because its generated types can neither list their fields nor
 //! convert to JSON, and there are 1,260 of them to compile.
 //!
-//! `scripts/kubernetes-fields` writes `fields.txt`. Each line has a message and its fields, as
-//! `NUMBER:NAME:TYPE`.
+//! `src/kubernetes/generate_fields.py` writes `fields.txt`. Each line has a message and its fields,
+//! as `NUMBER:NAME:TYPE`.
 //! - JSON merges a field without a name into its parent.
 //! - A type that begins with `[]` is a list, and one with `{}` is a map. With `!`, JSON also shows
 //!   a zero. A leading dot stands for the package of the message.

@@ -1,6 +1,6 @@
 ---- MODULE Operators ----
 \* The spec imports these operators from TLA+'s CommunityModules, which have no Maven release.
-\* scripts/tla gives TLC this module in their place.
+\* scripts/long/tla gives TLC this module in their place.
 EXTENDS Integers, Sequences, Bags
 
 Max(numbers) == CHOOSE n \in numbers : ~\E other \in numbers : other > n

@@ -6,8 +6,8 @@
 //! The lines fit the spec of release 3.7, whose `Ready` makes a node's state durable and sends its
 //! messages in one step.
 //!
-//! `scripts/tla` records traces and runs TLC. If the spec has no step for a line, then either the
-//! core or the mapping below is wrong.
+//! `scripts/long/tla` records traces and runs TLC. If the spec has no step for a line, then either
+//! the core or the mapping below is wrong.
 //!
 //! # The core's actions and the spec's names for them
 //!

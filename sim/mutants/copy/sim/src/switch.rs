@@ -1,4 +1,4 @@
-//! Switches mutants on, in the copy of the source that `scripts/mutation` builds.
+//! Switches mutants on, in the copy of the source that `scripts/long/mutation` builds.
 
 /// Whether this build has mutants.
 pub const HAS_MUTANTS: bool = true;

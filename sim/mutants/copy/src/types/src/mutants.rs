@@ -1,5 +1,5 @@
-//! The switches of the mutants. Only the copy of the source that `scripts/mutation` builds has this
-//! module.
+//! The switches of the mutants. Only the copy of the source that `scripts/long/mutation` builds has
+//! this module.
 //!
 //! The set of active mutants belongs to the thread, so that several threads can test different
 //! mutants. A new thread begins with the mutants that the environment variable `MUTANT` names, for

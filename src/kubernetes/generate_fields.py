@@ -2,7 +2,7 @@
 """Writes the table with which `mainstayctl --decode` names the fields of Kubernetes objects. It
 needs Go, to download the API.
 
-    scripts/kubernetes-fields v0.34.3    # the API of Kubernetes 1.34.3
+    src/kubernetes/generate_fields.py v0.34.3    # the API of Kubernetes 1.34.3
 
 The table has only facts: the number, the JSON name and the type of each field.
 src/kubernetes/src/protobuf.rs has its format.
@@ -15,7 +15,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-TABLE = Path(__file__).parent.parent / "src/kubernetes/src/fields.txt"
+TABLE = Path(__file__).parent / "src/fields.txt"
 # The API server stores stable versions, and these.
 UNSTABLE = """admissionregistration/v1beta1 certificates/v1beta1 certificates/v1alpha1 coordination/v1beta1 flowcontrol/v1beta3
     networking/v1beta1 resource/v1beta1 resource/v1beta2 storage/v1beta1""".split()
@@ -93,7 +93,7 @@ def main(version):
         if (name := waiting.pop()) in messages and name not in used:
             used.add(name)
             waiting += [kind for *_, kind in messages[name]]
-    lines = [f"# Made by `scripts/kubernetes-fields {version}`."]
+    lines = [f"# Made by `src/kubernetes/generate_fields.py {version}`."]
     for name in sorted(used):
         own = name.split(".")[0]
         fields = (

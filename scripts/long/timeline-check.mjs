@@ -1,5 +1,5 @@
 // Drives timeline pages in a headless browser, as a person would, and says what does not work.
-// usage: node timeline-check.mjs BROWSER SCREENSHOT_DIR PAGE...   (scripts/timeline-check calls it)
+// usage: node timeline-check.mjs BROWSER SCREENSHOT_DIR PAGE...   (timeline-check calls it)
 //
 // The browser is spoken to in its debugging protocol over a pipe, so nothing needs to be installed
 // beside it.
