@@ -1,5 +1,6 @@
-//! The operator. The nemesis and the final liveness checks ask members through it, over the same
-//! gRPC API as clients, from a machine whose links are never cut.
+//! The simulated operator. The nemesis and the final liveness checks use it to query and
+//! reconfigure the cluster. It speaks the same gRPC API as other clients, from a host that is never
+//! partitioned.
 
 use std::time::Duration;
 
@@ -9,15 +10,14 @@ use tonic::Status;
 use crate::runtime::time::within;
 use crate::world::endpoint::{Endpoint, PROBE_PORT};
 
-/// An operator at a terminal.
+/// An `etcdctl`-like client. Each request goes to the given `member` once, with a timeout.
 #[derive(Clone)]
 pub struct Admin {
     endpoint: Endpoint,
     timeout: Duration,
 }
 
-/// A response, or the message of the error. The message is for people, and it tells one rejection
-/// from another.
+/// A response, or an error message. Callers match on the message to tell rejections apart.
 pub type Outcome<T> = Result<T, String>;
 
 fn flat<T>(response: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
@@ -29,17 +29,14 @@ fn flat<T>(response: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
 }
 
 impl Admin {
-    /// Creates an operator at a machine.
     pub fn new(endpoint: Endpoint, timeout: Duration) -> Self {
         Self { endpoint, timeout }
     }
 
-    /// Changes how long the operator waits for a response.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
 
-    /// Asks a member for its status.
     pub async fn status(&mut self, member: &str) -> Outcome<pb::StatusResponse> {
         let mut client = self.endpoint.maintenance(member);
         flat(within(self.timeout, client.status(pb::StatusRequest {})).await)
@@ -58,13 +55,12 @@ impl Admin {
             .map(|reply| reply.cluster_level)
     }
 
-    /// Asks a member for the hash of its keys at a revision.
+    /// Returns `member`'s keyspace hash at `revision`.
     pub async fn hash_kv(&mut self, member: &str, revision: i64) -> Outcome<pb::HashKvResponse> {
         let mut client = self.endpoint.maintenance(member);
         flat(within(self.timeout, client.hash_kv(pb::HashKvRequest { revision })).await)
     }
 
-    /// Reads a key.
     pub async fn get(&mut self, member: &str, key: &str) -> Outcome<pb::RangeResponse> {
         let key = bytes::Bytes::copy_from_slice(key.as_bytes());
         let mut client = self.endpoint.kv(member);
@@ -72,7 +68,8 @@ impl Admin {
         flat(within(self.timeout, client.range(request)).await)
     }
 
-    /// Reads all keys of a member at a revision, from the member's own state.
+    /// Reads the whole keyspace at `revision`. The read is serializable, so it shows `member`'s own
+    /// state.
     pub async fn all_keys(&mut self, member: &str, revision: i64) -> Outcome<pb::RangeResponse> {
         let request = pb::RangeRequest {
             key: bytes::Bytes::from_static(b"\0"),
@@ -85,14 +82,13 @@ impl Admin {
         flat(within(self.timeout, client.range(request)).await)
     }
 
-    /// Lists the members, as one member knows them.
+    /// Lists the members with a linearizable read.
     pub async fn member_list(&mut self, member: &str) -> Outcome<Vec<pb::Member>> {
         let mut client = self.endpoint.cluster(member);
         let request = pb::MemberListRequest { linearizable: true };
         flat(within(self.timeout, client.member_list(request)).await).map(|reply| reply.members)
     }
 
-    /// Adds a member.
     pub async fn member_add(
         &mut self,
         member: &str,
@@ -104,35 +100,32 @@ impl Admin {
         flat(within(self.timeout, client.member_add(request)).await)
     }
 
-    /// Removes a member.
     pub async fn member_remove(&mut self, member: &str, id: u64) -> Outcome<()> {
         let mut client = self.endpoint.cluster(member);
         flat(within(self.timeout, client.member_remove(pb::MemberRemoveRequest { id })).await)
             .map(drop)
     }
 
-    /// Makes a voter of a learner.
     pub async fn member_promote(&mut self, member: &str, id: u64) -> Outcome<()> {
         let mut client = self.endpoint.cluster(member);
         flat(within(self.timeout, client.member_promote(pb::MemberPromoteRequest { id })).await)
             .map(drop)
     }
 
-    /// Gives a member another peer URL, or the same again.
     pub async fn member_update(&mut self, member: &str, id: u64, url: &str) -> Outcome<()> {
         let mut client = self.endpoint.cluster(member);
         let request = pb::MemberUpdateRequest { id, peer_urls: vec![url.to_owned()] };
         flat(within(self.timeout, client.member_update(request)).await).map(drop)
     }
 
-    /// Moves leadership away from a member that has it.
+    /// Asks `member`, which must be the leader, to transfer leadership to `target`.
     pub async fn move_leader(&mut self, member: &str, target: u64) -> Outcome<()> {
         let mut client = self.endpoint.maintenance(member);
         let request = pb::MoveLeaderRequest { target_id: target };
         flat(within(self.timeout, client.move_leader(request)).await).map(drop)
     }
 
-    /// Probes a member over HTTP/1.1; returns the response's status and body.
+    /// Sends a `GET` to `member`'s probe port, and returns the status and body.
     pub async fn probe(&self, member: &str, target: &str) -> Outcome<(u16, String)> {
         match within(self.timeout, self.endpoint.get(member, PROBE_PORT, target)).await {
             Some(response) => response.map_err(|error| error.to_string()),
@@ -140,7 +133,6 @@ impl Admin {
         }
     }
 
-    /// Puts a key.
     pub async fn put(&mut self, member: &str, key: &str, value: &str) -> Outcome<pb::PutResponse> {
         let request = pb::PutRequest {
             key: bytes::Bytes::copy_from_slice(key.as_bytes()),
@@ -150,8 +142,8 @@ impl Admin {
         self.send_put(member, request).await
     }
 
-    /// Puts a key with the value that it already has. The member rejects this if there is no such
-    /// key, but it checks first whether it may accept puts at all.
+    /// Puts `key` with `ignore_value`. With a missing key this probes for writability without
+    /// changing any data: "key not found" means that the put was committed and no alarm blocked it.
     pub async fn put_again(&mut self, member: &str, key: &str) -> Outcome<pb::PutResponse> {
         let request = pb::PutRequest {
             key: bytes::Bytes::copy_from_slice(key.as_bytes()),
@@ -170,7 +162,6 @@ impl Admin {
         flat(within(self.timeout, client.put(request)).await)
     }
 
-    /// Deletes a key.
     pub async fn delete(&mut self, member: &str, key: &str) -> Outcome<pb::DeleteRangeResponse> {
         let request = pb::DeleteRangeRequest {
             key: bytes::Bytes::copy_from_slice(key.as_bytes()),
@@ -180,7 +171,7 @@ impl Admin {
         flat(within(self.timeout, client.delete_range(request)).await)
     }
 
-    /// Deletes a key and all that come after it.
+    /// Deletes all keys greater than or equal to `key`.
     pub async fn delete_from(
         &mut self,
         member: &str,
@@ -195,14 +186,13 @@ impl Admin {
         flat(within(self.timeout, client.delete_range(request)).await)
     }
 
-    /// Compacts.
     pub async fn compact(&mut self, member: &str, revision: i64) -> Outcome<()> {
         let mut client = self.endpoint.kv(member);
         let request = pb::CompactionRequest { revision, physical: false };
         flat(within(self.timeout, client.compact(request)).await).map(drop)
     }
 
-    /// Raises an alarm or takes it back.
+    /// Lists, raises or clears alarms, depending on `action`.
     pub async fn alarm(
         &mut self,
         member: &str,
@@ -215,7 +205,8 @@ impl Admin {
         flat(within(self.timeout, client.alarm(request)).await).map(|reply| reply.alarms)
     }
 
-    /// Returns the leader among some members, as the leader itself reports it.
+    /// Returns the one of `members` that claims to be the leader. If several do, the highest term
+    /// wins.
     pub async fn leader(&mut self, members: &[String]) -> Option<String> {
         let mut best: Option<(u64, String)> = None;
         for member in members {

@@ -1,5 +1,5 @@
-//! Connects a client's machine to the members: one channel to each, with the generated clients on
-//! top.
+//! The client side of a run: an [`Endpoint`] keeps one gRPC channel per member, and hands out the
+//! generated tonic clients on top of it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,16 +31,14 @@ use tonic::{Code, Status};
 use crate::runtime::time::within;
 use crate::runtime::trace::lock;
 
-/// The port that members serve clients on.
 pub const CLIENT_PORT: u16 = 2379;
-/// The port on which members serve probes without TLS.
+/// The port of `--listen-metrics-urls`, which serves health probes without TLS.
 pub const PROBE_PORT: u16 = 2381;
 
-/// A stream of requests from a queue.
+/// The request side of a streaming RPC, fed through an unbounded channel.
 pub struct Requests<T>(mpsc::UnboundedReceiver<T>);
 
 impl<T> Requests<T> {
-    /// Creates the queue and the stream.
     pub fn new() -> (mpsc::UnboundedSender<T>, Self) {
         let (send, receive) = mpsc::unbounded_channel();
         (send, Self(receive))
@@ -58,30 +56,28 @@ impl<T> Stream for Requests<T> {
     }
 }
 
-/// The result of an operation.
+/// What a client knows about an operation afterwards.
 pub enum Response {
-    /// It happened.
+    /// The operation took effect.
     Ok(Reply),
-    /// It surely did not.
+    /// The operation definitely had no effect.
     Rejected(String),
-    /// The outcome is unknown.
+    /// The operation may or may not take effect, for example after a timeout.
     Unknown(String),
 }
 
-/// The token of the operator. All machines of a run share it, so that everything else works as
-/// usual while authentication is on. There is none in most runs.
+/// The auth token of `root`. All endpoints of a run share it, so that workloads which know nothing
+/// about authentication keep working while it is enabled. It is unset in most runs.
 #[derive(Clone, Default)]
 pub struct RootToken(Arc<Mutex<Option<http::HeaderValue>>>);
 
 impl RootToken {
-    /// Replaces the token.
     pub fn set(&self, token: &str) {
         *lock(&self.0) = http::HeaderValue::from_str(token).ok();
     }
 }
 
-/// A channel to a member. Its requests have the operator's token, unless they have one of their
-/// own.
+/// A channel to one member that adds the [`RootToken`] to every request without a `token` header.
 #[derive(Clone)]
 pub struct Line {
     channel: Channel,
@@ -105,14 +101,13 @@ impl Service<http::Request<Body>> for Line {
     }
 }
 
-/// A client machine.
+/// One client process, with a lazily created channel to each member.
 #[derive(Clone)]
 pub struct Endpoint {
     runtime: Runtime,
     tls: Option<Arc<ClientTls>>,
     channels: BTreeMap<String, Channel>,
-    /// The bytes that a stream may receive before the client reads them; `None` for the usual
-    /// window.
+    /// The HTTP/2 flow-control window per stream, in bytes. `None` keeps the default.
     stream_window: Option<u32>,
     root_token: RootToken,
 }
@@ -120,7 +115,6 @@ pub struct Endpoint {
 const MESSAGE_MAX: usize = 64 << 20;
 
 impl Endpoint {
-    /// Makes a client that knows no member yet.
     pub fn new(runtime: Runtime, tls: Option<ClientTlsOptions>) -> Self {
         let load = |options| {
             ClientTls::load(options, Platform::of(&runtime))
@@ -131,30 +125,26 @@ impl Endpoint {
         Self { runtime, tls, channels, stream_window: None, root_token }
     }
 
-    /// Makes the machine send this token with each request.
     #[must_use]
     pub fn with_root_token(self, root_token: RootToken) -> Self {
         Self { root_token, ..self }
     }
 
-    /// Returns the token that the machine sends.
     pub fn root_token(&self) -> &RootToken {
         &self.root_token
     }
 
-    /// Returns the runtime of the machine.
     pub fn runtime(&self) -> &Runtime {
         &self.runtime
     }
 
-    /// Makes the streams' windows small, so that a member soon has to wait for a client that does
-    /// not read.
+    /// Shrinks the HTTP/2 stream window to 64 KiB, so that a client which stops reading quickly
+    /// exerts backpressure on the member.
     #[must_use]
     pub fn with_small_windows(self) -> Self {
         Self { stream_window: Some(65_535), ..self }
     }
 
-    /// Returns the channel to a member.
     pub(crate) fn channel(&mut self, member: &str) -> Line {
         let root_token = self.root_token.clone();
         Line { channel: self.plain_channel(member), root_token }
@@ -176,57 +166,49 @@ impl Endpoint {
         channel
     }
 
-    /// Returns the key-value client for a member.
     pub fn kv(&mut self, member: &str) -> KvClient<Line> {
         KvClient::new(self.channel(member)).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// Returns the watch client for a member.
     pub fn watch(&mut self, member: &str) -> WatchClient<Line> {
         WatchClient::new(self.channel(member)).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// Returns the lease client for a member.
     pub fn lease(&mut self, member: &str) -> LeaseClient<Line> {
         LeaseClient::new(self.channel(member))
     }
 
-    /// Returns the lock client for a member.
     pub fn lock(&mut self, member: &str) -> LockClient<Line> {
         LockClient::new(self.channel(member))
     }
 
-    /// Returns the membership client for a member.
     pub fn cluster(&mut self, member: &str) -> ClusterClient<Line> {
         ClusterClient::new(self.channel(member))
     }
 
-    /// Returns the client for users and roles of a member.
     pub fn auth(&mut self, member: &str) -> AuthClient<Line> {
         AuthClient::new(self.channel(member))
     }
 
-    /// Returns the maintenance client for a member.
     pub fn maintenance(&mut self, member: &str) -> MaintenanceClient<Line> {
         MaintenanceClient::new(self.channel(member))
     }
 
-    /// Returns a client for a member's upgrade service.
     pub fn upgrade(&mut self, member: &str) -> UpgradeClient<Line> {
         UpgradeClient::new(self.channel(member))
     }
 
-    /// Asks for a path over HTTP/1.1, and returns the response's status and body.
+    /// Sends an HTTP/1.1 `GET` for `target`, and returns the response's status and body.
     ///
     /// # Errors
-    /// `InvalidData` if the response has the wrong form, and other errors if it did not arrive
-    /// completely.
+    /// `InvalidData` if the response is malformed. Any other error means that it did not arrive in
+    /// full.
     pub async fn get(&self, member: &str, port: u16, target: &str) -> io::Result<(u16, String)> {
         let head = format!("GET {target} HTTP/1.1\r\nHost: {member}\r\nConnection: close\r\n\r\n");
         self.ask(member, port, &head).await
     }
 
-    /// Sends JSON to the gateway of a member, and returns the response's status and body.
+    /// Posts `json` to `member`'s gRPC gateway, and returns the response's status and body.
     ///
     /// # Errors
     /// As for [`Endpoint::get`].
@@ -247,7 +229,7 @@ impl Endpoint {
         read_response(&response)
     }
 
-    /// Sends an operation to a member, and waits for its response for a limited time.
+    /// Sends `op` to `member` once, and waits up to `timeout` for the response.
     pub async fn call(&mut self, member: &str, op: &Operation, timeout: Duration) -> Response {
         match within(timeout, self.send(member, op)).await {
             Some(Ok(reply)) => Response::Ok(reply),
@@ -301,7 +283,7 @@ impl Endpoint {
     }
 }
 
-/// Reads a response over HTTP/1.1. Its body has a length, or it comes in chunks.
+/// Parses an HTTP/1.1 response with either a `content-length` or a chunked body.
 fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
     let strange = || {
         let text = String::from_utf8_lossy(bytes);
@@ -346,22 +328,23 @@ fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
     if rest.is_empty() { Ok((status, body)) } else { Err(strange()) }
 }
 
-/// Splits bytes around the first occurrence of a string.
+/// Like `str::split_once`, for bytes.
 fn split_at_text<'a>(bytes: &'a [u8], text: &str) -> Option<(&'a [u8], &'a [u8])> {
     let at = bytes.windows(text.len()).position(|window| window == text.as_bytes())?;
     Some((&bytes[..at], &bytes[at + text.len()..]))
 }
 
-/// Says whether an error means that no connection could be made.
+/// Returns `true` if the error message says that the connection was refused, in which case the
+/// request was never sent.
 pub fn is_unreachable(text: &str) -> bool {
     text.contains("transport: dial ") && text.contains("connection refused")
 }
 
-/// Decides from an error whether the operation may have happened.
+/// Decides from `status` whether a failed operation may still take effect.
 fn judge(op: &Operation, status: &Status) -> Response {
     let text = format!("{:?}: {}", status.code(), status.message());
-    // The state machine rejected the operation, or it was rejected before it was proposed. After
-    // any other error, it may have been proposed.
+    // These errors come either from the state machine or from a check before the proposal. After
+    // any other error, the entry may be in the log and still commit.
     let rejected = match status.code() {
         Code::InvalidArgument
         | Code::NotFound
@@ -372,7 +355,6 @@ fn judge(op: &Operation, status: &Status) -> Response {
         | Code::PermissionDenied
         | Code::Unimplemented => true,
         Code::Unknown => status.message().contains("too many requests"),
-        // There was no connection, so the operation was never sent.
         Code::Unavailable => is_unreachable(status.message()),
         _ => false,
     };

@@ -1,18 +1,19 @@
-//! The machines of a run and the processes on them.
+//! The simulated machines of a run, and the member processes on them.
 //!
-//! A [`Slot`] is a place for a member: a host name, a machine with a disk and clocks, and at most
-//! one process at a time. The process is the production server, which begins in its own `start`.
-//! The world can kill a process, take its power, stop it like SIGTERM, pause it, and start it
-//! again. It also knows which member is in which slot, because a slot whose disk was wiped gets a
-//! new member id.
+//! A [`Slot`] is a machine that can host one member: it has a host name, a disk, clocks and at most
+//! one process at a time. That process is the production server, entered through
+//! `mainstay_server::start`. [`World`] can kill it, cut its machine's power, stop it gracefully (as
+//! SIGTERM does), pause it and restart it. A slot is not a member: after a disk wipe, the same slot
+//! may host a member with a new id.
 //!
 //! Invariants:
-//! - Before a process is killed, its disk and its network are frozen. So its destructors change
-//!   nothing.
-//! - Before the next process starts in a slot, LMDB's environment of the last one is closed. A
-//!   program may open each path only once.
-//! - A power loss takes only unsynced data, so it may hit any number of members. A wipe takes more,
-//!   so it happens only when all members are well (`nemesis`).
+//! - We freeze a process's disk and network before killing it, so that its destructors can't write
+//!   or send anything that a real `SIGKILL` would have prevented.
+//! - The previous process's LMDB environment is closed before the next process starts in the slot.
+//!   All members share one OS process, in which LMDB allows each path to be open only once.
+//! - A power cut loses only unsynced data, so it may hit any number of members at the same time. A
+//!   wipe also loses acknowledged data, so the `nemesis` wipes a disk only while all members are
+//!   healthy.
 
 pub mod admin;
 pub mod endpoint;
@@ -46,120 +47,114 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::{Trace, lock};
 use crate::runtime::{Machine, SimRuntime, Tasks};
 
-/// How a process ended by itself.
+/// Why a process exited without being killed by [`World`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It was asked to stop.
+    /// It shut down gracefully on request.
     Stopped,
-    /// It was removed from the cluster.
+    /// Its member was removed from the cluster.
     Removed,
-    /// It stopped because of this error.
+    /// It hit this fatal error while serving.
     Failed(String),
-    /// It has ended to repair this problem, and starts again.
+    /// It exited so that its next start can repair this problem.
     Repair(String),
-    /// It refused to start, for this reason.
+    /// Startup failed with this error.
     Rejected(String),
-    /// A scheduled crash killed it.
+    /// It reached a scheduled crash, such as one from [`World::die_in_call`].
     Crashed,
 }
 
-/// The state of a slot's process.
+/// Where a slot's process is in its life cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Nothing runs.
     Down,
-    /// `start` has not returned yet.
+    /// `mainstay_server::start` has not returned yet.
     Starting,
-    /// It serves.
     Serving,
-    /// It ended by itself, and nobody has cleaned up yet.
+    /// The process has exited, and [`World::supervise`] has not cleaned up after it yet.
     Ended(End),
 }
 
-/// A place for a member.
+/// A machine that hosts at most one member process at a time.
 pub struct Slot {
-    /// Its host name, which is also the member's name.
+    /// Both the host name and the member's `--name`: `m1`, `m2` and so on.
     pub name: String,
-    /// Its machine in the network.
     pub host: Host,
-    /// Its disk.
     pub disk: Arc<HostDisk>,
-    /// Its clocks and its disk's speed.
+    /// Clock, disk speed and CPU settings, which the nemesis may change during the run.
     pub machine: Arc<Mutex<Machine>>,
     node: NodeId,
     state: Arc<Mutex<State>>,
-    /// Held while a process is started or ended.
+    /// Held while a process is started or torn down, so that concurrent faults don't interleave.
     turn: tokio::sync::Mutex<()>,
 }
 
 struct State {
     phase: Phase,
-    /// Counts the processes that were started here.
+    /// How many processes have been started in this slot.
     starts: u64,
-    /// Whether a process should be running.
+    /// Whether [`World::supervise`] should restart the process after it exits.
     wanted: bool,
-    /// The cluster in the next process's command line.
+    /// `--initial-cluster` for the next process.
     initial_cluster: String,
     initial_state: &'static str,
     auto_repair: bool,
-    /// Whether the next process has `--join`.
+    /// `--join` for the next process.
     join: bool,
     /// The highest format level of the release that the next process runs.
     installed: FormatLevel,
     /// The same for the last process that was started.
     running: FormatLevel,
     stop: Option<oneshot::Sender<()>>,
-    /// The fate of unsynced data in a scheduled crash. `None` means that only the process is
-    /// killed.
+    /// If set, a scheduled crash is a power cut with this persistence model. Otherwise it kills
+    /// only the process.
     crash_model: Option<Persistence>,
     paused: bool,
 }
 
-/// Creates the workload that runs inside a member's process for as long as the member serves.
+/// Creates the workload that runs inside a member's process while the member is serving. The future
+/// must never complete.
 pub type InProcess = fn(LocalMember, Rng) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// All machines of a run.
+/// All machines of a run. Methods that take `i` address `slots[i]`.
 pub struct World {
-    /// The run's plan.
     pub plan: Plan,
-    /// The simulation's clock.
     pub time: TimeHandle,
-    /// The rolling hash.
+    /// The rolling hash of all events, which shows whether two runs of a seed were identical.
     pub trace: Trace,
-    /// The network.
     pub network: Network,
-    /// The slots for members, in order.
+    /// The initial members, then one spare, then [`World::foreign_members`].
     pub slots: Vec<Slot>,
-    /// The log lines.
     pub logs: Logs,
     in_process: InProcess,
     handle: Handle,
     clients_disk: Arc<HostDisk>,
-    /// The certificates, if there is TLS.
+    /// `None` unless the plan uses mutual TLS.
     tls: Option<Files>,
     clients: Mutex<BTreeMap<String, Host>>,
-    /// The operator's token, which all clients share.
+    /// The auth token of `root`, shared by all client endpoints.
     root_token: RootToken,
-    /// The tasks of the clients, and background tasks.
+    /// Client and background tasks, which [`World::finish`] aborts.
     tasks: Tasks,
     _dir: tempfile::TempDir,
 }
 
-/// The remainder of the seeds of these runs. It is also such a seed itself.
+/// Members run frequent corruption checks when `seed % COMPARING` has this value. A scenario that
+/// needs those checks can use it as its seed.
 pub const COMPARING_SEED: u64 = 1;
 
-/// Learners are read replicas in the runs whose seed is a multiple of this one.
+/// Members run with `--read-replica` when the seed is a multiple of this number.
 pub const READ_REPLICA_SEED: u64 = 2;
-/// How many members of another cluster call a member of this one, in runs that have them. Together
-/// they are three.
+/// In runs with a foreign cluster, the number of its members that we start. Its `--initial-cluster`
+/// names one of our members as the third, so they keep dialling that member.
 pub(crate) const FOREIGN_MEMBERS: usize = 2;
 
-/// The files that LMDB has open for one environment: the data file twice, and the lock file.
+/// File descriptors per open LMDB environment: two for `data.mdb` and one for `lock.mdb`.
 const STORE_DESCRIPTORS: usize = 3;
 
 impl World {
-    /// Creates the machines of a plan, a spare one, and those of another cluster. No process runs
-    /// yet.
+    /// Creates a machine for each member of `plan`, one spare, and the foreign cluster's machines
+    /// if the plan has one. No process is started yet.
     pub fn new(plan: Plan, logs: Logs, in_process: InProcess) -> Arc<Self> {
         let foreign_members = if plan.rare.foreign_cluster { FOREIGN_MEMBERS } else { 0 };
         let spares = 1 + u32::try_from(foreign_members).expect("a handful of members");
@@ -210,8 +205,8 @@ impl World {
             let (silenced, crashed) = (network.clone(), state.clone());
             disk.on_crash(move || {
                 let mut state = lock(&crashed);
-                // A machine without power sends nothing more. After a kill, the kernel still closes
-                // the connections.
+                // After a power cut the machine goes silent, whereas after a kill its kernel still
+                // closes the connections.
                 if state.crash_model.is_some() {
                     silenced.power_off(host);
                 } else {
@@ -248,12 +243,13 @@ impl World {
         })
     }
 
-    /// Creates a client's machine.
+    /// Creates a client on the host called `name`.
     pub fn endpoint(&self, name: &str) -> Endpoint {
         self.endpoint_on(name, Arc::default())
     }
 
-    /// Creates a client's machine whose clocks the caller can set.
+    /// Like [`World::endpoint`], but the caller supplies `machine` and so controls the client's
+    /// clocks.
     pub fn endpoint_on(&self, name: &str, machine: Arc<Mutex<Machine>>) -> Endpoint {
         let mut clients = lock(&self.clients);
         let next = Host(1_000 + u32::try_from(clients.len()).expect("a handful of clients"));
@@ -267,28 +263,28 @@ impl World {
         Endpoint::new(Runtime::new(runtime), tls).with_root_token(self.root_token.clone())
     }
 
-    /// Returns the URL at which other members reach a member.
+    /// Returns the advertised peer URL of the member called `name`.
     pub fn peer_url(&self, name: &str) -> String {
         peer_url(&self.plan, name)
     }
 
-    /// Tells whether the learners of this run serve clients.
+    /// Returns `true` if the learners of this run serve clients (`--read-replica`).
     pub fn has_read_replicas(&self) -> bool {
         self.plan.seed % READ_REPLICA_SEED == 0
     }
 
-    /// Returns the token from which the members derive the cluster's id.
+    /// Returns the value of `--initial-cluster-token`.
     pub fn token(&self) -> String {
         token(&self.plan)
     }
 
-    /// Runs a task in the background, at most until the run ends.
+    /// Spawns a task that [`World::finish`] aborts if it is still running.
     pub fn background(&self, task: impl Future<Output = ()> + 'static) {
         lock(&self.tasks).push(crate::runtime::spawn(task).abort_handle());
     }
 
-    /// Opens connections to a member's port for clients. Nothing is sent on them, and they close
-    /// after a while.
+    /// Opens `count` connections to `member`'s client port, sends nothing on them, and closes them
+    /// after `length`.
     pub fn idle_connections(
         &self,
         member: &str,
@@ -310,12 +306,12 @@ impl World {
         connections.collect()
     }
 
-    /// Returns the machine of a client that has an [endpoint](World::endpoint).
+    /// Returns the host of a client. Panics unless [`World::endpoint`] was called with `name`.
     pub fn client_host(&self, name: &str) -> Host {
         lock(&self.clients)[name]
     }
 
-    /// Limits both directions between two machines.
+    /// Applies `link`'s bandwidth and latency to both directions between `a` and `b`.
     pub fn limit_link(&self, a: Host, b: Host, link: Link) {
         for (from, to) in [(a, b), (b, a)] {
             self.network.limit(from, to, link.bandwidth);
@@ -323,67 +319,64 @@ impl World {
         }
     }
 
-    /// Returns the machines of the clients.
     pub fn client_hosts(&self) -> Vec<Host> {
         lock(&self.clients).values().copied().collect()
     }
 
-    /// Returns the slot of a name.
+    /// Returns the index of the slot called `name`.
     pub fn slot(&self, name: &str) -> Option<usize> {
         self.slots.iter().position(|slot| slot.name == name)
     }
 
-    /// Returns the state of a slot's process.
     pub fn phase(&self, i: usize) -> Phase {
         lock(&self.slots[i].state).phase.clone()
     }
 
-    /// Returns the number of processes that were started in a slot.
+    /// Returns how many processes have been started in slot `i`.
     pub fn starts(&self, i: usize) -> u64 {
         lock(&self.slots[i].state).starts
     }
 
-    /// Says whether a process should be running in a slot.
     pub fn wanted(&self, i: usize) -> bool {
         lock(&self.slots[i].state).wanted
     }
 
-    /// Says whether the process in a slot is paused.
     pub fn paused(&self, i: usize) -> bool {
         lock(&self.slots[i].state).paused
     }
 
-    /// Returns the places of another cluster's members; none, if this run has no other cluster.
+    /// Returns the slot indexes of the foreign cluster's members (empty in most runs).
     pub fn foreign_members(&self) -> Range<usize> {
         let count = if self.plan.rare.foreign_cluster { FOREIGN_MEMBERS } else { 0 };
         self.slots.len() - count..self.slots.len()
     }
 
-    /// Sets the cluster that the next process in a slot bootstraps.
+    /// Makes the next process in slot `i` start with `--initial-cluster-state=new`.
     pub fn prepare_bootstrap(&self, i: usize, initial_cluster: String) {
         let mut state = lock(&self.slots[i].state);
         state.initial_cluster = initial_cluster;
         (state.initial_state, state.join) = ("new", false);
     }
 
-    /// Sets the cluster that the next process in a slot joins.
+    /// Makes the next process in slot `i` start with `--initial-cluster-state=existing`.
     pub fn prepare_to_join(&self, i: usize, initial_cluster: String) {
         let mut state = lock(&self.slots[i].state);
         state.initial_cluster = initial_cluster;
         (state.initial_state, state.join) = ("existing", false);
     }
 
-    /// Gives `--join` to the next processes in a slot, until it is prepared again.
+    /// Passes `--join` to future processes in slot `i`, until [`World::prepare_bootstrap`] or
+    /// [`World::prepare_to_join`] resets it.
     pub fn set_join(&self, i: usize) {
         lock(&self.slots[i].state).join = true;
     }
 
-    /// Sets whether the next process in a slot repairs its data by itself.
+    /// Sets `--auto-repair` for future processes in slot `i`.
     pub fn set_auto_repair(&self, i: usize, is_on: bool) {
         lock(&self.slots[i].state).auto_repair = is_on;
     }
 
-    /// Returns the value of `--initial-cluster` that names these members.
+    /// Returns an `--initial-cluster` value that lists `names`.
     pub fn cluster_flag(&self, names: &[String]) -> String {
         let urls: Vec<String> =
             names.iter().map(|it| format!("{it}={}", self.peer_url(it))).collect();
@@ -400,7 +393,8 @@ impl World {
         lock(&self.slots[i].state).running
     }
 
-    /// Starts a process in a slot, if none runs there.
+    /// Starts a process if slot `i` is down. From now on, [`World::supervise`] restarts it whenever
+    /// it exits.
     pub async fn start(&self, i: usize) {
         let _turn = self.slots[i].turn.lock().await;
         lock(&self.slots[i].state).wanted = true;
@@ -409,22 +403,22 @@ impl World {
         }
     }
 
-    /// Kills the process in a slot. Its kernel continues.
+    /// Kills the process, as SIGKILL does. The kernel survives, so unsynced writes are kept and
+    /// peers see their connections close.
     pub async fn kill(&self, i: usize) {
         let _turn = self.slots[i].turn.lock().await;
         lock(&self.slots[i].state).wanted = false;
         self.end(i, None).await;
     }
 
-    /// Takes the power of a slot's machine. The persistence model decides which unsynced data is
-    /// lost.
+    /// Cuts the machine's power. `model` decides which unsynced writes survive.
     pub async fn power_loss(&self, i: usize, model: Persistence) {
         let _turn = self.slots[i].turn.lock().await;
         lock(&self.slots[i].state).wanted = false;
         self.end(i, Some(model)).await;
     }
 
-    /// Removes all data from a slot's disk.
+    /// Kills the process and erases its disk.
     pub async fn wipe(&self, i: usize) {
         let _turn = self.slots[i].turn.lock().await;
         lock(&self.slots[i].state).wanted = false;
@@ -432,8 +426,8 @@ impl World {
         self.slots[i].disk.wipe();
     }
 
-    /// Asks the process in a slot to stop, as SIGTERM does, and waits for at most `limit`. Returns
-    /// whether it ended in time, and whether it ended in an orderly way, so that its log is closed.
+    /// Asks the process to shut down, as SIGTERM does, and kills it if it is still running after
+    /// `limit`.
     pub async fn stop(&self, i: usize, limit: Duration) -> (bool, bool) {
         let _turn = self.slots[i].turn.lock().await;
         let stop = {
@@ -458,7 +452,7 @@ impl World {
         (clean, whole)
     }
 
-    /// Pauses the process in a slot.
+    /// Suspends the process, as SIGSTOP does.
     pub fn pause(&self, i: usize) {
         let mut state = lock(&self.slots[i].state);
         if matches!(state.phase, Phase::Starting | Phase::Serving) && !state.paused {
@@ -467,7 +461,7 @@ impl World {
         }
     }
 
-    /// Lets the process in a slot continue.
+    /// Undoes [`World::pause`].
     pub fn resume(&self, i: usize) {
         let mut state = lock(&self.slots[i].state);
         if std::mem::take(&mut state.paused) {
@@ -475,28 +469,28 @@ impl World {
         }
     }
 
-    /// Schedules a crash: the process dies in its `n`-th disk call from now. With a model, the
-    /// machine loses its power there.
+    /// Schedules a crash in the process's `n`-th disk call from now (counted from 1). With a
+    /// `model`, the crash is a power cut.
     pub fn die_in_call(&self, i: usize, n: u64, model: Option<Persistence>) {
         lock(&self.slots[i].state).crash_model = model;
         self.slots[i].disk.crash_in(n);
     }
 
-    /// Schedules a power loss in the `n`-th sync from now. The data of this sync is written, but
-    /// not durable.
+    /// Schedules a power cut in the `n`-th fsync from now, when the data has been written but is
+    /// not durable yet.
     pub fn lose_power_in_sync(&self, i: usize, n: u64, model: Persistence) {
         lock(&self.slots[i].state).crash_model = Some(model);
         self.slots[i].disk.crash_in_sync(n);
     }
 
-    /// Schedules a power loss in the `n`-th sync of the log from now. Any sectors of the last batch
-    /// may be on the disk after it.
+    /// Schedules a power cut in the `n`-th fsync of the Raft log from now. The write is torn: any
+    /// subset of the last batch's sectors may survive.
     pub fn lose_power_in_log_sync(&self, i: usize, n: u64) {
         lock(&self.slots[i].state).crash_model = Some(Persistence::Torn);
         self.slots[i].disk.crash_in_log_sync(n);
     }
 
-    /// Removes scheduled crashes and damage that have not happened yet.
+    /// Cancels the scheduled crashes and disk damage that have not happened yet.
     pub fn disarm(&self, i: usize) {
         let slot = &self.slots[i];
         slot.disk.spare();
@@ -504,28 +498,29 @@ impl World {
         lock(&slot.machine).crash_at = None;
     }
 
-    /// Schedules a crash at a crash point.
+    /// Schedules a crash at the crash point called `point`, after the process has passed it
+    /// `passes` times unharmed. With a `model`, the crash is a power cut.
     pub fn die_at_point(&self, i: usize, point: &str, passes: u64, model: Option<Persistence>) {
         lock(&self.slots[i].state).crash_model = model;
         lock(&self.slots[i].machine).crash_at = Some((point.to_owned(), passes));
     }
 
-    /// Ends everything.
+    /// Kills all members, and aborts all client and background tasks.
     pub async fn finish(&self) {
         for i in 0..self.slots.len() {
             self.kill(i).await;
         }
         lock(&self.tasks).drain(..).for_each(|task| task.abort());
-        // An aborted task is dropped when it would next have run.
+        // madsim drops an aborted task only when it is next scheduled, so yield to it.
         sleep(Duration::from_millis(1)).await;
     }
 
-    /// Returns the disks of all slots, with the names of their machines.
     pub fn disks(&self) -> Vec<(&str, &Arc<HostDisk>)> {
         self.slots.iter().map(|slot| (&slot.name[..], &slot.disk)).collect()
     }
 
-    /// Removes the disks from the program's tables. After that, they are ordinary directories.
+    /// Unregisters all disks from the global interception tables, which turns them into ordinary
+    /// directories.
     pub fn forget(&self) {
         for slot in &self.slots {
             slot.disk.forget();
@@ -534,17 +529,15 @@ impl World {
     }
 }
 
-/// The URL that a member is reached at by others.
 fn peer_url(plan: &Plan, name: &str) -> String {
     format!("{}://{name}:{PEER_PORT}", scheme(plan))
 }
 
-/// Tokens with which the ids of two initial members agree in their low 16 bits, by the number of
-/// members and whether they use TLS.
+/// `(members, mtls, token)`: cluster tokens that give two initial members ids with the same low 16
+/// bits. The ids also depend on the peer URLs, so each size and scheme needs its own token.
 const COLLIDING_TOKENS: [(u32, bool, &str); 4] =
     [(3, false, "sim11121"), (5, false, "sim953"), (3, true, "sim39741"), (5, true, "sim11196")];
 
-/// Returns the token from which the members' ids are made.
 fn token(plan: &Plan) -> String {
     let colliding = COLLIDING_TOKENS.iter().find(|(members, mtls, _)| {
         plan.colliding_ids && (*members, *mtls) == (plan.members, plan.mtls)
@@ -569,7 +562,7 @@ fn machine_of(plan: &Plan, i: usize) -> Machine {
         machine.disk.job = (Duration::from_micros(*low), Duration::from_micros(*high));
     }
     if let Some(limits) = &plan.limits {
-        // The run sets the time of a unit when the members have started.
+        // Work is free during startup. The run sets the real `unit` once the members are up.
         let (serving_threads, unit) = (limits.serving_threads, Duration::ZERO);
         machine.cpu = Some(Cpu { heap: Heap::new(i), serving_threads, unit });
         machine.computing = (Duration::from_micros(20), Duration::from_micros(200));
@@ -584,7 +577,7 @@ fn new_disk(dir: &Path, name: &str, trace: &Trace) -> Arc<HostDisk> {
     HostDisk::new(root, trace.clone())
 }
 
-/// Counts the LMDB environments under a machine's root that are open in this program.
+/// Counts the LMDB environments below `root` that this OS process has open.
 fn open_stores(root: &Path) -> usize {
     let mut open = 0;
     let mut dirs = vec![root.to_owned()];

@@ -1,4 +1,4 @@
-//! Starts a member's process with the flags of the plan, and records how it ends.
+//! Starts a member's process with the plan's flags, tears it down, and records why it exited.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -21,16 +21,17 @@ use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 
-/// In one of this many runs, the members compare their data all the time. An alarm means that they
-/// differ.
+/// In one run out of this many, members compare their hashes and scrub their files every few
+/// seconds, so that any divergence raises a corruption alarm.
 const COMPARING: u64 = 4;
 
-/// How long it may take to close a dead process's LMDB environment, in simulated time.
+/// How much simulated time a dead process's LMDB environment may take to close.
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 
 impl World {
-    /// Cleans up after a process that ended by itself. Like an init system, it starts the process
-    /// again if one should run. Returns how a process ended, if one did.
+    /// Plays the init system: if the process in slot `i` has exited, cleans up after it and
+    /// restarts it, unless it was stopped on purpose or removed from the cluster. Returns why it
+    /// exited, or `None` if there was nothing to do or another task holds the slot's `turn`.
     pub async fn supervise(&self, i: usize) -> Option<End> {
         let slot = &self.slots[i];
         let Phase::Ended(end) = self.phase(i) else { return None };
@@ -49,7 +50,7 @@ impl World {
         Some(end)
     }
 
-    /// Starts a process. The caller holds the slot's lock, and no process runs there.
+    /// Starts a process. The slot must be down, and the caller must hold its `turn`.
     pub(super) fn boot(&self, i: usize) {
         let slot = &self.slots[i];
         let (starts, initial_cluster, initial_state, stopped) = {
@@ -84,14 +85,15 @@ impl World {
             let serving = cpu::run_on(thread, Box::pin(serving));
             let end = crate::runtime::work::counted(serving).await;
             let mut state = lock(&state);
-            // A scheduled crash has already set the phase. A dead process reports nothing.
+            // If the disk is frozen, a kill or a scheduled crash came first and decides the phase.
             if disk.alive() {
                 state.phase = Phase::Ended(end);
             }
         }));
     }
 
-    /// Ends the process in a slot, whatever its state. The caller holds the slot's lock.
+    /// Kills the process in slot `i`, whatever its phase, and with a `model` also cuts the power.
+    /// The caller must hold the slot's `turn`.
     pub(super) async fn end(&self, i: usize, model: Option<Persistence>) {
         let slot = &self.slots[i];
         self.trace.note("end", [u64::from(slot.host.0), u64::from(model.is_some()), 0]);
@@ -102,7 +104,7 @@ impl World {
         }
         self.resume(i);
         self.handle.kill(slot.node);
-        // The futures of a killed node are dropped when they would next have run.
+        // madsim drops a killed node's futures only when they are next scheduled, so yield to them.
         sleep(Duration::from_millis(1)).await;
         let closed = within(CLOSE_LIMIT, async {
             while open_stores(slot.disk.root()) > 0 {
@@ -120,7 +122,7 @@ impl World {
         state.crash_model = None;
     }
 
-    /// Returns the command line of a member, as a person would write it.
+    /// Builds the command line that an operator would write, so that the real flag parser runs too.
     fn command_line(&self, slot: &Slot, initial_cluster: &str, state: &str) -> Vec<String> {
         let (name, tuning) = (&slot.name, &self.plan.tuning);
         let client = format!("{}://{name}:{CLIENT_PORT}", scheme(&self.plan));
@@ -161,7 +163,7 @@ impl World {
             args.push(format!("--auto-compaction-retention={retention}"));
         }
         if self.plan.rare.users {
-            // Hashing a password costs real time, and the lowest cost is enough here.
+            // bcrypt burns real CPU time, so use its lowest cost.
             args.push("--bcrypt-cost=4".to_owned());
             args.push(format!("--auth-token-ttl={}", self.plan.rare.token_ttl));
         }
@@ -169,7 +171,7 @@ impl World {
             args.push(format!("--memory-budget-bytes={}", limits.budget));
             args.push(format!("--max-request-bytes={}", limits.request_max));
             args.push("--bcrypt-cost=4".to_owned());
-            // Tokens outlast the run.
+            // Long enough that no token expires during the run.
             args.push("--auth-token-ttl=86400".to_owned());
         } else if self.plan.seed % COMPARING == COMPARING_SEED {
             let gate = "--feature-gates=CompactHashCheck=true";
@@ -189,7 +191,7 @@ impl World {
     }
 }
 
-/// Runs the production server as a process of its own, until it ends.
+/// The `main` of a member process: runs the production server until it exits.
 async fn serve(
     config: config::Config,
     runtime: Runtime,
@@ -200,7 +202,7 @@ async fn serve(
 ) -> End {
     let starting = mainstay_server::start(config, runtime);
     let mut stopped = std::pin::pin!(async {
-        // If the world drops the sender, the process must not stop for that reason.
+        // Only an explicit send is a stop request. A dropped sender is not.
         if stopped.await.is_err() {
             std::future::pending::<()>().await;
         }
