@@ -1,16 +1,16 @@
-//! Flips one bit of every byte in a small member's files. After each flip, it starts the member,
-//! asks it everything, gives it its last entries, and starts it again.
+//! Bit-rot sweep: flips one bit in each byte of a small member's files, one byte at a time. After
+//! each flip we boot the member, read everything, apply the remaining entries, and restart it.
 //!
-//! A flip may be *harmless*: then every response is right. Or it is *noticed*: the start rejects, a
-//! read is rejected, or the member stops. There must never be a *wrong* response. A flip that the
-//! start skips in the log is harmless.
+//! A flip may be harmless (every read is correct, if necessary because the boot skipped a damaged
+//! part of the log) or detected (the boot fails, a read returns an error, or the member stops). It
+//! must never produce a wrong response.
 //!
-//! LMDB reads its pages without checksums, and may follow a damaged page number even out of its
-//! map. So each test runs in a process of its own, which may crash ([`probe`]). A crash is noticed
-//! as well, but it explains nothing, so it is counted separately.
+//! LMDB doesn't checksum its pages, and may follow a corrupt page number out of its memory map. The
+//! flips therefore run in a child process ([`probe`]), which we restart whenever it crashes. A
+//! crash serves no wrong data but gives the operator no diagnosis, so it has its own [`Verdict`].
 //!
-//! Left out: deep trees, flips after the start, and copies of a damaged store. The store's test
-//! `random_flips` covers them.
+//! Deep B-trees, flips while the member is running, and copies of a damaged store are covered by
+//! the store's `random_flips` test instead.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -32,24 +32,23 @@ use super::{Machine as Computer, operations};
 /// The result of one flipped bit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// Every response is right, even after more entries and a restart.
+    /// Every read is correct, even after applying more entries and restarting.
     Harmless,
     /// The member refuses to start.
     Rejected,
-    /// A read is rejected, or the member stops.
+    /// A read or write reports the damage, or the member panics.
     Noticed,
-    /// The process dies of a signal, or hangs and must be killed.
+    /// The process is killed by a signal, or hangs until we kill it.
     Died,
-    /// The damage is noticed only after more entries and a restart.
+    /// The damage is only detected after applying more entries and restarting.
     NoticedLater,
-    /// A response is wrong.
+    /// A read returns wrong data.
     Wrong,
-    /// A response is wrong after more entries and a restart.
+    /// A read returns wrong data, but only after applying more entries and restarting.
     WrongLater,
 }
 
 impl Verdict {
-    /// All results.
     pub const ALL: [Self; 7] = [
         Self::Harmless,
         Self::Rejected,
@@ -60,7 +59,6 @@ impl Verdict {
         Self::WrongLater,
     ];
 
-    /// Returns the name of the result.
     pub fn name(self) -> &'static str {
         match self {
             Self::Harmless => "harmless",
@@ -73,7 +71,6 @@ impl Verdict {
         }
     }
 
-    /// Tells whether the result is a failure.
     pub fn is_wrong(self) -> bool {
         matches!(self, Self::Wrong | Self::WrongLater)
     }
@@ -84,18 +81,17 @@ impl Verdict {
 pub struct FlipCounts {
     /// The format level, and the file relative to the data directory.
     pub file: String,
-    /// Its length.
     pub bytes: u64,
     /// How many bits were flipped, one at a time.
     pub flips: u64,
-    /// How often each result occurred.
+    /// The number of flips with each verdict.
     pub verdicts: BTreeMap<Verdict, u64>,
-    /// The places where a response was wrong or the process died, with the details.
+    /// Byte offset, verdict and details of each flip that caused a wrong response or a crash.
     pub places: Vec<(u64, Verdict, String)>,
 }
 
-/// Flips bits in the files of a small member, one in every `step`-th byte of the store and the log.
-/// `program` is this program, whose hidden command runs [`probe`].
+/// Flips a bit in every `step`-th byte of a small member's store and log. `program` is the `sim`
+/// binary, whose hidden `flip-probe` subcommand runs [`probe`].
 pub fn sweep(program: &Path, step: u64) -> Vec<FlipCounts> {
     let dir = crate::temporary_dir();
     let mut sweeps = Vec::new();
@@ -115,8 +111,8 @@ pub fn sweep(program: &Path, step: u64) -> Vec<FlipCounts> {
     sweeps
 }
 
-/// Creates the member to be damaged. The store holds most of the history, the log holds all of it,
-/// and the member was closed in an orderly way.
+/// Creates the undamaged member in `root`: cleanly shut down, with the whole history in its log and
+/// most of it in its store.
 fn prepare(root: &Path, level: FormatLevel) {
     super::in_simulation(|| {
         let reference = Reference::new();
@@ -129,7 +125,7 @@ fn prepare(root: &Path, level: FormatLevel) {
     });
 }
 
-/// Returns the store's file and the log's segments.
+/// Lists the files of the store and the log's segments, relative to `root`.
 fn files(root: &Path) -> Vec<String> {
     let paths = DataDirPaths::new(&Files, &root.join("data"), None);
     let below = |dir: &Path| {
@@ -155,8 +151,8 @@ fn files(root: &Path) -> Vec<String> {
     found.into_iter().map(name).collect()
 }
 
-/// How long one test may take. Most take some milliseconds.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// A flip that takes longer than this counts as a hang. Most take a few milliseconds.
+const FLIP_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> FlipCounts {
     let bytes = std::fs::metadata(template.join(file)).expect("it was just listed").len();
@@ -180,16 +176,16 @@ fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> FlipCou
                 }
             }
         });
-        while let Ok(line) = lines_in_time.recv_timeout(TIMEOUT) {
-            let mut words = line.splitn(3, ' ');
-            let (Some(at), Some(verdict)) = (words.next(), words.next()) else { break };
+        while let Ok(line) = lines_in_time.recv_timeout(FLIP_TIMEOUT) {
+            let mut fields = line.splitn(3, ' ');
+            let (Some(at), Some(verdict)) = (fields.next(), fields.next()) else { break };
             let at: u64 = at.parse().expect("a probe tells its place first");
             let verdict = Verdict::ALL.into_iter().find(|v| v.name().replace(' ', "-") == verdict);
             let verdict = verdict.expect("a probe tells one of the verdicts");
-            sweep.add(at, verdict, words.next().unwrap_or_default().to_owned());
+            sweep.add(at, verdict, fields.next().unwrap_or_default().to_owned());
             next = at + step;
         }
-        // The process has ended, or it hangs.
+        // The child has exited or is hanging. If bytes remain, the flip at `next` is to blame.
         let _ = child.kill();
         let status = child.wait().expect("it was started here");
         drop(lines_in_time);
@@ -203,16 +199,17 @@ fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> FlipCou
 }
 
 impl FlipCounts {
-    fn add(&mut self, at: u64, verdict: Verdict, words: String) {
+    fn add(&mut self, at: u64, verdict: Verdict, detail: String) {
         self.flips += 1;
         *self.verdicts.entry(verdict).or_default() += 1;
         if verdict.is_wrong() || verdict == Verdict::Died {
-            self.places.push((at, verdict, words));
+            self.places.push((at, verdict, detail));
         }
     }
 }
 
-/// Flips a bit in each byte of a file from `from` on, one at a time, and prints each result.
+/// The child's side of [`sweep`]: tests every `step`-th byte of `file`, starting at offset `from`,
+/// and prints one line `<offset> <verdict> <details>` for each.
 pub fn probe(template: &Path, file: &str, from: u64, step: u64) {
     std::panic::set_hook(Box::new(|_| {}));
     super::in_simulation(|| {
@@ -223,21 +220,21 @@ pub fn probe(template: &Path, file: &str, from: u64, step: u64) {
             let computer = Computer::new(Some(template));
             let bit = u8::try_from(at % 8).expect("below eight");
             computer.host.flip(&computer.root().join(file), at, bit).expect("the file is there");
-            let (verdict, words) = judge(&computer, &reference);
-            println!("{at} {} {words}", verdict.name().replace(' ', "-"));
+            let (verdict, detail) = judge(&computer, &reference);
+            println!("{at} {} {detail}", verdict.name().replace(' ', "-"));
             at += step;
         }
     });
 }
 
 fn judge(computer: &Computer, reference: &Reference) -> (Verdict, String) {
-    let verdict = match look(computer, reference, true) {
-        Ok(Seen::Right) => match look(computer, reference, false) {
+    let verdict = match boot_and_check(computer, reference, true) {
+        Ok(Seen::Right) => match boot_and_check(computer, reference, false) {
             Ok(Seen::Right) => Verdict::Harmless,
-            Ok(Seen::Wrong(words)) => return (Verdict::WrongLater, words),
+            Ok(Seen::Wrong(detail)) => return (Verdict::WrongLater, detail),
             _ => Verdict::NoticedLater,
         },
-        Ok(Seen::Wrong(words)) => return (Verdict::Wrong, words),
+        Ok(Seen::Wrong(detail)) => return (Verdict::Wrong, detail),
         Ok(Seen::Rejected) => Verdict::Rejected,
         Ok(Seen::Noticed) | Err(_) => Verdict::Noticed,
     };
@@ -251,9 +248,14 @@ enum Seen {
     Wrong(String),
 }
 
-/// Starts the member and asks it everything. With `goes_on`, it then applies the rest of the
-/// history and writes it to the file. `Err` is a panic, which means that the member stops.
-fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::thread::Result<Seen> {
+/// Boots the member and compares all reads with `reference`. With `apply_rest`, also applies and
+/// flushes the rest of the history, and compares again. `Err` is a panic, which would stop a real
+/// member.
+fn boot_and_check(
+    computer: &Computer,
+    reference: &Reference,
+    apply_rest: bool,
+) -> std::thread::Result<Seen> {
     let disk = computer.host.boot();
     let paths = DataDirPaths::new(&Files, &computer.root().join("data"), None);
     let act = AssertUnwindSafe(|| {
@@ -265,16 +267,18 @@ fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::threa
         let mut machine = booted.machine;
         machine.storage().set_block_bytes(BLOCK_BYTES);
         let (log, applied) = (booted.restored, machine.applied().index);
-        let is_whole = log.base.index <= applied
+        let log_is_complete = log.base.index <= applied
             && log.entries.last() == reference.entries.last()
             && reference.entries.ends_with(&log.entries)
             && log.hard_state.vote.is_some();
         let seen = match booted.skipped_damage {
-            Some(damage) if !is_whole => Seen::Wrong(format!("the repair lost promises: {damage}")),
-            _ => asked(&machine, reference),
+            Some(damage) if !log_is_complete => {
+                Seen::Wrong(format!("the repair lost promises: {damage}"))
+            }
+            _ => compare_reads(&machine, reference),
         };
         let seen = match seen {
-            Seen::Right if goes_on => go_on(&mut machine, reference),
+            Seen::Right if apply_rest => apply_remaining_entries(&mut machine, reference),
             seen => seen,
         };
         close(machine);
@@ -285,8 +289,8 @@ fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::threa
     seen
 }
 
-/// Compares every response with the right one. A rejection does not count as wrong.
-fn asked(machine: &Machine, reference: &Reference) -> Seen {
+/// Compares every read with the reference. A `Damage` error counts as noticed, not as wrong.
+fn compare_reads(machine: &Machine, reference: &Reference) -> Seen {
     let (seen, wanted) = (image(machine), reference.image(machine.applied().index));
     if seen == wanted {
         return Seen::Right;
@@ -302,7 +306,7 @@ fn asked(machine: &Machine, reference: &Reference) -> Seen {
     }
 }
 
-fn go_on(machine: &mut Machine, reference: &Reference) -> Seen {
+fn apply_remaining_entries(machine: &mut Machine, reference: &Reference) -> Seen {
     if reference.entries.iter().any(|entry| machine.try_apply(entry).is_err()) {
         return Seen::Noticed;
     }
@@ -318,5 +322,5 @@ fn go_on(machine: &mut Machine, reference: &Reference) -> Seen {
         }
     }
     drop(storage);
-    asked(machine, reference)
+    compare_reads(machine, reference)
 }

@@ -1,5 +1,5 @@
-//! A member for the crash matrix: the real log, the real store and the real start. It lives through
-//! a history, which is a fixed list of entries, and records what it has promised.
+//! The member that the crash matrix operates on. It drives the real log, store and boot code
+//! through a fixed list of entries (the *history*), and tracks what it has acknowledged so far.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -20,18 +20,18 @@ use mainstay_types::{ClusterId, FormatLevel, Index, LeaseId, LogPosition, NodeId
 
 use crate::runtime::disk::{HostDisk, SimDisk};
 
-/// The segments are small, so that the log soon begins another one.
+/// Tiny segments, so that the short history spans several of them.
 pub(super) const LOG: WalOptions = WalOptions { segment_bytes: 3_072, unsynced: false };
 
-/// The blocks are small, so that the history fills many, and its conversion takes several steps.
+/// Tiny blocks, so that the short history fills many of them.
 pub(super) const BLOCK_BYTES: usize = 48;
 
-/// The history: all entries, and the state that clients must see after each of them.
+/// The history, and the state that clients must see after each of its entries.
 pub(super) struct Reference {
     pub(super) cluster: ClusterId,
     pub(super) own: NodeId,
     pub(super) entries: Vec<Entry>,
-    /// By index, from 0.
+    /// `images[i]` is the [`image`] after applying entry `i`; `images[0]` is the empty store.
     images: Vec<Vec<String>>,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct Reference {
 pub(super) const INITIAL_MEMBERS: u64 = 3;
 
 impl Reference {
-    /// Writes the history, and applies it once without a crash in a store of its own.
+    /// Builds the history, and applies it to a scratch store to record the expected states.
     pub(super) fn new() -> Self {
         let names =
             (1..=INITIAL_MEMBERS).map(|n| (format!("m{n}"), vec![format!("http://m{n}:2380")]));
@@ -60,7 +60,7 @@ impl Reference {
         let mut ops = vec![Op::LeaseGrant { id: LeaseId(7), ttl: 60 }];
         for n in 0..24 {
             let lease = if n % 5 == 0 { 7 } else { 0 };
-            // Some entries are long, so that a torn write has sectors to lose.
+            // Some values span several sectors, so that a write can be torn.
             let times = if n % 4 == 0 { 700 } else { 12 };
             ops.push(put(format!("k{:02}", n % 9), format!("{n}").repeat(times), lease));
         }
@@ -92,11 +92,11 @@ impl Reference {
             add(Payload::Command(command.encode()));
         }
         let mut reference = Self { cluster, own, entries, images: Vec::new() };
-        reference.live_through();
+        reference.record_images();
         reference
     }
 
-    fn live_through(&mut self) {
+    fn record_images(&mut self) {
         let dir = crate::temporary_dir();
         let storage = Storage::create(dir.path(), StorageOptions::default()).expect("created");
         let options = MachineOptions { cluster_id: self.cluster };
@@ -109,7 +109,7 @@ impl Reference {
         close(machine);
     }
 
-    /// Returns the entries from one index to another, both included.
+    /// Returns the entries with the indexes `from..=to`.
     pub(super) fn entries(&self, from: u64, to: u64) -> &[Entry] {
         let place = |index: u64| usize::try_from(index).expect("a small number");
         &self.entries[place(from) - 1..place(to)]
@@ -121,8 +121,8 @@ impl Reference {
     }
 }
 
-/// Returns everything that a client can learn from a machine: its tables, every key at every
-/// revision, and the hashes.
+/// Renders everything that a client can read: leases, alarms, members, auth, and all keys and the
+/// hash at every revision.
 pub(super) fn image(machine: &Machine) -> Vec<String> {
     let reader = machine.reader();
     let store = reader.store();
@@ -144,43 +144,44 @@ pub(super) fn image(machine: &Machine) -> Vec<String> {
     lines
 }
 
-/// Closes a machine's store, because a process may open each path only once.
+/// Closes the store and waits for it, because LMDB allows only one open environment per path in a
+/// process.
 pub(super) fn close(machine: Machine) {
     let closing = machine.storage().close();
     drop(machine);
     closing.wait();
 }
 
-/// The content of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Content {
+pub(super) struct LogContent {
     pub(super) mark: LogPosition,
     pub(super) hard: HardState,
     pub(super) entries: Vec<Entry>,
 }
 
-impl Content {
+impl LogContent {
     fn last(&self) -> LogPosition {
         self.entries.last().map_or(self.mark, Entry::position)
     }
 }
 
-/// What others rely on, and what is being written.
+/// Bounds on what a recovery may find: at least what was acknowledged, at most what was in flight.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Promise {
-    /// The member exists.
+    /// The member's creation has been acknowledged.
     pub(super) bootstrapped: bool,
     /// The log after the last acknowledged sync.
-    pub(super) synced: Content,
-    /// The log with the data that is being written.
-    pub(super) next: Content,
-    /// The member has reported that the store holds the entries up to here.
+    pub(super) synced: LogContent,
+    /// The log as it will be once the write in flight is synced.
+    pub(super) next: LogContent,
+    /// The store's applied index as of the last acknowledged flush.
     pub(super) stored: Index,
-    /// The store may hold the entries up to here.
+    /// The store's applied index once the flush in flight completes.
     pub(super) stored_next: Index,
-    /// A snapshot is being installed, so the log may begin anew there.
+    /// The position of a snapshot that is being installed. Recovery may reset the log to it.
     pub(super) installs: Option<LogPosition>,
-    /// The log is damaged, so a start may repair it. A power loss alone must need no repair.
+    /// The operation corrupted the log on purpose, so the boot is allowed to repair it. Otherwise
+    /// repairs are disabled, because a power cut alone must never need one.
     pub(super) is_log_damaged: bool,
 }
 
@@ -199,8 +200,7 @@ pub(super) struct Stage<'a> {
 
 pub(super) type Act = Result<(), String>;
 
-/// Turns any error into its message.
-pub(super) fn said<T, E: std::fmt::Display>(result: Result<T, E>) -> Result<T, String> {
+pub(super) fn stringify_error<T, E: std::fmt::Display>(result: Result<T, E>) -> Result<T, String> {
     result.map_err(|error| error.to_string())
 }
 
@@ -209,7 +209,7 @@ fn paths(root: &Path) -> DataDirPaths {
 }
 
 impl<'a> Stage<'a> {
-    /// Starts a process on a machine. It opens nothing yet.
+    /// Starts a simulated process on `host`, without opening any files.
     pub(super) fn new(host: &Arc<HostDisk>, reference: &'a Reference) -> Self {
         Self {
             reference,
@@ -223,7 +223,7 @@ impl<'a> Stage<'a> {
         }
     }
 
-    /// Opens the existing member, unless the operation creates it.
+    /// Boots the prepared member. Does nothing if `fresh`, where the operation itself creates it.
     pub(super) fn open(&mut self, fresh: bool) {
         if fresh {
             return;
@@ -231,7 +231,7 @@ impl<'a> Stage<'a> {
         let lock = datadir::take(&self.disk, &self.paths).expect("nobody has it");
         let booted = datadir::boot(&self.disk, &self.paths, lock, LOG, 1, false);
         let booted = booted.expect("the prepared member starts");
-        let content = Content {
+        let content = LogContent {
             mark: booted.restored.base,
             hard: booted.restored.hard_state,
             entries: booted.restored.entries,
@@ -253,17 +253,24 @@ impl<'a> Stage<'a> {
 
     /// Creates the member, with the bootstrap entries.
     pub(super) fn bootstrap(&mut self) -> Act {
-        let lock = said(datadir::take(&self.disk, &self.paths))?;
+        let lock = stringify_error(datadir::take(&self.disk, &self.paths))?;
         self.lock = Some(lock);
         let entries = self.reference.entries(1, INITIAL_MEMBERS).to_vec();
         let last = entries.last().expect("there are initial members").position();
         let (id, cluster_id) = (self.reference.own, self.reference.cluster);
         let hard = HardState { term: last.term, vote: None, commit: last.index };
-        let content = Content { mark: last, hard, entries: Vec::new() };
+        let content = LogContent { mark: last, hard, entries: Vec::new() };
         (self.promise.synced, self.promise.next) = (content.clone(), content);
         (self.promise.stored, self.promise.stored_next) = (last.index, last.index);
         let new_member = NewMember { id, cluster_id, entries, level: self.level };
-        said(datadir::create(&self.disk, &self.paths, &new_member, LOG, || 0x5eed, |_| ()))?;
+        stringify_error(datadir::create(
+            &self.disk,
+            &self.paths,
+            &new_member,
+            LOG,
+            || 0x5eed,
+            |_| (),
+        ))?;
         self.promise.bootstrapped = true;
         Ok(())
     }
@@ -276,15 +283,14 @@ impl<'a> Stage<'a> {
         self.machine.as_mut().expect("the member is open")
     }
 
-    /// Appends entries and syncs them, like the log's writer. First, this truncates the log if that
-    /// is needed.
+    /// Appends and syncs like the driver's WAL writer, first truncating any conflicting entries.
     pub(super) fn append(&mut self, entries: &[Entry], hard: Option<HardState>) -> Act {
-        self.pend(entries, hard)?;
+        self.append_unsynced(entries, hard)?;
         self.sync()
     }
 
-    /// Appends without a sync.
-    pub(super) fn pend(&mut self, entries: &[Entry], hard: Option<HardState>) -> Act {
+    /// Like `append`, but leaves the sync to the caller.
+    pub(super) fn append_unsynced(&mut self, entries: &[Entry], hard: Option<HardState>) -> Act {
         let records: Vec<WalRecord> = entries.iter().map(records::record).collect();
         let next = &mut self.promise.next;
         let mut truncate_from = None;
@@ -297,17 +303,21 @@ impl<'a> Stage<'a> {
         }
         next.hard = hard.unwrap_or(next.hard);
         let hard_state = hard.map(stored);
-        said(self.log().append(WalBatch { hard_state, truncate_from, entries: &records }))
+        stringify_error(self.log().append(WalBatch {
+            hard_state,
+            truncate_from,
+            entries: &records,
+        }))
     }
 
-    /// Syncs the appended entries. From then on, they are promised.
+    /// Syncs the log. Everything appended so far must survive a power cut from now on.
     pub(super) fn sync(&mut self) -> Act {
-        said(self.log().sync())?;
+        stringify_error(self.log().sync())?;
         self.promise.synced = self.promise.next.clone();
         Ok(())
     }
 
-    /// Applies entries of the log in memory.
+    /// Applies the history through index `upto`, in memory only.
     pub(super) fn apply(&mut self, upto: u64) {
         let from = self.machine().applied().index.0 + 1;
         let entries = self.reference.entries(from, upto).to_vec();
@@ -319,7 +329,7 @@ impl<'a> Stage<'a> {
         let storage = self.machine().storage();
         if let Some(job) = storage.begin_flush() {
             self.promise.stored_next = job.position().index;
-            said(job.run())?;
+            stringify_error(job.run())?;
             self.promise.stored = self.promise.stored_next;
         }
         Ok(())
@@ -334,18 +344,19 @@ impl<'a> Stage<'a> {
             next.mark = LogPosition::new(upto, term.expect("it is in the log").term);
             next.entries.retain(|entry| entry.index > upto);
         }
-        said(self.log().trim(upto)).map(drop)
+        stringify_error(self.log().trim(upto)).map(drop)
     }
 
-    /// Lets the log begin after an installed snapshot.
+    /// Resets the log to start after the snapshot that was installed at `position`.
     pub(super) fn mark_installed(&mut self, position: LogPosition) -> Act {
         self.promise.next.mark = position;
         self.promise.next.entries.clear();
-        said(self.log().mark(Mark { position, conf: Bytes::new(), installed: true }))?;
+        stringify_error(self.log().mark(Mark { position, conf: Bytes::new(), installed: true }))?;
         self.sync()
     }
 
-    /// Drops everything. The destructors of a dead process change nothing.
+    /// Closes the log and the store. After a crash the destructors can't change the image, because
+    /// the simulated disk rejects all calls from a dead process.
     pub(super) fn close(mut self) {
         self.log = None;
         if let Some(machine) = self.machine.take() {
@@ -358,32 +369,32 @@ fn stored(hard: HardState) -> wal::HardState {
     wal::HardState { term: hard.term, vote: hard.vote, commit: hard.commit }
 }
 
-/// The result of a start on an image.
+/// The outcome of booting from an image.
 pub(super) enum RecoveryResult {
-    /// The member kept its promises.
-    Back,
-    /// There is no member, and none was promised.
+    /// The member started with everything that it had acknowledged.
+    Recovered,
+    /// There is no member, and its creation had not been acknowledged.
     Fresh,
-    /// The start failed.
+    /// The member refused to start, with this error.
     Rejected(String),
 }
 
-/// Starts on an image twice, and compares the result with what was promised. An error means a
-/// broken promise.
+/// Boots from the image twice, with a power cut in between. Returns `Err` if either boot violates
+/// `promise`, or if they find different states.
 pub(super) fn recover(
     host: &Arc<HostDisk>,
     reference: &Reference,
     promise: &Promise,
 ) -> Result<RecoveryResult, String> {
-    let first = match look(host, reference, promise)? {
+    let first = match boot_and_check(host, reference, promise)? {
         Ok(seen) => seen,
         Err(recovery) => return Ok(recovery),
     };
-    // The first start must not have returned data that was only in the page cache.
+    // Drop the page cache, to catch a first boot that exposed data without syncing it.
     let mut rng = crate::runtime::rng::Rng::new(0, "again");
     host.power_loss(crate::runtime::disk::Persistence::Nothing, &mut rng);
-    match look(host, reference, promise)? {
-        Ok(seen) if seen == first => Ok(RecoveryResult::Back),
+    match boot_and_check(host, reference, promise)? {
+        Ok(seen) if seen == first => Ok(RecoveryResult::Recovered),
         Ok(seen) => {
             Err(format!("the second start finds {seen:?}, but the first one found {first:?}"))
         }
@@ -394,12 +405,13 @@ pub(super) fn recover(
     }
 }
 
-/// Starts once. Returns the log's content and the store's position, or another result.
-fn look(
+/// Boots once and checks `promise`; the outer `Err` is a violation. The inner result holds the log
+/// and the store's applied index, or the reason why no member started.
+fn boot_and_check(
     host: &Arc<HostDisk>,
     reference: &Reference,
     promise: &Promise,
-) -> Result<Result<(Content, Index), RecoveryResult>, String> {
+) -> Result<Result<(LogContent, Index), RecoveryResult>, String> {
     let disk = host.boot();
     let paths = paths(host.root());
     let lock = match datadir::take(&disk, &paths) {
@@ -419,7 +431,7 @@ fn look(
         Err(_) => return Err("the start panics".to_owned()),
     };
     let applied = booted.machine.applied();
-    let found = Content {
+    let found = LogContent {
         mark: booted.restored.base,
         hard: booted.restored.hard_state,
         entries: booted.restored.entries,
@@ -435,22 +447,22 @@ fn look(
 fn judge(
     reference: &Reference,
     promise: &Promise,
-    found: &Content,
+    found: &LogContent,
     applied: LogPosition,
     machine: &mut Machine,
 ) -> Result<(), String> {
-    let begins_anew = promise.installs.is_some_and(|at| {
+    let restarts_at_snapshot = promise.installs.is_some_and(|at| {
         let kept = promise.synced.hard;
         let (term, commit) = (kept.term.max(at.term), at.index);
         let hard = HardState { term, commit, ..kept };
-        *found == Content { mark: at, hard, entries: Vec::new() }
+        *found == LogContent { mark: at, hard, entries: Vec::new() }
     });
-    if *found != promise.synced && *found != promise.next && !begins_anew {
+    if *found != promise.synced && *found != promise.next && !restarts_at_snapshot {
         return Err(format!(
             "the log holds {}, but {} or {} was promised",
-            brief(found),
-            brief(&promise.synced),
-            brief(&promise.next)
+            summary(found),
+            summary(&promise.synced),
+            summary(&promise.next)
         ));
     }
     if applied.index < promise.stored || applied.index > promise.stored_next {
@@ -458,8 +470,7 @@ fn judge(
         return Err(format!("the store is at {applied}, which is not between {from} and {to}"));
     }
     compare(reference, applied.index, machine)?;
-    // Only committed entries are replayed. The history does not contain the entries that lost a
-    // conflict.
+    // Replay only committed entries. Those that a later leader overwrites are not in the history.
     let entries: Vec<Entry> = found
         .entries
         .iter()
@@ -477,7 +488,7 @@ fn judge(
 /// Finishes the conversion of a store, if it has begun.
 pub(super) fn convert(storage: &Storage) -> Act {
     while storage.is_converting() {
-        said(storage.maintenance(|_| ()))?;
+        stringify_error(storage.maintenance(|_| ()))?;
     }
     Ok(())
 }
@@ -495,14 +506,14 @@ fn compare(reference: &Reference, at: Index, machine: &Machine) -> Result<(), St
     Err(format!("the store at {at} returns wrong results: (actual, expected) {differs:?}"))
 }
 
-fn brief(content: &Content) -> String {
+fn summary(content: &LogContent) -> String {
     let entries: Vec<String> =
         content.entries.iter().map(|entry| entry.position().to_string()).collect();
     format!("after {} {:?} [{}]", content.mark, content.hard, entries.join(" "))
 }
 
-/// Starts on an image, and loses power in one disk call of that start.
-pub(super) fn boot_and_die(host: &Arc<HostDisk>, call: u64) {
+/// Boots from the image on `host`, and crashes at disk call number `call`.
+pub(super) fn boot_until_power_cut(host: &Arc<HostDisk>, call: u64) {
     let disk = host.boot();
     host.crash_in(call);
     let paths = paths(host.root());

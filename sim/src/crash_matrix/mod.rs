@@ -1,27 +1,23 @@
-//! The crash matrix takes the power of a member in *every* disk call of every operation.
+//! The crash matrix: cuts a member's power at *every* disk call of every storage operation.
 //!
-//! First, it counts the calls that an [operation](operations) makes on the simulated disk. These
-//! are the calls of the log, and the `pwrite`, `fdatasync` and so on of LMDB. Then it repeats the
-//! operation for each call and each [`Persistence`] model, on a fresh copy of the member, and takes
-//! the power in that call. What is on the disk then is an *image*. The matrix starts a member on
-//! the image with the server's own code (`datadir::boot`), and checks:
+//! A dry run counts the calls that an [operation](operations) makes on the simulated disk, both the
+//! log's and LMDB's (`pwrite`, `fdatasync` and so on). Then, for each call and each [`Persistence`]
+//! model, we repeat the operation on a fresh copy of the member and cut the power at that call. We
+//! boot from the resulting disk *image* with the server's own `datadir::boot`, and check that:
 //!
-//! - The log holds exactly what was synced, or that and the whole batch that was being written.
-//! - The store stands at an entry between the last one acknowledged as stored and the last one
-//!   written. Clients see exactly what a machine shows that has applied these entries.
-//! - After a replay, the log brings the store to the state of the log's last entry.
-//! - A second start finds the same, so the first one returned only durable data.
+//! - The log holds exactly what was synced, optionally followed by the whole batch in flight.
+//! - The store's applied index lies between the last acknowledged flush and the flush in flight,
+//!   and reads return the same as on a reference state machine at that index.
+//! - Replaying the log brings the store to the reference state for the log's last entry.
+//! - A second power cut and boot find the same state, which proves that the first boot did not
+//!   expose data that was only in the page cache.
 //!
-//! The matrix also takes the power in every call of the recovery of some images, and checks the
-//! same.
+//! For some images (see [`Effort::deeper_each`]) we also cut the power at every disk call of the
+//! recovery itself, and repeat the checks. A power cut alone corrupts nothing, so the matrix fails
+//! if the member refuses to start on any image.
 //!
-//! A power loss damages nothing, so no image may be rejected. A rejection is counted and fails the
-//! matrix.
-//!
-//! The [import](import) of a stopped etcd member is tried in the same way.
-//!
-//! Left out: I/O errors and full disks, which the whole-server runs inject, and flipped bits, which
-//! [`bit_rot`] covers.
+//! The [import](import) of a stopped etcd member gets the same treatment. I/O errors and full disks
+//! are covered by the whole-server runs instead, and bit flips by [`bit_rot`].
 
 pub mod bit_rot;
 mod import;
@@ -41,66 +37,66 @@ use crate::runtime::disk::{HostDisk, Persistence};
 use crate::runtime::rng::Rng;
 use crate::runtime::trace::Trace;
 
-/// How much work to do.
+/// How thoroughly to fill the matrix.
 #[derive(Clone, Copy, Debug)]
 pub struct Effort {
-    /// How many times to draw for each persistence model that draws.
+    /// Random samples per disk call, for each of the randomized persistence models.
     pub draws: u64,
-    /// Also crashes the recovery of one image out of this many; 0 for none.
+    /// Also crash the recovery of every n-th image; 0 disables this.
     pub deeper_each: u64,
-    /// How many times to draw for each model there.
+    /// Like `draws`, for the power cuts during a recovery.
     pub deeper_draws: u64,
 }
 
 impl Effort {
-    /// Everything. The command does this.
+    /// The default on the command line.
     pub const FULL: Self = Self { draws: 12, deeper_each: 1, deeper_draws: 2 };
-    /// As much as fits into a test.
+    /// Small enough for a test.
     pub const QUICK: Self = Self { draws: 1, deeper_each: 40, deeper_draws: 1 };
 }
 
 /// The result for one operation.
 #[derive(Clone, Debug, Default)]
 pub struct Row {
-    /// The operation.
     pub operation: &'static str,
-    /// The number of its disk calls.
+    /// Disk calls that the operation makes when it isn't interrupted.
     pub calls: u64,
-    /// Power losses before the operation was finished, over all calls and models.
+    /// Power cuts injected into the operation, summed over all calls and models.
     pub losses: u64,
-    /// Different images that the power losses left. Those of each call are counted separately.
+    /// Distinct images that those power cuts left. Duplicates are only detected within one call.
     pub images: u64,
-    /// Images that were no member yet, because nobody had been told that the member exists.
+    /// Images without a member, which is fine if its creation had not been acknowledged yet.
     pub fresh: u64,
     /// Images on which the member refused to start.
     pub rejected: u64,
-    /// Images that kept all promises.
+    /// Images that recovered everything that had been acknowledged.
     pub recovered: u64,
-    /// Images whose recovery was crashed in each of its calls.
+    /// Images whose recovery was in turn interrupted at each of its disk calls.
     pub crashed_again: u64,
-    /// Different images that those crashes left.
+    /// Distinct images that those interrupted recoveries left.
     pub deeper_images: u64,
-    /// The first few mistakes.
+    /// Descriptions of the first five failures.
     pub broken: Vec<String>,
 }
 
 impl Row {
-    fn broken(&mut self, what: String) {
+    fn broken(&mut self, failure: String) {
         if self.broken.len() < 5 {
-            self.broken.push(format!("{}: {what}", self.operation));
+            self.broken.push(format!("{}: {failure}", self.operation));
         }
     }
 }
 
-/// The models, each with the number of its draws.
+/// Pairs each persistence model with its number of samples. The deterministic ones need just one.
 fn models(draws: u64) -> Vec<(Persistence, u64)> {
     let fixed = [(Persistence::Nothing, 1), (Persistence::All, 1)];
     let drawn = [Persistence::Prefix, Persistence::Subset, Persistence::Torn];
     fixed.into_iter().chain(drawn.map(|model| (model, draws))).collect()
 }
 
-/// Fills the matrix, row by row, and passes each finished row to `told`.
-pub fn run(effort: Effort, only: &[String], mut told: impl FnMut(&Row)) -> Vec<Row> {
+/// Runs the operations named in `only` (all of them if it is empty), and calls `on_row` as each one
+/// finishes.
+pub fn run(effort: Effort, only: &[String], mut on_row: impl FnMut(&Row)) -> Vec<Row> {
     in_simulation(|| {
         let reference = Reference::new();
         let mut rows = Vec::new();
@@ -108,33 +104,35 @@ pub fn run(effort: Effort, only: &[String], mut told: impl FnMut(&Row)) -> Vec<R
         for operation in ALL.iter().filter(|operation| is_wanted(operation.name)) {
             let template = Machine::new(None);
             (operation.prepare)(&mut Stage::new(&template.host, &reference));
-            let row = fill(&Living { operation, reference: &reference }, &template, effort);
-            told(&row);
+            let row =
+                run_trial(&MemberOperation { operation, reference: &reference }, &template, effort);
+            on_row(&row);
             rows.push(row);
         }
         if is_wanted(IMPORT) {
-            let row = import::fill_row(effort);
-            told(&row);
+            let row = import::run_row(effort);
+            on_row(&row);
             rows.push(row);
         }
         rows
     })
 }
 
-/// Disks keep a trace, which needs a simulation's clock. The clock stands still here.
+/// Runs `act` inside madsim, because a disk's `Trace` reads the simulated clock. Time never
+/// advances.
 fn in_simulation<T>(act: impl FnOnce() -> T) -> T {
     let runtime = madsim::runtime::Runtime::with_seed_and_config(1, madsim::Config::default());
     runtime.block_on(async move { act() })
 }
 
-/// A directory that is a machine's disk.
+/// A simulated disk, backed by a temporary directory.
 struct Machine {
     _dir: tempfile::TempDir,
     host: Arc<HostDisk>,
 }
 
 impl Machine {
-    /// Creates a disk with a copy of `from`, all of it durable.
+    /// Creates a disk that is empty, or holds a fully synced copy of the directory `from`.
     fn new(from: Option<&Path>) -> Self {
         let dir = crate::temporary_dir();
         let root = dir.path().join("m1");
@@ -162,7 +160,7 @@ fn copy(from: &Path, to: &Path) {
         let path = entry.expect("an entry").path();
         let name = path.file_name().expect("an entry has a name");
         if name == "lock.mdb" {
-            continue; // LMDB's table of readers; made anew by each process.
+            continue; // LMDB's reader table, which each process recreates.
         }
         let to = to.join(name);
         if path.is_dir() {
@@ -174,7 +172,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Returns a name for the content of a disk.
+/// Hashes the names and contents of all files under `root`, except lock files.
 fn fingerprint(root: &Path) -> u64 {
     fn walk(root: &Path, hasher: &mut DefaultHasher) {
         let entries = std::fs::read_dir(root).expect("the directory is there");
@@ -200,43 +198,42 @@ fn fingerprint(root: &Path) -> u64 {
     hasher.finish()
 }
 
-/// Something that a power loss can interrupt.
+/// One row of the matrix: work that a power cut can interrupt, and how to recover from that.
 trait Trial {
-    /// The promises that a power loss must not break.
+    /// What had been acknowledged before the power cut, and must therefore survive it.
     type Promise;
 
-    /// The name of the row.
     fn name(&self) -> &'static str;
 
-    /// Begins on a copy of the prepared machine, and takes the power in one of the disk calls.
-    /// Returns what was promised until then, and the number of calls.
-    fn begin(&self, machine: &Machine, call: Option<u64>) -> (Self::Promise, u64);
+    /// Runs the operation on `machine`, and cuts the power at disk call number `call` (counted from
+    /// 1; `None` runs to completion). Returns what the member had acknowledged by then, and the
+    /// number of disk calls made.
+    fn run_until_power_cut(&self, machine: &Machine, call: Option<u64>) -> (Self::Promise, u64);
 
-    /// Continues on an image. An error means a broken promise.
+    /// Recovers from the image on `host`. Returns `Err` if the result violates `promise`.
     fn recover(
         &self,
         host: &Arc<HostDisk>,
         promise: &Self::Promise,
     ) -> Result<RecoveryResult, String>;
 
-    /// Continues on an image, and takes the power in one of the disk calls.
-    fn recover_and_die(&self, host: &Arc<HostDisk>, call: u64);
+    /// Starts the recovery, and cuts the power at its disk call number `call`.
+    fn recover_until_power_cut(&self, host: &Arc<HostDisk>, call: u64);
 }
 
-/// An operation of a member.
-struct Living<'a> {
+struct MemberOperation<'a> {
     operation: &'a Operation,
     reference: &'a Reference,
 }
 
-impl Trial for Living<'_> {
+impl Trial for MemberOperation<'_> {
     type Promise = Promise;
 
     fn name(&self) -> &'static str {
         self.operation.name
     }
 
-    fn begin(&self, machine: &Machine, call: Option<u64>) -> (Promise, u64) {
+    fn run_until_power_cut(&self, machine: &Machine, call: Option<u64>) -> (Promise, u64) {
         let mut stage = Stage::new(&machine.host, self.reference);
         stage.open(self.operation.begins_fresh);
         let before = machine.host.counters().operations;
@@ -258,21 +255,21 @@ impl Trial for Living<'_> {
         member::recover(host, self.reference, promise)
     }
 
-    fn recover_and_die(&self, host: &Arc<HostDisk>, call: u64) {
-        member::boot_and_die(host, call);
+    fn recover_until_power_cut(&self, host: &Arc<HostDisk>, call: u64) {
+        member::boot_until_power_cut(host, call);
     }
 }
 
-fn fill<T: Trial>(trial: &T, template: &Machine, effort: Effort) -> Row {
+fn run_trial<T: Trial>(trial: &T, template: &Machine, effort: Effort) -> Row {
     let mut row = Row { operation: trial.name(), ..Row::default() };
     let root = template.root();
-    row.calls = trial.begin(&Machine::new(Some(&root)), None).1;
+    row.calls = trial.run_until_power_cut(&Machine::new(Some(&root)), None).1;
     for call in 1..=row.calls {
         let mut seen = BTreeSet::new();
         for (model, draws) in models(effort.draws) {
             for draw in 0..draws {
                 let machine = Machine::new(Some(&root));
-                let (promise, _) = trial.begin(&machine, Some(call));
+                let (promise, _) = trial.run_until_power_cut(&machine, Some(call));
                 let mut rng = Rng::new(call * 100 + draw, trial.name());
                 machine.host.power_loss(model, &mut rng);
                 row.losses += 1;
@@ -280,12 +277,12 @@ fn fill<T: Trial>(trial: &T, template: &Machine, effort: Effort) -> Row {
                     continue;
                 }
                 row.images += 1;
-                let what = format!("call {call}, {model:?} {draw}");
+                let context = format!("call {call}, {model:?} {draw}");
                 let deeper = effort.deeper_each > 0 && row.images % effort.deeper_each == 0;
                 let image = deeper.then(|| Machine::new(Some(&machine.root())));
-                take(&mut row, &what, trial.recover(&machine.host, &promise));
+                record_recovery(&mut row, &context, trial.recover(&machine.host, &promise));
                 if let Some(image) = image {
-                    crash_again(&mut row, &what, &image.root(), trial, &promise, effort);
+                    crash_recovery(&mut row, &context, &image.root(), trial, &promise, effort);
                 }
             }
         }
@@ -293,22 +290,22 @@ fn fill<T: Trial>(trial: &T, template: &Machine, effort: Effort) -> Row {
     row
 }
 
-fn take(row: &mut Row, what: &str, recovery: Result<RecoveryResult, String>) {
+fn record_recovery(row: &mut Row, context: &str, recovery: Result<RecoveryResult, String>) {
     match recovery {
-        Ok(RecoveryResult::Back) => row.recovered += 1,
+        Ok(RecoveryResult::Recovered) => row.recovered += 1,
         Ok(RecoveryResult::Fresh) => row.fresh += 1,
         Ok(RecoveryResult::Rejected(error)) => {
             row.rejected += 1;
-            row.broken(format!("{what}: rejected: {error}"));
+            row.broken(format!("{context}: rejected: {error}"));
         }
-        Err(wrong) => row.broken(format!("{what}: {wrong}")),
+        Err(wrong) => row.broken(format!("{context}: {wrong}")),
     }
 }
 
-/// Crashes the recovery of an image in each of its calls.
-fn crash_again<T: Trial>(
+/// Cuts the power at each disk call of the recovery from `image`, and checks a second recovery.
+fn crash_recovery<T: Trial>(
     row: &mut Row,
-    what: &str,
+    context: &str,
     image: &Path,
     trial: &T,
     promise: &T::Promise,
@@ -319,31 +316,31 @@ fn crash_again<T: Trial>(
     loop {
         call += 1;
         let mut seen = BTreeSet::new();
-        let mut ended = false;
+        let mut recovery_completed = false;
         for (model, draws) in models(effort.deeper_draws) {
             for draw in 0..draws {
                 let machine = Machine::new(Some(image));
                 let crashes = machine.host.counters().crashes;
-                trial.recover_and_die(&machine.host, call);
-                ended |= machine.host.counters().crashes == crashes;
+                trial.recover_until_power_cut(&machine.host, call);
+                recovery_completed |= machine.host.counters().crashes == crashes;
                 let mut rng = Rng::new(call * 100 + draw, row.operation);
                 machine.host.power_loss(model, &mut rng);
-                if ended || !seen.insert(fingerprint(&machine.root())) {
+                if recovery_completed || !seen.insert(fingerprint(&machine.root())) {
                     continue;
                 }
                 row.deeper_images += 1;
-                let what = format!("{what}, then recovery's call {call}, {model:?} {draw}");
+                let context = format!("{context}, then recovery's call {call}, {model:?} {draw}");
                 match trial.recover(&machine.host, promise) {
-                    Ok(RecoveryResult::Back | RecoveryResult::Fresh) => {}
+                    Ok(RecoveryResult::Recovered | RecoveryResult::Fresh) => {}
                     Ok(RecoveryResult::Rejected(error)) => {
                         row.rejected += 1;
-                        row.broken(format!("{what}: rejected: {error}"));
+                        row.broken(format!("{context}: rejected: {error}"));
                     }
-                    Err(wrong) => row.broken(format!("{what}: {wrong}")),
+                    Err(wrong) => row.broken(format!("{context}: {wrong}")),
                 }
             }
         }
-        if ended {
+        if recovery_completed {
             return;
         }
     }

@@ -1,5 +1,5 @@
-//! The operations of the crash matrix. For each one, this says how the member is prepared, and what
-//! it does when the power goes.
+//! The operations of the crash matrix. Each has a `prepare` function that builds the member without
+//! faults, and an `act` function that the power cuts interrupt.
 
 use std::path::Path;
 
@@ -13,27 +13,28 @@ use mainstay_store::storage::{Copied, Storage, StorageOptions, generations};
 use mainstay_store::wal::Suffix;
 use mainstay_types::{FormatLevel, Index, NodeId, Term};
 
-use super::member::{Act, INITIAL_MEMBERS, LOG, Stage, close, convert, said};
+use super::member::{Act, INITIAL_MEMBERS, LOG, Stage, close, convert, stringify_error};
 
 /// One row of the matrix.
 pub struct Operation {
-    /// Its name.
     pub name: &'static str,
-    /// Whether there is no member at the beginning.
+    /// The operation starts on an empty disk and creates the member itself.
     pub(super) begins_fresh: bool,
-    /// Creates the member for the operation.
     pub(super) prepare: fn(&mut Stage<'_>),
-    /// Runs the operation.
     pub(super) act: fn(&mut Stage<'_>) -> Act,
 }
 
-/// All operations.
 pub const ALL: &[Operation] = &[
     Operation { name: "bootstrap", begins_fresh: true, prepare: |_| (), act: |it| it.bootstrap() },
     Operation { name: "log append", begins_fresh: false, prepare: ten_entries, act: append },
     Operation { name: "log rotation", begins_fresh: false, prepare: nearly_full, act: rotate },
     Operation { name: "hard state", begins_fresh: false, prepare: ten_entries, act: vote },
-    Operation { name: "log truncation", begins_fresh: false, prepare: losers, act: truncate },
+    Operation {
+        name: "log truncation",
+        begins_fresh: false,
+        prepare: uncommitted_tail,
+        act: truncate,
+    },
     Operation { name: "log trim", begins_fresh: false, prepare: stored, act: trim },
     Operation { name: "log close", begins_fresh: false, prepare: ten_entries, act: close_log },
     Operation { name: "log repair", begins_fresh: false, prepare: mostly_stored, act: repair_log },
@@ -69,7 +70,7 @@ fn hard(commit: u64) -> Option<HardState> {
     Some(HardState { term: TERM, vote: Some(NodeId(5)), commit: Index(commit) })
 }
 
-/// Creates a member whose log holds the history up to an entry.
+/// Creates a member whose log holds the history through index `upto`.
 fn logged(stage: &mut Stage<'_>, upto: u64) {
     stage.bootstrap().expect("a fresh disk is in order");
     reopen(stage);
@@ -86,7 +87,7 @@ fn reopen(stage: &mut Stage<'_>) {
     stage.open(false);
 }
 
-fn shut(stage: &mut Stage<'_>) {
+fn shut_down(stage: &mut Stage<'_>) {
     if let Some(log) = stage.log.take() {
         log.close().expect("nothing fails");
     }
@@ -97,38 +98,37 @@ fn shut(stage: &mut Stage<'_>) {
 
 fn ten_entries(stage: &mut Stage<'_>) {
     logged(stage, 10);
-    shut(stage);
+    shut_down(stage);
 }
 
 fn append(stage: &mut Stage<'_>) -> Act {
     for (from, to) in [(11, 11), (12, 14), (15, 15)] {
         let entries = stage.reference.entries(from, to).to_vec();
         stage.append(&entries, hard(from - 1))?;
-        said(stage.log().seal())?;
+        stringify_error(stage.log().seal())?;
     }
     Ok(())
 }
 
 fn nearly_full(stage: &mut Stage<'_>) {
     logged(stage, 24);
-    shut(stage);
+    shut_down(stage);
 }
 
-/// Fills the segment and continues in the next one, first without a preallocated segment and then
-/// with one.
+/// Rotates to a new segment twice: first without a preallocated file, then with one.
 fn rotate(stage: &mut Stage<'_>) -> Act {
     let first = stage.log().size().0;
     let mut index = 25;
     for segments in [first + 1, first + 2] {
         while stage.log().size().0 < segments {
             let entries = stage.reference.entries(index, index).to_vec();
-            // Several hard states fill the segment too, so the history can be shorter.
+            // One entry per batch: the extra hard states fill the segment with a shorter history.
             stage.append(&entries, hard(index - 1))?;
             index += 1;
             assert!(index < 40, "the segments are too large for the history");
         }
         if let Some(job) = stage.log().preallocate_job() {
-            said(job.run())?;
+            stringify_error(job.run())?;
         }
     }
     Ok(())
@@ -141,8 +141,8 @@ fn vote(stage: &mut Stage<'_>) -> Act {
     Ok(())
 }
 
-/// A log that ends with uncommitted entries of another leader.
-fn losers(stage: &mut Stage<'_>) {
+/// A member whose log ends with uncommitted entries that conflict with the history.
+fn uncommitted_tail(stage: &mut Stage<'_>) {
     logged(stage, 8);
     let lost: Vec<Entry> = (9..=14)
         .map(|index| Entry {
@@ -152,7 +152,7 @@ fn losers(stage: &mut Stage<'_>) {
         })
         .collect();
     stage.append(&lost, None).expect("nothing fails");
-    shut(stage);
+    shut_down(stage);
 }
 
 fn truncate(stage: &mut Stage<'_>) -> Act {
@@ -162,7 +162,7 @@ fn truncate(stage: &mut Stage<'_>) -> Act {
     stage.append(&more, hard(11))
 }
 
-/// A member with several segments. All their entries are in the store.
+/// A member whose log spans several segments, and whose store has flushed all of it.
 fn stored(stage: &mut Stage<'_>) {
     let end = u64::try_from(stage.reference.entries.len()).expect("few");
     logged(stage, end);
@@ -171,7 +171,7 @@ fn stored(stage: &mut Stage<'_>) {
         stage.flush().expect("nothing fails");
     }
     assert!(stage.log().size().0 > 1, "there is more than one segment");
-    shut(stage);
+    shut_down(stage);
 }
 
 fn trim(stage: &mut Stage<'_>) -> Act {
@@ -179,48 +179,53 @@ fn trim(stage: &mut Stage<'_>) -> Act {
         stage.trim(upto)?;
         stage.sync()?;
     }
-    // Segments are removed only after a durable mark.
+    // Trim once more, because segments are only deleted after the trim mark is durable.
     stage.trim(36)
 }
 
-/// Damages an applied entry and skips it, as a start does.
+/// Corrupts an already applied entry, and rewrites the log without it, as a repairing boot does.
 fn repair_log(stage: &mut Stage<'_>) -> Act {
     stage.trim(20)?;
     stage.sync()?;
     (stage.log, stage.promise.is_log_damaged) = (None, true);
-    said(stage.disk.host().flip(&stage.paths.log.join("0000000000000001.raft"), 500, 0))?;
+    stringify_error(stage.disk.host().flip(
+        &stage.paths.log.join("0000000000000001.raft"),
+        500,
+        0,
+    ))?;
     let applied = stage.machine().applied();
-    let suffix = said(Suffix::read(&stage.disk, &stage.paths.log))?.expect("the end is intact");
-    assert!(said(suffix.replace_log(applied, LOG))?, "the store covers the damage");
+    let suffix =
+        stringify_error(Suffix::read(&stage.disk, &stage.paths.log))?.expect("the end is intact");
+    assert!(stringify_error(suffix.replace_log(applied, LOG))?, "the store covers the damage");
     Ok(())
 }
 
 fn rename_log(stage: &mut Stage<'_>) -> Act {
     let log = stage.log.as_mut().expect("the member is open");
-    said(log_folder::rename(&stage.disk, &stage.paths.member, log))?;
+    stringify_error(log_folder::rename(&stage.disk, &stage.paths.member, log))?;
     append(stage)
 }
 
 fn close_log(stage: &mut Stage<'_>) -> Act {
     let entries = stage.reference.entries(11, 11).to_vec();
-    stage.pend(&entries, hard(10))?;
+    stage.append_unsynced(&entries, hard(10))?;
     let log = stage.log.take().expect("the member is open");
-    said(log.close())?;
+    stringify_error(log.close())?;
     stage.promise.synced = stage.promise.next.clone();
     Ok(())
 }
 
-/// A member whose log holds the whole history, and whose store the first part.
+/// A member with the whole history in its log, but only the first 9 entries in its store.
 fn all_logged(stage: &mut Stage<'_>) {
     let end = u64::try_from(stage.reference.entries.len()).expect("few");
     logged(stage, end);
     stage.apply(9);
     stage.flush().expect("nothing fails");
-    shut(stage);
+    shut_down(stage);
 }
 
-/// A member whose log holds the whole history, and whose store holds most of it. It was closed in
-/// an orderly way.
+/// A cleanly shut down member with the whole history in its log, and all but the last 3 entries in
+/// its store.
 pub(super) fn mostly_stored(stage: &mut Stage<'_>) {
     let end = u64::try_from(stage.reference.entries.len()).expect("few");
     logged(stage, end);
@@ -228,7 +233,7 @@ pub(super) fn mostly_stored(stage: &mut Stage<'_>) {
         stage.apply(upto);
         stage.flush().expect("nothing fails");
     }
-    shut(stage);
+    shut_down(stage);
 }
 
 fn all_logged_at_level_1(stage: &mut Stage<'_>) {
@@ -245,14 +250,14 @@ fn mostly_stored_at_level_1(stage: &mut Stage<'_>) {
 fn raise_level(stage: &mut Stage<'_>) -> Act {
     let storage = stage.machine().storage();
     storage.pack();
-    said(storage.maintenance(|_| ()))?;
+    stringify_error(storage.maintenance(|_| ()))?;
     stage.apply(u64::try_from(stage.reference.entries.len()).expect("few"));
     stage.flush()?;
     assert!(storage.is_converting(), "the steps are too large for the history");
     convert(&storage)
 }
 
-/// Three batches. One contains a membership change.
+/// Flushes three batches, the last of which includes a membership change.
 fn flush(stage: &mut Stage<'_>) -> Act {
     let end = u64::try_from(stage.reference.entries.len()).expect("few");
     for upto in [12, 28, end] {
@@ -262,29 +267,30 @@ fn flush(stage: &mut Stage<'_>) -> Act {
     Ok(())
 }
 
-/// The entry of a compaction, its flush, and the removal of the old rows.
+/// Applies and flushes the `Compact` entry, then deletes the old revisions in small steps.
 fn compact(stage: &mut Stage<'_>) -> Act {
     stage.apply(33);
     stage.flush()?;
     let (storage, store) = (stage.machine().storage(), stage.machine().reader().store());
     assert!(store.compaction_pending(), "the history has compacted by then");
     loop {
-        let stepped = said(storage.maintenance(|txn| store.compaction_step(txn, 5)))?;
-        if said(stepped)? == CompactionProgress::Idle {
+        let stepped = stringify_error(storage.maintenance(|txn| store.compaction_step(txn, 5)))?;
+        if stringify_error(stepped)? == CompactionProgress::Idle {
             return Ok(());
         }
     }
 }
 
-/// A member that lacks most of the history, in log and store alike.
+/// A member whose log and store both lack most of the history.
 fn behind(stage: &mut Stage<'_>) {
     logged(stage, 12);
     stage.apply(10);
     stage.flush().expect("nothing fails");
-    shut(stage);
+    shut_down(stage);
 }
 
-/// A peer that has the whole history in memory. Reading it does not touch this disk.
+/// Creates a snapshot sender with the whole history. It lives outside the simulated disk, so it
+/// adds no disk calls.
 fn peer(stage: &Stage<'_>) -> (tempfile::TempDir, Machine) {
     let dir = crate::temporary_dir();
     let storage = Storage::create(dir.path(), StorageOptions::default()).expect("created");
@@ -294,60 +300,62 @@ fn peer(stage: &Stage<'_>) -> (tempfile::TempDir, Machine) {
     (dir, machine)
 }
 
-/// Builds a store from a peer's pieces in its own directory, and leaves it there.
+/// Receives a snapshot into a new store directory, without making that the active store.
 fn receive_into(stage: &mut Stage<'_>) -> Result<(std::path::PathBuf, Storage), String> {
     let (_dir, machine) = peer(stage);
     let built = (|| {
-        let dir = said(generations::fresh(&stage.disk, &stage.paths.stores))?;
+        let dir = stringify_error(generations::fresh(&stage.disk, &stage.paths.stores))?;
         let options = StorageOptions::default();
-        let mut receiver = said(Receiver::create(&dir, options, stage.reference.cluster))?;
+        let mut receiver =
+            stringify_error(Receiver::create(&dir, options, stage.reference.cluster))?;
         let mut sender = Sender::new(&machine);
         while let Some(chunk) = sender.next_chunk() {
-            said(receiver.take(chunk))?;
+            stringify_error(receiver.take(chunk))?;
         }
-        Ok((dir, said(receiver.finish())?))
+        Ok((dir, stringify_error(receiver.finish())?))
     })();
     close(machine);
     built
 }
 
-/// A snapshot arrives, but the member does not need it any more. Its directory is removed.
+/// Receives a snapshot that turns out to be unnecessary, and deletes it.
 fn receive(stage: &mut Stage<'_>) -> Act {
     let (dir, storage) = receive_into(stage)?;
     storage.close().wait();
-    said(stage.disk.remove_dir_all(&dir))
+    stringify_error(stage.disk.remove_dir_all(&dir))
 }
 
-/// A snapshot arrives and replaces the store, step by step as in `driver::snapshots`.
+/// Receives and installs a snapshot, with the same steps as `driver::snapshots`.
 fn install(stage: &mut Stage<'_>) -> Act {
     let (dir, storage) = receive_into(stage)?;
     let position = storage.applied();
-    // From here on, the new store may be the active one.
+    // From here on, a recovery may find either store.
     stage.promise.stored_next = position.index;
     stage.promise.installs = Some(position);
-    let switched = said(generations::switch(&stage.disk, &stage.paths.stores, &dir));
+    let switched = stringify_error(generations::switch(&stage.disk, &stage.paths.stores, &dir));
     if let Err(error) = switched {
         storage.close().wait();
         return Err(error);
     }
     stage.promise.stored = position.index;
-    let old = said(stage.machine().install(storage))?;
+    let old = stringify_error(stage.machine().install(storage))?;
     let behind = old.dir();
     old.close().wait();
-    said(stage.disk.remove_dir_all(&behind))?;
+    stringify_error(stage.disk.remove_dir_all(&behind))?;
     stage.mark_installed(position)
 }
 
-/// Replaces the store with a compact copy, piece by piece as in `driver::defragment`. The store
-/// writes its last entries meanwhile. The very last one comes after the last piece, so the copy
-/// gets it only as a change.
+/// Replaces the store with a compact copy, with the same steps as `driver::defragment`. Entries are
+/// flushed between the pieces. The final entry is flushed after the last piece, so it can only
+/// reach the copy through the catch-up in `finish_copy`.
 fn defragment(stage: &mut Stage<'_>) -> Act {
     let storage = stage.machine().storage();
-    let (old, new) = (storage.dir(), said(generations::fresh(&stage.disk, &stage.paths.stores))?);
-    said(storage.begin_copy(&new, StorageOptions::default()))?;
+    let (old, new) =
+        (storage.dir(), stringify_error(generations::fresh(&stage.disk, &stage.paths.stores))?);
+    stringify_error(storage.begin_copy(&new, StorageOptions::default()))?;
     let mut applied = stage.machine().applied().index.0;
     let end = u64::try_from(stage.reference.entries.len()).expect("few");
-    while said(storage.copy_piece(2_000))? == Copied::Piece {
+    while stringify_error(storage.copy_piece(2_000))? == Copied::Piece {
         if applied < end - 1 {
             applied += 1;
             stage.apply(applied);
@@ -359,6 +367,6 @@ fn defragment(stage: &mut Stage<'_>) -> Act {
     stage.flush()?;
     let prepare = |dir: &Path| generations::prepare(&stage.disk, &stage.paths.stores, dir);
     let switch = || generations::switch_prepared(&stage.disk, &stage.paths.stores);
-    said(storage.finish_copy(prepare, switch))?.wait();
-    said(stage.disk.remove_dir_all(&old))
+    stringify_error(storage.finish_copy(prepare, switch))?.wait();
+    stringify_error(stage.disk.remove_dir_all(&old))
 }
