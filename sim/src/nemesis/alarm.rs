@@ -1,4 +1,4 @@
-//! An operator raises an alarm that stops writes, and removes it later.
+//! An operator raises an alarm that blocks writes, and clears it later.
 
 use mainstay_proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
@@ -6,18 +6,17 @@ use pb::alarm_request::AlarmAction;
 use super::Injection;
 use crate::invariants::Violation;
 
-/// The ids of members that the alarms name. No such members exist, so no member removes these
-/// alarms by itself. Each injection names another id, because a removal without a response may
-/// still take effect during a later alarm.
+/// The member ids that the injected alarms refer to. No real member has them, so no member clears
+/// these alarms on its own. Each injection uses a new id, because a timed-out `Deactivate` may
+/// still be applied later, and must not clear the next alarm.
 pub(crate) const ABOUT: std::ops::Range<u64> = 0xA1A2..0xB1A2;
 
 impl Injection {
-    /// Raises an alarm for a while. During the alarm, no put may be acknowledged, and the alarm
-    /// must be listed.
+    /// Raises an alarm for `self.length`, and checks that it is listed and that puts are rejected.
     pub(super) async fn alarm(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
         let mut raised_before = nemesis.alarms.try_lock().ok()?;
-        let i = self.any()?;
+        let i = self.random_serving()?;
         let name = self.world().slots[i].name.clone();
         let kind = *self.rng.pick(&[pb::AlarmType::Nospace, pb::AlarmType::Corrupt]);
         let about = ABOUT.start + *raised_before;
@@ -26,24 +25,25 @@ impl Injection {
         let mut admin = nemesis.admin();
         let raised = admin.alarm(&name, AlarmAction::Activate, on).await.is_ok();
         if raised {
-            self.see_it_is_on(on).await;
+            self.check_alarm_is_active(on).await;
             nemesis.hold(self.length).await;
-            self.see_it_is_on(on).await;
+            self.check_alarm_is_active(on).await;
         }
-        // Continue even without a response, because the alarm may be on.
+        // Deactivate even if raising failed: a request that timed out may still have been applied.
         let through = crate::runtime::trace::lock(&nemesis.members).clone();
-        self.change(&through, async |admin, member| {
+        self.retry_admin(&through, async |admin, member| {
             admin.alarm(member, AlarmAction::Deactivate, on).await
         })
         .await?;
         raised.then_some(())
     }
 
-    async fn see_it_is_on(&mut self, on: pb::AlarmMember) {
-        let Some(i) = self.any() else { return };
+    async fn check_alarm_is_active(&mut self, on: pb::AlarmMember) {
+        let Some(i) = self.random_serving() else { return };
         let name = self.world().slots[i].name.clone();
         let mut admin = self.nemesis.admin();
-        // A put without a response may be applied after the alarm. So it must change nothing then.
+        // A put that times out may be applied after the alarm is cleared, so we use one that can't
+        // change anything. "key not found" means that it got past the alarm check.
         let put = admin.put_again(&name, "none").await;
         if put.is_ok() || put.as_ref().is_err_and(|text| text.contains("key not found")) {
             let text = format!("{name} lets a put in under {on:?}: {put:?}");

@@ -1,5 +1,5 @@
-//! Faults of disks that break their contract. Each one hits one member of a healthy cluster, and no
-//! other fault happens meanwhile. So the damaged member can repair itself.
+//! Disks that break their contract: read errors, silent corruption, and lost or misdirected writes.
+//! Only one member is damaged at a time, so it can always be repaired from the others.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use crate::runtime::trace::lock;
 use crate::world::Phase;
 
 impl Injection {
-    /// Reads fail while a process starts. The process must report this, and must start once reads
-    /// work again.
+    /// Restarts slot `i` with failing reads. The process may refuse to start, but must come up once
+    /// reads work again.
     pub(super) async fn read_error(&mut self, i: usize) -> bool {
-        // The member may take the errors for damage, and rejoin.
+        // Take the membership lock, because the member may treat the errors as damage and rejoin.
         let nemesis = self.nemesis.clone();
         let Ok(_change) = nemesis.membership.try_lock() else { return false };
         let disk = self.world().slots[i].disk.clone();
         let before = disk.counters().errors;
         let until = self.world().time.elapsed() + self.length + Duration::from_secs(30);
-        lock(&self.nemesis.excused).insert(i, until);
+        lock(&self.nemesis.may_fail_or_reject_until).insert(i, until);
         lock(&self.nemesis.damaged).insert(i);
         self.world().kill(i).await;
         disk.fail_reads(self.rng.between(1, 30));
@@ -33,26 +33,28 @@ impl Injection {
         disk.counters().errors > before
     }
 
-    /// The disk damages a member's log without an error. A closed log proves where it ends, so the
-    /// member must not start with less. It repairs itself. If it cannot, an operator replaces it.
+    /// Silently damages a member's log. A cleanly closed log records where it ends, so the member
+    /// must detect the damage rather than start with fewer entries. It then repairs itself or, if
+    /// `can_heal` says that it can't, we replace it as an operator would.
     ///
-    /// A log that was not closed cannot tell a damaged last write from a torn one. So this
-    /// injection happens alone, and a member that crashes during it loses its disk.
+    /// In a log that was not closed cleanly, a damaged last write is indistinguishable from a torn
+    /// one. That is why this fault needs a plan without overlapping faults, and why we wipe the
+    /// disk if the member fails to stop cleanly.
     pub(super) async fn damage(&mut self, fault: Fault) -> Option<bool> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;
-        if self.world().plan.overlap || self.slots().len() < 3 || !self.all_well().await {
+        if self.world().plan.overlap || self.slots().len() < 3 || !self.cluster_is_healthy().await {
             return None;
         }
-        let i = self.any()?;
+        let i = self.random_serving()?;
         let name = self.world().slots[i].name.clone();
         let status = self.nemesis.admin().status(&name).await.ok()?;
         let id = status.header?.member_id;
         let disk = self.world().slots[i].disk.clone();
         let heals = self.can_heal(i).await;
-        // An earlier scheduled crash must not happen between the damage and the closing of the log.
+        // Cancel any armed crash, which could otherwise hit between the damage and the clean stop.
         self.world().disarm(i);
-        lock(&self.nemesis.scheduled).remove(&i);
+        lock(&self.nemesis.scheduled_crashes).remove(&i);
         let before = disk.counters().damages;
         let noise = self.rng.next_u64();
         let how = match fault {
@@ -62,12 +64,12 @@ impl Injection {
             _ => None,
         };
         lock(&self.nemesis.removed).insert(i);
-        lock(&self.nemesis.barred).insert(i);
+        lock(&self.nemesis.start_reserved).insert(i);
         if let Some(how) = how {
             disk.damage_write(how, noise);
             self.nemesis.hold(self.length).await;
         }
-        let (_, whole) = self.world().stop(i, Duration::from_secs(30)).await;
+        let (_, closed_cleanly) = self.world().stop(i, Duration::from_secs(30)).await;
         match fault {
             Fault::CorruptRead => disk.damage_read(self.rng.below(8), noise),
             Fault::CorruptAtRest => disk.corrupt_log(noise),
@@ -75,47 +77,48 @@ impl Injection {
             _ => {}
         }
         if heals {
-            if !whole {
+            if !closed_cleanly {
                 disk.spare();
                 self.world().wipe(i).await;
             }
-            lock(&self.nemesis.barred).remove(&i);
+            lock(&self.nemesis.start_reserved).remove(&i);
             self.world().start(i).await;
-            // The start reads the directory at once. Damage that has not happened by then is called
-            // off.
+            // Startup reads the directory immediately. Cancel any damage that hasn't triggered by
+            // then.
             sleep(Duration::from_millis(50)).await;
             disk.spare();
             self.await_repair(i).await;
-            // A skip of the damage can be over before the supervisor has seen it.
+            // A repair that only skips the damage can finish before `supervise` polls. Consume its
+            // log line now, or it would be reported as unexplained.
             self.world().logs.take_repair(&name);
             lock(&self.nemesis.removed).remove(&i);
             return Some(disk.counters().damages > before);
         }
         self.world().set_auto_repair(i, false);
         let harmed = disk.counters().damages > before || fault == Fault::CorruptRead;
-        let rejected = !whole || (harmed && self.refuses_to_start(i).await);
+        let rejected = !closed_cleanly || (harmed && self.refuses_to_start(i).await);
         let corrupt_read = fault == Fault::CorruptRead;
         disk.spare();
-        let replaced = rejected && !(whole && corrupt_read);
+        let replaced = rejected && !(closed_cleanly && corrupt_read);
         if replaced {
             lock(&self.nemesis.members).retain(|other| *other != name);
         }
-        lock(&self.nemesis.barred).remove(&i);
+        lock(&self.nemesis.start_reserved).remove(&i);
         if replaced {
             self.world().wipe(i).await;
             let others = lock(&self.nemesis.members).clone();
-            self.leave(&others, id).await;
+            self.remove_member(&others, id).await;
             self.join(i, &others).await;
         } else {
             self.world().start(i).await;
-            self.wait_until_it_serves(i).await;
+            self.wait_until_serving(i).await;
             self.world().set_auto_repair(i, true);
             lock(&self.nemesis.removed).remove(&i);
         }
         Some(disk.counters().damages > before)
     }
 
-    /// Starts a process, and returns whether it rejects at once, as it must.
+    /// Starts slot `i`, and returns `true` if it refuses to start rather than serving.
     async fn refuses_to_start(&mut self, i: usize) -> bool {
         let rejections =
             |nemesis: &Nemesis| lock(&nemesis.rejections).get(&i).copied().unwrap_or(0);

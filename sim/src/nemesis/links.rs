@@ -1,11 +1,11 @@
-//! Faults of the links between members.
+//! Network partitions between members.
 
 use super::Injection;
 use crate::plan::Fault;
 use crate::runtime::network::Host;
 
 impl Injection {
-    /// Cuts a member off from the others, in one direction or in both.
+    /// Partitions slot `i` from the other members: `deaf` cuts inbound links, `mute` outbound ones.
     pub(super) async fn isolate(&mut self, i: usize, deaf: bool, mute: bool) -> bool {
         let own = self.world().slots[i].host;
         let mut links = Vec::new();
@@ -20,7 +20,7 @@ impl Injection {
         self.cut_for_a_while(links).await
     }
 
-    /// Cuts links, and heals them later.
+    /// Cuts each directed `(from, to)` link for `self.length`.
     pub(super) async fn cut_for_a_while(&mut self, links: Vec<(Host, Host)>) -> bool {
         for (from, to) in &links {
             self.world().network.cut(*from, *to);
@@ -32,7 +32,8 @@ impl Injection {
         !links.is_empty()
     }
 
-    /// Cuts links so that the members form parts, as the fault says.
+    /// Partitions the members into two sides (`Halves`), two sides that share one member
+    /// (`Bridge`), or a ring in which each member only reaches its two neighbours (`Ring`).
     pub(super) async fn partition(&mut self, fault: Fault) -> bool {
         let mut hosts = self.hosts();
         if hosts.len() < 3 {
@@ -41,21 +42,21 @@ impl Injection {
         self.rng.shuffle(&mut hosts);
         let n = hosts.len();
         let cut_at = 1 + self.rng.index(n - 1);
-        let meet = |a: usize, b: usize| match fault {
+        let connected = |a: usize, b: usize| match fault {
             Fault::Halves => (a < cut_at) == (b < cut_at),
             Fault::Bridge => a == 0 || b == 0 || (a <= n / 2) == (b <= n / 2),
             _ => (a + 1) % n == b || (b + 1) % n == a,
         };
         let mut links = Vec::new();
         for a in 0..n {
-            for b in (0..n).filter(|b| *b != a && !meet(a, *b)) {
+            for b in (0..n).filter(|b| *b != a && !connected(a, *b)) {
                 links.push((hosts[a], hosts[b]));
             }
         }
         self.cut_for_a_while(links).await
     }
 
-    /// Cuts the links one after the other, and heals them in another order.
+    /// Cuts all links one by one in random order, then heals them in another random order.
     pub(super) async fn swizzle(&mut self) -> bool {
         let hosts = self.hosts();
         let mut links: Vec<(Host, Host)> = hosts

@@ -1,4 +1,4 @@
-//! Faults of processes, of the power of their machines, and of disks.
+//! Process crashes and pauses, power cuts, and slow or failing disks.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 
 impl Injection {
-    /// Ends processes, or takes the power of their machines, and starts them again later.
+    /// Kills the processes in `slots` (or, given a `model`, cuts their power), and restarts them
+    /// after `self.length`.
     pub(super) async fn down_for_a_while(
         &mut self,
         slots: Vec<usize>,
@@ -23,7 +24,7 @@ impl Injection {
         }
         self.nemesis.hold(self.length).await;
         for i in &slots {
-            // The member may have been removed in the meantime. Then its slot stays empty.
+            // Don't restart a member that has been removed in the meantime.
             if self.slots().contains(i) {
                 self.world().start(*i).await;
             }
@@ -31,7 +32,7 @@ impl Injection {
         !slots.is_empty()
     }
 
-    /// Gives a process no CPU time for a while.
+    /// Suspends the process for `length`, like SIGSTOP.
     pub(super) async fn pause(&mut self, i: usize, length: Duration) -> bool {
         self.world().pause(i);
         self.nemesis.hold(length).await;
@@ -39,9 +40,9 @@ impl Injection {
         true
     }
 
-    /// Chooses a moment in the future at which a process dies or a machine loses its power.
+    /// Arms a crash or power cut that triggers at a later disk call, fsync or crash point.
     pub(super) fn schedule_crash(&mut self, fault: Fault) {
-        let Some(i) = self.any() else { return };
+        let Some(i) = self.random_serving() else { return };
         let model = match fault {
             Fault::PowerLossInCall => Some(*self.rng.pick(&Persistence::ALL)),
             Fault::DieAtPoint if self.rng.below(2) == 0 => Some(*self.rng.pick(&Persistence::ALL)),
@@ -72,14 +73,14 @@ impl Injection {
             };
             self.world().die_in_call(i, n, model);
         }
-        lock(&self.nemesis.scheduled).insert(i, fault);
+        lock(&self.nemesis.scheduled_crashes).insert(i, fault);
     }
 
-    /// Lets the process run for some milliseconds and pauses it for some more, again and again.
+    /// Simulates CPU starvation by alternating pauses of up to 300 ms with runs of up to 20 ms.
     pub(super) async fn slow_cpu(&mut self, i: usize) -> bool {
         let until = self.world().time.elapsed() + self.length;
         let longest = *self.rng.pick(&[20, 80, 300]);
-        while self.world().time.elapsed() < until.min(self.nemesis.over()) {
+        while self.world().time.elapsed() < until.min(self.nemesis.faults_end()) {
             self.world().pause(i);
             sleep(Duration::from_millis(self.rng.between(1, longest))).await;
             self.world().resume(i);
@@ -88,9 +89,9 @@ impl Injection {
         true
     }
 
-    /// Makes a disk slow, or lets it do nothing for a while.
+    /// Slows down a member's disk, or stalls it completely (sometimes only the log).
     pub(super) async fn slow_disk(&mut self, fault: Fault) -> bool {
-        let Some(i) = self.any() else { return false };
+        let Some(i) = self.random_serving() else { return false };
         let machine = self.world().slots[i].machine.clone();
         if fault == Fault::StallDisk {
             let (disk, until) =
@@ -108,13 +109,15 @@ impl Injection {
         true
     }
 
-    /// Fills a disk, or lets its writes or a sync fail. Returns whether the process noticed.
+    /// Fills a member's disk, or fails its writes or one fsync. Returns `true` if a disk call hit
+    /// the fault.
     pub(super) async fn bad_disk(&mut self, fault: Fault) -> bool {
-        let Some(i) = self.any() else { return false };
+        let Some(i) = self.random_serving() else { return false };
         let disk = self.world().slots[i].disk.clone();
         let before = disk.counters();
         let excuse = |nemesis: &Nemesis, beyond: Duration| {
-            lock(&nemesis.excused).insert(i, nemesis.world.time.elapsed() + beyond);
+            lock(&nemesis.may_fail_or_reject_until)
+                .insert(i, nemesis.world.time.elapsed() + beyond);
         };
         let slack = Duration::from_secs(30);
         match fault {
@@ -134,7 +137,8 @@ impl Injection {
                 excuse(&self.nemesis, self.length + slack);
                 disk.fail_sync();
                 self.nemesis.hold(self.length).await;
-                // Only a power loss shows what the failed sync has lost.
+                // The data of a failed fsync stays in the page cache; only a power cut exposes the
+                // loss.
                 if self.rng.below(4) > 0 && self.slots().contains(&i) && self.world().wanted(i) {
                     let model = *self.rng.pick(&Persistence::ALL);
                     self.down_for_a_while(vec![i], Some(model)).await;

@@ -1,5 +1,5 @@
-//! Faults that change the membership: a lost disk whose member is replaced, and a cluster that
-//! moves.
+//! Faults that change the membership: replacing a member that lost its disk, and moving a member to
+//! another machine.
 
 use std::time::Duration;
 
@@ -12,26 +12,26 @@ use crate::runtime::trace::lock;
 use crate::world::Phase;
 use crate::world::admin::Admin;
 
-/// How long a membership change may take from its first step to its last.
+/// The timeout for each step of a membership change, including retries.
 const CHANGE_LIMIT: Duration = Duration::from_secs(120);
 
 impl Injection {
-    /// Loses a member's disk. Either the member rejoins by itself, or its repairs are off. Then it
-    /// must not be accepted under its old id, and an operator replaces it.
+    /// Wipes a member's disk. With auto-repair, the member must rejoin on its own. Without it, the
+    /// member must not be accepted under its old id, and we replace it as an operator would.
     pub(super) async fn wipe(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;
-        if self.slots().len() < 3 || !self.all_well().await {
+        if self.slots().len() < 3 || !self.cluster_is_healthy().await {
             return None;
         }
-        let i = self.any()?;
+        let i = self.random_serving()?;
         let name = self.world().slots[i].name.clone();
         let mut admin = self.nemesis.admin();
         let status = admin.status(&name).await.ok()?;
         let id = status.header?.member_id;
         if self.can_heal(i).await && self.rng.below(3) > 0 {
             self.world().wipe(i).await;
-            // A member with `--initial-cluster-state=existing` exits while it reaches nobody.
+            // With `--initial-cluster-state=existing`, the member exits if it can't reach a peer.
             lock(&self.nemesis.removed).insert(i);
             self.await_repair(i).await;
             lock(&self.nemesis.removed).remove(&i);
@@ -43,19 +43,19 @@ impl Injection {
         lock(&self.nemesis.members).retain(|other| *other != name);
         let others = lock(&self.nemesis.members).clone();
         if self.rng.below(2) == 0 {
-            self.try_to_come_back(i).await;
+            self.check_wiped_member_is_rejected(i).await;
         }
         if self.world().plan.rare.lagging && others.len() >= 4 {
             self.miss_a_replacement(i, id, &others).await;
         } else {
-            self.leave(&others, id).await;
+            self.remove_member(&others, id).await;
         }
         self.join(i, &others).await;
         Some(())
     }
 
     /// Starts a wiped member with its old command line. It must not serve.
-    async fn try_to_come_back(&mut self, i: usize) {
+    async fn check_wiped_member_is_rejected(&mut self, i: usize) {
         self.world().start(i).await;
         let until = self.world().time.elapsed() + Duration::from_secs(5);
         while self.world().time.elapsed() < until {
@@ -70,8 +70,9 @@ impl Injection {
         self.world().wipe(i).await;
     }
 
-    /// Makes a membership change through any member that accepts it.
-    pub(super) async fn change<T>(
+    /// Retries `act` on random members of `through` until it succeeds. After `CHANGE_LIMIT`,
+    /// reports a liveness violation and returns `None`.
+    pub(super) async fn retry_admin<T>(
         &mut self,
         through: &[String],
         act: impl AsyncFn(&mut Admin, &str) -> Result<T, String>,
@@ -95,26 +96,25 @@ impl Injection {
         None
     }
 
-    /// Removes a member.
-    pub(super) async fn leave(&mut self, through: &[String], id: u64) {
+    pub(super) async fn remove_member(&mut self, through: &[String], id: u64) {
         let gone =
             async |admin: &mut Admin, member: &str| match admin.member_remove(member, id).await {
                 // An earlier attempt worked, but its response was lost.
                 Err(text) if text.contains("member not found") => Ok(()),
                 other => other,
             };
-        self.change(through, gone).await;
+        self.retry_admin(through, gone).await;
     }
 
-    /// Adds a member that does not run yet. Returns the list of members.
+    /// Adds `url` to the membership without starting a process. Returns the new member list.
     pub(super) async fn add(
         &mut self,
         url: &str,
         others: &[String],
         learner: bool,
     ) -> Option<Vec<pb::Member>> {
-        let listed = self.change(others, async |admin, member| {
-            // An earlier attempt may have worked although its response was lost, so look first.
+        let listed = self.retry_admin(others, async |admin, member| {
+            // Check first, because an earlier attempt may have succeeded and lost its response.
             let members = admin.member_list(member).await?;
             if members.iter().any(|m| m.peer_urls.iter().any(|known| known == url)) {
                 return Ok(members);
@@ -124,15 +124,15 @@ impl Injection {
         listed.await
     }
 
-    /// Adds a member in an empty slot, starts it, and waits until it is a voter and has caught up.
+    /// Adds a member in the empty slot `i`, starts it, and waits until it is a caught-up voter.
     pub(super) async fn join(&mut self, i: usize, others: &[String]) {
         let name = self.world().slots[i].name.clone();
         let url = self.world().peer_url(&name);
-        // Until the new member serves, it may refuse to start. The members that it asks may be
-        // down, or not know it yet.
+        // The new member may refuse to start at first, because the peers that it asks may be down
+        // or may not have applied its addition yet.
         lock(&self.nemesis.removed).insert(i);
-        // A single member that adds a voter needs that voter for a quorum. Until the voter runs, it
-        // cannot even confirm the change.
+        // A one-member cluster must add a learner. A second voter would be needed for the quorum
+        // immediately, so the linearizable read with which `add` confirms the change would hang.
         let learner =
             self.rng.below(2) == 0 || others.len() == 1 || self.world().has_read_replicas();
         let Some(listed) = self.add(&url, others, learner).await else { return };
@@ -145,15 +145,15 @@ impl Injection {
                 Some((url.split_once("://")?.1.split(':').next()?, url))
             })
             .collect();
-        // The new member asks the others in this order, so it asks the one that lags first.
+        // The new member asks its peers in this order, and we want it to ask the lagging one first.
         cluster.sort_by_key(|(host, _)| Some(*host) != late.as_deref());
         let cluster: Vec<String> =
             cluster.iter().map(|(host, url)| format!("{host}={url}")).collect();
         if listed.iter().any(|m| m.id == id && m.is_learner) && self.rng.below(2) == 0 {
-            self.promote_too_soon(others, id, &url).await;
+            self.check_early_promotion_fails(others, id, &url).await;
         }
-        // Another injection may have started the process with its old command line. Then it
-        // bootstrapped a directory, which must go.
+        // Wipe again: another injection may have started this slot with its old flags, which would
+        // have bootstrapped a data directory.
         self.world().wipe(i).await;
         self.world().set_auto_repair(i, true);
         self.world().prepare_to_join(i, cluster.join(","));
@@ -162,7 +162,7 @@ impl Injection {
             if self.world().has_read_replicas() {
                 self.serve_as_replica(i).await;
             }
-            let promoted = self.change(others, async |admin, member| {
+            let promoted = self.retry_admin(others, async |admin, member| {
                 let members = admin.member_list(member).await?;
                 if members.iter().any(|m| m.id == id && !m.is_learner) {
                     return Ok(());
@@ -171,11 +171,11 @@ impl Injection {
             });
             promoted.await;
         }
-        self.wait_until_it_serves(i).await;
+        self.wait_until_serving(i).await;
         lock(&self.nemesis.removed).remove(&i);
         lock(&self.nemesis.members).push(name);
         let until = self.world().time.elapsed() + CHANGE_LIMIT;
-        while !self.all_well().await
+        while !self.cluster_is_healthy().await
             && self.world().time.elapsed() < until
             && !self.nemesis.found.any()
         {
@@ -183,31 +183,31 @@ impl Injection {
         }
     }
 
-    /// Lets the clients and the other faults use a learner for a while.
+    /// Exposes the learner in slot `i` to clients and to other faults for a while.
     async fn serve_as_replica(&mut self, i: usize) {
-        self.wait_until_it_serves(i).await;
+        self.wait_until_serving(i).await;
         let name = self.world().slots[i].name.clone();
         lock(&self.nemesis.members).push(name.clone());
-        if self.world().time.elapsed() < self.nemesis.over() {
-            self.nemesis.happened("read-replica");
+        if self.world().time.elapsed() < self.nemesis.faults_end() {
+            self.nemesis.count_situation("read-replica");
         }
         self.nemesis.hold(self.rng.duration(Duration::from_secs(3), Duration::from_secs(15))).await;
         lock(&self.nemesis.members).retain(|other| *other != name);
-        // Other faults start only those processes again that are on the list.
+        // A fault may have killed it, and faults only restart slots that are in `members`.
         self.world().start(i).await;
     }
 
-    /// Waits until a process serves, at most as long as a membership change may take.
-    pub(super) async fn wait_until_it_serves(&self, i: usize) {
+    /// Waits until slot `i` is serving, or `CHANGE_LIMIT` has passed.
+    pub(super) async fn wait_until_serving(&self, i: usize) {
         let until = self.world().time.elapsed() + CHANGE_LIMIT;
         while self.world().phase(i) != Phase::Serving && self.world().time.elapsed() < until {
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// A learner whose process was never started must not become a voter, neither by a promotion
-    /// nor by an update of its URLs.
-    async fn promote_too_soon(&mut self, others: &[String], id: u64, url: &str) {
+    /// Checks that a learner that has never run can't become a voter, either through
+    /// `MemberPromote` or as a side effect of `MemberUpdate`.
+    async fn check_early_promotion_fails(&mut self, others: &[String], id: u64, url: &str) {
         let mut admin = self.nemesis.admin();
         let through = self.rng.pick(others).clone();
         let asked = if self.rng.below(2) == 0 {
@@ -223,14 +223,14 @@ impl Injection {
         }
     }
 
-    /// Adds a member in a spare slot and removes another one, so that the cluster moves.
+    /// Adds a member in a spare slot, then removes a random member.
     pub(super) async fn grow(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;
         let foreign_members = self.world().foreign_members();
         let mut places = 0..self.world().slots.len();
         let spare = places.find(|i| !self.slots().contains(i) && !foreign_members.contains(i))?;
-        if !self.all_well().await {
+        if !self.cluster_is_healthy().await {
             return None;
         }
         let others = lock(&self.nemesis.members).clone();
@@ -243,7 +243,7 @@ impl Injection {
         let id = status.header?.member_id;
         lock(&self.nemesis.removed).insert(leaver);
         let through = lock(&self.nemesis.members).clone();
-        self.leave(&through, id).await;
+        self.remove_member(&through, id).await;
         lock(&self.nemesis.members).retain(|other| *other != name);
         self.nemesis.hold(self.length).await;
         if self.world().plan.rare.returning {

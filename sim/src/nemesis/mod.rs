@@ -1,15 +1,14 @@
-//! The nemesis causes faults: it draws them by the plan, injects them, and undoes faults that last.
+//! The nemesis picks faults according to the plan, injects them, and undoes the lasting ones.
 //!
-//! Each injection is a task of its own. The plan says whether injections overlap, or each one waits
-//! for the end of the one before. Membership changes overlap with everything. An injection counts
-//! only if it took effect. A scheduled crash that the process never reached does not count, nor
-//! does a membership change that was rejected.
+//! Each injection runs as its own task. `Plan::overlap` decides whether injections run concurrently
+//! or one after another; membership changes always run concurrently with other faults. A fault is
+//! only counted if it took effect, so a scheduled crash that the process never reached doesn't
+//! count, and neither does a rejected membership change.
 //!
-//! The cluster can always recover from the faults of its disks. A power loss takes only unsynced
-//! data, and no committed entry depends on that, so any number of machines may lose their power.
-//! Only one disk is lost or replaced at a time, and only while all other members are well. The next
-//! one follows when the replacement has caught up. So there is always a quorum of copies of every
-//! committed entry.
+//! Disk faults are limited to what the cluster can survive. Any number of machines may lose power,
+//! because that only loses unsynced data, which no committed entry depends on. But only one disk is
+//! lost at a time, only while all members are healthy, and not again until the replacement has
+//! caught up, so a committed entry never loses its last copies.
 
 mod alarm;
 mod damage;
@@ -37,50 +36,51 @@ use crate::workload::Members;
 use crate::world::admin::Admin;
 use crate::world::{End, Phase, World};
 
-/// How often each fault took effect.
+/// How many times each fault took effect.
 pub type Fired = BTreeMap<Fault, u64>;
 
-/// The state that all injections share.
+/// State shared by all injections. The `usize` keys are indexes into `World::slots`.
 pub struct Nemesis {
     world: Arc<World>,
     admin: Mutex<Admin>,
     /// The names of the members that clients may call.
     members: Members,
-    /// Violations that the nemesis or its injections see go here.
+    /// Collects the violations that the nemesis and its injections detect.
     found: Found,
     fired: Mutex<Fired>,
-    /// Until when a slot's process may end by itself, because its disk was made to fail.
-    excused: Mutex<BTreeMap<usize, Duration>>,
-    /// Until when a slot's process may end by itself, but not refuse to start, because a sync of
-    /// its log was made to fail.
-    failing: Mutex<BTreeMap<usize, Duration>>,
-    /// Slots whose member was removed or is joining. Such a process may end by itself, or refuse to
+    /// After an injected disk error, the process may exit or refuse to start until this time.
+    may_fail_or_reject_until: Mutex<BTreeMap<usize, Duration>>,
+    /// After an injected fsync failure in the log, the process may exit until this time. It must
+    /// still be able to start.
+    may_fail_until: Mutex<BTreeMap<usize, Duration>>,
+    /// Slots whose member is being removed, replaced or added. Their process may exit or refuse to
     /// start.
     removed: Mutex<BTreeSet<usize>>,
-    /// Slots whose data was damaged. In any other slot, a repair is a false alarm.
+    /// Slots whose data we damaged. A repair anywhere else needs another explanation (see
+    /// `judge_repair`).
     damaged: Mutex<BTreeSet<usize>>,
-    /// Slots whose process only the present injection may start.
-    barred: Mutex<BTreeSet<usize>>,
-    /// How often a slot's process refused to start.
+    /// Slots that `heal` must not start, because an injection is still working on their files.
+    start_reserved: Mutex<BTreeSet<usize>>,
+    /// How many times each slot's process has refused to start.
     rejections: Mutex<BTreeMap<usize, u64>>,
-    /// Scheduled crashes that have not happened yet.
-    scheduled: Mutex<BTreeMap<usize, Fault>>,
+    /// Crashes that are armed but have not triggered yet.
+    scheduled_crashes: Mutex<BTreeMap<usize, Fault>>,
     /// Held during a membership change.
     membership: tokio::sync::Mutex<()>,
-    /// The number of alarms that were raised. Held while an alarm is on.
+    /// The number of alarms raised so far. The lock is held while an alarm is active.
     alarms: tokio::sync::Mutex<u64>,
-    /// The member that was cut off last while another one was replaced.
+    /// The member that was partitioned away during the current replacement; `join` takes it.
     lagging: Mutex<Option<String>>,
-    /// How often each rare situation occurred.
+    /// How many times each rare situation occurred.
     rare: Mutex<BTreeMap<&'static str, u64>>,
-    over: Mutex<Duration>,
+    /// The simulated time at which the fault phase ends.
+    faults_end: Mutex<Duration>,
 }
 
-/// How long a run that is not brutal waits for its members to serve before the faults begin.
+/// How long to wait for the initial members before injecting faults. Brutal runs don't wait.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(20);
 
 impl Nemesis {
-    /// Prepares the faults of the world's plan.
     pub fn new(world: Arc<World>, members: Members, found: Found) -> Arc<Self> {
         let admin = Admin::new(world.endpoint("nemesis"), Duration::from_secs(2));
         Arc::new(Self {
@@ -89,36 +89,34 @@ impl Nemesis {
             members,
             found,
             fired: Mutex::default(),
-            excused: Mutex::default(),
-            failing: Mutex::default(),
+            may_fail_or_reject_until: Mutex::default(),
+            may_fail_until: Mutex::default(),
             removed: Mutex::default(),
             damaged: Mutex::default(),
-            barred: Mutex::default(),
+            start_reserved: Mutex::default(),
             rejections: Mutex::default(),
-            scheduled: Mutex::default(),
+            scheduled_crashes: Mutex::default(),
             membership: tokio::sync::Mutex::default(),
             alarms: tokio::sync::Mutex::default(),
             lagging: Mutex::default(),
             rare: Mutex::default(),
-            over: Mutex::default(),
+            faults_end: Mutex::default(),
         })
     }
 
-    /// Returns how often each fault took effect so far.
     pub fn fired(&self) -> Fired {
         lock(&self.fired).clone()
     }
 
-    /// Returns how often each rare situation occurred.
     pub fn rare(&self) -> BTreeMap<&'static str, u64> {
         lock(&self.rare).clone()
     }
 
-    fn happened(&self, situation: &'static str) {
+    fn count_situation(&self, situation: &'static str) {
         *lock(&self.rare).entry(situation).or_default() += 1;
     }
 
-    fn fired_one(&self, fault: Fault) {
+    fn count_fault(&self, fault: Fault) {
         *lock(&self.fired).entry(fault).or_default() += 1;
         self.world.trace.note("fault", [fault as u64, 0, 0]);
     }
@@ -127,11 +125,11 @@ impl Nemesis {
         lock(&self.admin).clone()
     }
 
-    fn over(&self) -> Duration {
-        *lock(&self.over)
+    fn faults_end(&self) -> Duration {
+        *lock(&self.faults_end)
     }
 
-    /// Waits until all members serve, but not longer than the limit.
+    /// Waits until all initial members are serving, or `BOOTSTRAP_LIMIT` has passed.
     async fn wait_for_members(&self) {
         let limit = self.world.time.elapsed() + BOOTSTRAP_LIMIT;
         let initial_members = 0..self.world.plan.members as usize;
@@ -142,15 +140,15 @@ impl Nemesis {
         }
     }
 
-    /// Sleeps, but not beyond the end of the faults.
+    /// Sleeps for `length`, or until the fault phase ends if that is sooner.
     async fn hold(&self, length: Duration) {
-        let left = self.over().saturating_sub(self.world.time.elapsed());
+        let left = self.faults_end().saturating_sub(self.world.time.elapsed());
         sleep(length.min(left)).await;
     }
 
-    /// Injects faults until the time for faults is over, and then heals. Returns when the last
-    /// injection has ended, because a membership change that has begun must be completed by the
-    /// healed cluster.
+    /// Injects faults for the plan's `fault_duration`, then heals the cluster and waits for the
+    /// remaining injections. Healing comes first because a membership change in progress may need a
+    /// healthy cluster to finish.
     pub async fn run(self: &Arc<Self>) {
         let plan = self.world.plan.clone();
         let mut rng = Rng::new(plan.seed, "nemesis");
@@ -167,7 +165,7 @@ impl Nemesis {
         } else if plan.rare.repair {
             self.repair_log().await;
         }
-        *lock(&self.over) = self.world.time.elapsed() + plan.fault_duration;
+        *lock(&self.faults_end) = self.world.time.elapsed() + plan.fault_duration;
         if plan.rare.foreign_cluster {
             injections.push(crate::runtime::spawn(self.clone().other_cluster()));
         }
@@ -184,11 +182,11 @@ impl Nemesis {
         for fault in plan.rare.faults(plan.members) {
             injections.push(crate::runtime::spawn(self.clone().inject_once(fault)));
         }
-        while self.world.time.elapsed() < self.over() && !self.found.any() {
+        while self.world.time.elapsed() < self.faults_end() && !self.found.any() {
             let pause = rng.between(plan.fault_pause.0, plan.fault_pause.1);
             self.hold(Duration::from_millis(pause)).await;
             let total: u64 = plan.faults.iter().map(|(_, weight)| weight).sum();
-            if total == 0 || self.world.time.elapsed() >= self.over() {
+            if total == 0 || self.world.time.elapsed() >= self.faults_end() {
                 continue;
             }
             let mut at = rng.below(total);
@@ -207,40 +205,41 @@ impl Nemesis {
             };
             number += 1;
             if !plan.mask.deals(number - 1, fault) {
-                // An injection that is left out still takes its time, so that the later ones keep
-                // theirs.
+                // A masked injection still takes up its time, so that masking it doesn't shift the
+                // later ones.
                 self.hold(if plan.overlap { Duration::ZERO } else { length }).await;
                 continue;
             }
             let mut injection = crate::runtime::spawn(injection.run(fault));
-            // Membership changes take long, and should meet other faults.
+            // Membership changes are slow, and we want other faults to hit them.
             if plan.overlap || matches!(fault, Fault::Wipe | Fault::Grow) {
                 injections.push(injection);
             } else {
-                let left = self.over().saturating_sub(self.world.time.elapsed());
-                // An injection that takes longer, such as the replacement of a member, needs the
-                // others to be healed.
+                let left = self.faults_end().saturating_sub(self.world.time.elapsed());
+                // Stop waiting when the fault phase ends: an injection such as a member replacement
+                // may be unable to finish before `heal`.
                 if within(left + Duration::from_millis(1), &mut injection).await.is_none() {
                     injections.push(injection);
                 }
             }
         }
-        // Injections that still hold their fault undo it now, in their own order.
+        // Give the injections that are sleeping in `hold` time to undo their own faults.
         sleep(Duration::from_millis(1)).await;
         self.heal().await;
         for injection in injections {
-            // A cancelled injection does nothing more.
+            // An error only means that the task was cancelled.
             let _ = injection.await;
         }
     }
 
-    /// Watches the processes. If one ends by itself, this judges the reason and starts it again.
+    /// Acts as the init system: restarts processes that exit on their own, and reports a violation
+    /// for each exit or repair that no injected fault explains.
     pub async fn supervise(self: Arc<Self>) {
         loop {
             sleep(Duration::from_millis(100)).await;
             for i in 0..self.world.slots.len() {
-                // One unexplained end is enough. A process that refuses to start would do so for
-                // ever.
+                // Stop at the first violation, or a process that refuses to start would be
+                // restarted and reported forever.
                 if self.found.any() {
                     return;
                 }
@@ -252,12 +251,15 @@ impl Nemesis {
         }
     }
 
-    /// Tells whether a recent fault of its disk explains that a member fails.
+    /// Returns `true` if a recently injected disk error allows slot `i` to fail.
     fn is_excused(&self, i: usize) -> bool {
-        lock(&self.excused).get(&i).is_some_and(|until| *until > self.world.time.elapsed())
+        lock(&self.may_fail_or_reject_until)
+            .get(&i)
+            .is_some_and(|until| *until > self.world.time.elapsed())
     }
 
-    /// Requires a cause for each repair. Otherwise, repairs would hide the bugs that lose data.
+    /// Reports a repair that no injected fault explains. Without this check, self-repair would mask
+    /// bugs that lose data.
     fn judge_repair(&self, i: usize) {
         if let Some(line) = self.world.logs.take_repair(&self.world.slots[i].name)
             && !self.is_excused(i)
@@ -271,21 +273,22 @@ impl Nemesis {
     fn judge_end(&self, i: usize, end: &End) {
         let name = &self.world.slots[i].name;
         let now = self.world.time.elapsed();
-        let excused = self.is_excused(i);
+        let may_fail_or_reject_until = self.is_excused(i);
         let removed = lock(&self.removed).contains(&i);
         if matches!(end, End::Rejected(_)) {
             *lock(&self.rejections).entry(i).or_default() += 1;
         }
         match end {
             End::Crashed => {
-                if let Some(fault) = lock(&self.scheduled).remove(&i) {
-                    self.fired_one(fault);
+                if let Some(fault) = lock(&self.scheduled_crashes).remove(&i) {
+                    self.count_fault(fault);
                 }
             }
             End::Removed if removed => {}
             End::Repair(_) if removed || lock(&self.damaged).contains(&i) => {}
-            End::Failed(_) | End::Rejected(_) if excused || removed => {}
-            End::Failed(_) if lock(&self.failing).get(&i).is_some_and(|until| *until > now) => {}
+            End::Failed(_) | End::Rejected(_) if may_fail_or_reject_until || removed => {}
+            End::Failed(_)
+                if lock(&self.may_fail_until).get(&i).is_some_and(|until| *until > now) => {}
             End::Stopped | End::Removed | End::Failed(_) | End::Repair(_) | End::Rejected(_) => {
                 let text = format!("{name} ended by itself, and no fault explains it: {end:?}");
                 self.found.add(Violation::new("unexplained-end", text));
@@ -293,18 +296,17 @@ impl Nemesis {
         }
     }
 
-    /// Ends the rare code paths and the slow entries.
-    fn end_strain(&self) {
+    fn stop_buggify_and_slow_applies(&self) {
         crate::runtime::buggify::quiet();
         for slot in &self.world.slots {
             lock(&slot.machine).computing = (Duration::ZERO, Duration::ZERO);
         }
     }
 
-    /// Undoes all faults of links, disks and power, and starts all members.
+    /// Undoes all network, disk and process faults, and starts every member that is down.
     pub async fn heal(&self) {
         let world = &self.world;
-        self.end_strain();
+        self.stop_buggify_and_slow_applies();
         world.network.heal_all();
         world.network.set_params(Params { give_up: Duration::from_secs(10), ..Params::default() });
         for (i, slot) in world.slots.iter().enumerate() {
@@ -319,14 +321,13 @@ impl Nemesis {
         }
         let names = lock(&self.members).clone();
         for name in names {
-            if let Some(i) = world.slot(&name).filter(|i| !lock(&self.barred).contains(i)) {
+            if let Some(i) = world.slot(&name).filter(|i| !lock(&self.start_reserved).contains(i)) {
                 world.start(i).await;
             }
         }
     }
 }
 
-/// One injection.
 struct Injection {
     nemesis: Arc<Nemesis>,
     rng: Rng,
@@ -338,14 +339,14 @@ impl Injection {
         &self.nemesis.world
     }
 
-    /// Returns the slots of the members, in order.
+    /// Returns the slots of the current members.
     fn slots(&self) -> Vec<usize> {
         let names = lock(&self.nemesis.members).clone();
         names.iter().filter_map(|name| self.world().slot(name)).collect()
     }
 
-    /// Returns a member whose process runs, if there is one.
-    fn any(&mut self) -> Option<usize> {
+    /// Picks the slot of a random member that is serving, if there is one.
+    fn random_serving(&mut self) -> Option<usize> {
         let running: Vec<usize> = self
             .slots()
             .into_iter()
@@ -372,26 +373,28 @@ impl Injection {
     }
 
     async fn run(self, fault: Fault) {
-        self.fires(fault).await;
+        self.inject_and_count(fault).await;
     }
 
-    /// Injects the fault, and returns whether the fault took effect.
-    async fn fires(mut self, fault: Fault) -> bool {
-        let band = crate::runtime::recording::injection(fault.name());
-        let fired = self.deal(fault).await;
-        crate::runtime::recording::injection_over(band, fired);
+    /// Injects `fault`, and records it in the timeline and the counts. Returns `true` if it took
+    /// effect.
+    async fn inject_and_count(mut self, fault: Fault) -> bool {
+        let span = crate::runtime::recording::injection(fault.name());
+        let fired = self.inject(fault).await;
+        crate::runtime::recording::injection_over(span, fired);
         if fired {
-            self.nemesis.fired_one(fault);
+            self.nemesis.count_fault(fault);
         }
         fired
     }
 
-    /// Injects the fault, and undoes it if it lasts. Returns whether it took effect. Scheduled
-    /// crashes are counted later, when they happen.
-    async fn deal(&mut self, fault: Fault) -> bool {
+    /// Injects `fault` and, if it is a lasting one, undoes it after `self.length`. Returns `true`
+    /// if it took effect. Scheduled crashes return `false`; `judge_end` counts them when they
+    /// trigger.
+    async fn inject(&mut self, fault: Fault) -> bool {
         match fault {
             Fault::IsolateOne => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 self.isolate(i, true, true).await
             }
             Fault::IsolateLeader => {
@@ -399,11 +402,11 @@ impl Injection {
                 self.isolate(i, true, true).await
             }
             Fault::Deaf => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 self.isolate(i, true, false).await
             }
             Fault::Mute => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 self.isolate(i, false, true).await
             }
             Fault::Halves | Fault::Bridge | Fault::Ring => self.partition(fault).await,
@@ -417,7 +420,7 @@ impl Injection {
             }
             Fault::Swizzle => self.swizzle().await,
             Fault::CutClients => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 let host = self.world().slots[i].host;
                 let some: Vec<Host> = self
                     .world()
@@ -429,7 +432,7 @@ impl Injection {
                 self.cut_for_a_while(links).await
             }
             Fault::Reset => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 let host = self.world().slots[i].host;
                 let mut others = self.hosts();
                 others.extend(self.world().client_hosts());
@@ -458,7 +461,7 @@ impl Injection {
                 true
             }
             Fault::Kill => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 self.down_for_a_while(vec![i], None).await
             }
             Fault::KillLeader => {
@@ -470,7 +473,7 @@ impl Injection {
                 self.down_for_a_while(all, None).await
             }
             Fault::RestartStorm => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 for _ in 0..self.rng.between(2, 6) {
                     self.world().kill(i).await;
                     self.world().start(i).await;
@@ -480,7 +483,7 @@ impl Injection {
                 true
             }
             Fault::Stop => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 let (clean, _) = self.world().stop(i, Duration::from_secs(30)).await;
                 if !clean && !self.world().paused(i) {
                     let text = format!("{} did not stop in 30 s", self.world().slots[i].name);
@@ -491,7 +494,7 @@ impl Injection {
                 true
             }
             Fault::Pause => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 self.pause(i, self.length).await
             }
             Fault::PauseLeader => {
@@ -500,7 +503,7 @@ impl Injection {
                 self.pause(i, length).await
             }
             Fault::SlowCpu => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 self.slow_cpu(i).await
             }
             Fault::DieInCall
@@ -511,7 +514,7 @@ impl Injection {
                 false
             }
             Fault::PowerLoss => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 let model = *self.rng.pick(&Persistence::ALL);
                 self.down_for_a_while(vec![i], Some(model)).await
             }
@@ -526,7 +529,7 @@ impl Injection {
             Fault::Grow => self.grow().await.is_some(),
             Fault::Alarm => self.alarm().await.is_some(),
             Fault::IdleConnections => self.idle_connections().await,
-            Fault::ForsakenWrite => self.forsaken_write().await,
+            Fault::ForsakenWrite => self.abandoned_write().await,
             Fault::Undialled => self.undialled().await,
             Fault::ForeignData => self.foreign_data().await.is_some(),
             Fault::MoveLeader => {
@@ -538,7 +541,7 @@ impl Injection {
                 admin.move_leader(&from, to).await.is_ok()
             }
             Fault::ClockJump => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 let size = *self.rng.pick(&[100, 5_000, 600_000, 40_000_000]);
                 let jump = i64::try_from(self.rng.below(2 * size)).unwrap_or(0)
                     - i64::try_from(size).unwrap_or(0);
@@ -546,7 +549,7 @@ impl Injection {
                 true
             }
             Fault::ClockFreeze => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 let machine = self.world().slots[i].machine.clone();
                 lock(&machine).clock.frozen_at = Some(self.world().time.elapsed());
                 self.nemesis.hold(self.length).await;
@@ -554,7 +557,7 @@ impl Injection {
                 true
             }
             Fault::ReadError => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 self.read_error(i).await
             }
             Fault::CorruptRead
@@ -564,7 +567,7 @@ impl Injection {
             | Fault::LostWrite
             | Fault::TruncatedFile => self.damage(fault).await.unwrap_or(false),
             Fault::ClockRate => {
-                let Some(i) = self.any() else { return false };
+                let Some(i) = self.random_serving() else { return false };
                 let rate = 1_000_000 - CLOCK_RATE_CHANGE + self.rng.below(2 * CLOCK_RATE_CHANGE);
                 lock(&self.world().slots[i].machine).clock.rate_ppm =
                     u32::try_from(rate).unwrap_or(1_000_000);
@@ -575,8 +578,9 @@ impl Injection {
         }
     }
 
-    /// Returns whether all members run, agree on a leader, and are nearly equal.
-    async fn all_well(&self) -> bool {
+    /// Returns `true` if all members respond, are voters, agree on a leader, and have applied
+    /// indexes within 50 of each other.
+    async fn cluster_is_healthy(&self) -> bool {
         let mut admin = self.nemesis.admin();
         let names = lock(&self.nemesis.members).clone();
         let mut seen = Vec::new();

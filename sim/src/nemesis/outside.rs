@@ -1,5 +1,5 @@
-//! Faults from outside a member: idle connections, callers that disconnect, a port that nobody can
-//! connect to, and another program's files in the data directory.
+//! Faults in a member's environment: idle connections, clients that disconnect mid-request, a
+//! firewalled peer port, and another program's files in the data directory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::Phase;
 
-/// How long a member may take to serve again if it can connect to the others, but nobody can
-/// connect to it.
+/// How long a member may take to serve again when it can dial its peers but they can't dial it.
 const UNDIALLED_LIMIT: Duration = Duration::from_secs(8);
 
-/// How many of a million rare paths may be active if a member has to keep that limit.
+/// The highest `Plan::buggify` (enabled sites per million) at which `UNDIALLED_LIMIT` is enforced.
 const STEADY_BUGGIFY: u32 = 150_000;
 
-/// Rare paths that excuse a member from that limit. With the first one, it may need a snapshot. The
-/// others break connections or lose messages, at some rates so often that no follower serves.
-const EXCUSES: [&str; 6] = [
+/// Buggify sites that waive `UNDIALLED_LIMIT` if they fire. The first can make the member need a
+/// snapshot. The others break connections or drop messages, at some rates so often that no follower
+/// can serve.
+const EXCUSING_SITES: [&str; 6] = [
     "driver_trims_all",
     "message_is_lost",
     "transport_hangs_up",
@@ -32,43 +32,44 @@ const EXCUSES: [&str; 6] = [
     "transport_stops_listening",
 ];
 
-/// More entries than a member misses until it is connected again.
-const MISSED_MAX: u64 = 150;
+/// An upper bound on the entries that a member misses while it reconnects. If the leader retains
+/// fewer, the member may need a snapshot.
+const MIN_CATCHUP_ENTRIES: u64 = 150;
 
-/// How long the members may take to follow a leader before that.
+/// How long `begin_undialled` waits for the first election.
 const ELECTION_LIMIT: Duration = Duration::from_secs(5);
 
-/// How long a member may take to reject a start on foreign data.
+/// How long a member may take to refuse to start on foreign data.
 const REJECTION_LIMIT: Duration = Duration::from_secs(5);
 
 impl Nemesis {
-    /// Lets nobody connect to one member, before there are other faults. The faults that the plan
-    /// has drawn begin after that, and last as long as always.
+    /// Injects `Fault::Undialled` before any other fault. This doesn't use up any of the plan's
+    /// `fault_duration`.
     pub(super) async fn begin_undialled(self: &Arc<Self>) {
         let rng = Rng::new(self.world.plan.seed, "undialled at first");
         let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
         let until = self.world.time.elapsed() + ELECTION_LIMIT;
-        while !injection.all_well().await && self.world.time.elapsed() < until {
+        while !injection.cluster_is_healthy().await && self.world.time.elapsed() < until {
             sleep(Duration::from_millis(100)).await;
         }
-        *lock(&self.over) = self.world.time.elapsed() + 2 * UNDIALLED_LIMIT;
-        injection.fires(Fault::Undialled).await;
+        *lock(&self.faults_end) = self.world.time.elapsed() + 2 * UNDIALLED_LIMIT;
+        injection.inject_and_count(Fault::Undialled).await;
     }
 }
 
 impl Injection {
-    /// Says whether the faults last for so long, and no other injection disturbs this one
-    /// meanwhile.
-    fn has_to_itself(&self, time: Duration) -> bool {
+    /// Returns `true` if more than `time` of the fault phase is left, and the plan injects faults
+    /// one at a time.
+    fn runs_alone_for(&self, time: Duration) -> bool {
         let plan = &self.world().plan;
-        let left = self.nemesis.over().saturating_sub(self.world().time.elapsed());
+        let left = self.nemesis.faults_end().saturating_sub(self.world().time.elapsed());
         !plan.overlap && plan.fault_level != FaultLevel::Brutal && left > time
     }
 
-    /// Opens more connections to a member than it may have files, and sends nothing on them. The
-    /// member must continue, and must be able to open new files for its log.
+    /// Opens more idle connections to a member than it has file descriptors. The member must keep
+    /// running, which includes being able to create new log segments.
     pub(super) async fn idle_connections(&mut self) -> bool {
-        let Some(i) = self.any() else { return false };
+        let Some(i) = self.random_serving() else { return false };
         let name = self.world().slots[i].name.clone();
         let most = self.world().plan.descriptors.unwrap_or(20) + 20;
         let idle = self.world().idle_connections(&name, most, self.length);
@@ -79,18 +80,18 @@ impl Injection {
         true
     }
 
-    /// A caller asks a member for a write and disconnects without a response. The member is cut off
-    /// and knows no leader. The write must never happen.
+    /// A client sends a put to a partitioned member that has no leader, and disconnects before
+    /// getting a response. The put must not be proposed when the partition heals.
     ///
-    /// The write is not recorded. If it happens all the same, the checker finds a revision that no
-    /// client claims.
-    pub(super) async fn forsaken_write(&mut self) -> bool {
+    /// We leave the put out of the history, so if it is applied anyway, the checker reports a
+    /// revision that no client wrote.
+    pub(super) async fn abandoned_write(&mut self) -> bool {
         let election = Duration::from_millis(self.world().plan.tuning.election);
         let alone = election * 4;
-        if self.slots().len() < 3 || !self.has_to_itself(alone + Duration::from_secs(3)) {
+        if self.slots().len() < 3 || !self.runs_alone_for(alone + Duration::from_secs(3)) {
             return false;
         }
-        let Some(i) = self.any() else { return false };
+        let Some(i) = self.random_serving() else { return false };
         let (name, own) = (self.world().slots[i].name.clone(), self.world().slots[i].host);
         let others: Vec<_> = self.hosts().into_iter().filter(|host| *host != own).collect();
         for other in &others {
@@ -102,9 +103,9 @@ impl Injection {
         admin.set_timeout(Duration::from_millis(300));
         let leaderless = admin.status(&name).await.is_ok_and(|status| status.leader == 0);
         if leaderless {
-            // An error is expected here.
+            // This is expected to time out.
             let _ = admin.put(&name, "forsaken", "never").await;
-            // The member notices that its caller has gone before it hears of a leader.
+            // Let the member notice the disconnect before it learns of a leader.
             sleep(Duration::from_millis(700)).await;
         }
         for other in &others {
@@ -114,34 +115,33 @@ impl Injection {
         leaderless
     }
 
-    /// No member can connect to one of them, but that one can connect to all others. It must serve.
+    /// Blocks incoming peer connections to one member, which can still dial the others. It must
+    /// keep serving over the connections that it opens itself.
     pub(super) async fn undialled(&mut self) -> bool {
-        let Some(i) = self.any() else { return false };
-        // With most rare paths active, connections break all the time. Then the member may need
-        // longer.
+        let Some(i) = self.random_serving() else { return false };
+        // At high buggify rates connections break constantly, so no time limit holds.
         let is_steady = self.world().plan.buggify <= STEADY_BUGGIFY;
-        // The leader would have to connect to this member to send it a snapshot. etcd has the same
-        // limit.
-        let keeps_log = self.world().plan.tuning.catchup >= MISSED_MAX;
-        // A read barrier waits for all earlier entries. If they are slow, this may take any time on
-        // any member.
+        // Sending a snapshot requires the leader to dial the member (etcd has the same limitation).
+        let keeps_log = self.world().plan.tuning.catchup >= MIN_CATCHUP_ENTRIES;
+        // A linearizable read waits for all earlier entries, so slow applies can delay it
+        // arbitrarily on any member.
         let applies_fast = self.world().plan.background_load.computing == 0;
-        let judged = is_steady
+        let must_serve = is_steady
             && keeps_log
             && applies_fast
-            && self.has_to_itself(UNDIALLED_LIMIT)
-            && self.all_well().await;
+            && self.runs_alone_for(UNDIALLED_LIMIT)
+            && self.cluster_is_healthy().await;
         let (name, own) = (self.world().slots[i].name.clone(), self.world().slots[i].host);
         self.world().network.reject_dials(own, true);
         for other in self.hosts().into_iter().filter(|host| *host != own) {
             self.world().network.reset_between(own, other);
         }
-        if judged {
+        if must_serve {
             let mut admin = self.nemesis.admin();
-            let excuses = || EXCUSES.map(crate::runtime::buggify::fired);
+            let excuses = || EXCUSING_SITES.map(crate::runtime::buggify::fired);
             let (excuses_before, mut last) = (excuses(), String::new());
             let served = within(UNDIALLED_LIMIT, async {
-                // Reading the list needs a read barrier, and so a quorum.
+                // `member_list` is a linearizable read, so it proves contact with a quorum.
                 while let Err(error) = admin.member_list(&name).await {
                     last = error;
                     sleep(Duration::from_millis(100)).await;
@@ -160,7 +160,7 @@ impl Injection {
         true
     }
 
-    /// A member is started on a directory that holds etcd's data. It must reject.
+    /// Starts a spare member on a directory with etcd's files in it. It must refuse to start.
     pub(super) async fn foreign_data(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;
@@ -174,7 +174,7 @@ impl Injection {
         let dir = member.join(dir);
         disk.create_dir_all(&dir).ok()?;
         drop(disk.open(&dir.join(file), OpenMode::CreateNew).ok()?);
-        // With these flags alone, the member could found a cluster of its own.
+        // List only itself, so that it would bootstrap a new cluster if it ignored the files.
         let name = &world.slots[spare].name;
         world.prepare_bootstrap(spare, format!("{name}={}", world.peer_url(name)));
         let rejections = || lock(&nemesis.rejections).get(&spare).copied().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! The rare situations of a plan ([`Rare`](crate::plan::Rare)) that concern members.
+//! The injections behind the plan's [`Rare`](crate::plan::Rare) situations.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,27 +13,29 @@ use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::world::Phase;
 
-/// How long a removed member gets to find out that it was removed.
-const RETURN: Duration = Duration::from_secs(4);
+/// How long a removed member runs after its return before we send it a put.
+const RETURN_PAUSE: Duration = Duration::from_secs(4);
 
-/// How long a removed member may run before it ends. The faults may last for a part of this time.
+/// How long a removed member may keep running. Generous, because faults may still be active for
+/// part of it.
 const REMOVED_LIMIT: Duration = Duration::from_secs(60);
 
-/// How long the members get to hear that one was added.
+/// Time for a `MemberAdd` to reach all members.
 const ADDED_PAUSE: Duration = Duration::from_millis(500);
 
-/// The shortest time for which a member is cut off.
+/// The minimum length of the partition in `partition_one_member`.
 const LAG_MIN: Duration = Duration::from_secs(6);
 
-/// How long it may take until a member syncs its log.
+/// How long we wait for the member to hit the armed fsync failure.
 const SYNC_LIMIT: Duration = Duration::from_secs(4);
 
-/// How long it may take until a member ends because a sync failed: it may be paused meanwhile.
+/// How long a member may take to exit after a failed fsync. Another fault may pause it meanwhile.
 const END_LIMIT: Duration = Duration::from_secs(30);
 
 impl Nemesis {
-    /// Another cluster has a member of this cluster in its configuration, by mistake. Two of its
-    /// three members run, so it has a leader, which calls that member. That must have no effect.
+    /// Starts a second, misconfigured cluster that lists one of our members as its third member.
+    /// Its other two members elect a leader, which sends Raft messages to our member. Those must be
+    /// ignored.
     pub(super) async fn other_cluster(self: Arc<Self>) {
         let world = &self.world;
         let mut rng = Rng::new(world.plan.seed, "foreign cluster");
@@ -46,13 +48,13 @@ impl Nemesis {
         let urls: Vec<String> =
             all.map(|name| format!("{name}={}", world.peer_url(name))).collect();
         for i in places.clone() {
-            // Its process may end as it likes.
+            // We don't care how or when the foreign processes exit.
             lock(&self.removed).insert(i);
             world.prepare_bootstrap(i, urls.join(","));
             world.start(i).await;
         }
         let length = rng.duration(Duration::from_secs(3), Duration::from_secs(12));
-        let until = (world.time.elapsed() + length).min(self.over());
+        let until = (world.time.elapsed() + length).min(self.faults_end());
         let mut admin = self.admin();
         let mut ids = BTreeSet::new();
         while world.time.elapsed() < until && !self.found.any() {
@@ -64,11 +66,11 @@ impl Nemesis {
             if let Some(leader) = admin.leader(&own).await
                 && ids.len() == own.len()
             {
-                // Each new leader has a higher term. The member would follow a leader of a higher
-                // term.
+                // Each transfer raises the foreign cluster's term. Our member would only be tempted
+                // to follow a leader whose term is higher than its own.
                 let target = *rng.pick(&ids.iter().copied().collect::<Vec<u64>>());
                 let _ = admin.move_leader(&leader, target).await;
-                self.happened("other-cluster-calls");
+                self.count_situation("other-cluster-calls");
             }
             if let Ok(status) = admin.status(&called).await
                 && ids.contains(&status.leader)
@@ -85,16 +87,18 @@ impl Nemesis {
 }
 
 impl Nemesis {
-    /// Injects the fault that a rare situation needs, as soon as the cluster can take it.
+    /// Injects `fault`, which a rare situation depends on, retrying until it takes effect or the
+    /// fault phase ends.
     pub(super) async fn inject_once(self: Arc<Self>, fault: Fault) {
         let plan = &self.world.plan;
         let mut rng = Rng::new(plan.seed, &format!("once {fault}"));
         self.hold(rng.duration(Duration::ZERO, plan.fault_duration / 3)).await;
-        while self.world.time.elapsed() < self.over() && !self.found.any() {
+        while self.world.time.elapsed() < self.faults_end() && !self.found.any() {
             let length = rng.duration(Duration::from_millis(100), Duration::from_secs(2));
             let rng = Rng::new(rng.next_u64(), fault.name());
-            let fired = Injection { nemesis: self.clone(), rng, length }.fires(fault).await;
-            // A scheduled crash counts later, when it happens.
+            let fired =
+                Injection { nemesis: self.clone(), rng, length }.inject_and_count(fault).await;
+            // `PowerLossInSync` only arms a crash, so it never reports having fired.
             if fired || fault == Fault::PowerLossInSync {
                 return;
             }
@@ -104,20 +108,20 @@ impl Nemesis {
 }
 
 impl Injection {
-    /// A sync of a member's log fails. The member ends, and starts again. Later its machine loses
-    /// its power. What the failed sync was to make durable is lost then, unless it was written
-    /// again. So the member must still start: a log with a gap shows that it went on after the
-    /// failure.
+    /// Fails one fsync of a member's log, which should make the member exit and restart, and cuts
+    /// the power a little later. The power cut loses the data of the failed fsync unless it has
+    /// been rewritten. The member must still start afterwards: if it had kept appending after the
+    /// failure, its log would now have a gap.
     pub(super) async fn failed_log_sync(mut self) {
         let fault_duration = self.world().plan.fault_duration;
         let wait = self.rng.duration(fault_duration / 8, fault_duration / 2);
         self.nemesis.hold(wait).await;
-        let Some(i) = self.any() else { return };
+        let Some(i) = self.random_serving() else { return };
         let world = self.world().clone();
         let disk = world.slots[i].disk.clone();
         let errors = disk.counters().errors;
         let until = world.time.elapsed() + SYNC_LIMIT;
-        lock(&self.nemesis.failing).insert(i, until + END_LIMIT);
+        lock(&self.nemesis.may_fail_until).insert(i, until + END_LIMIT);
         disk.fail_log_sync(true);
         while disk.counters().errors == errors && world.time.elapsed() < until {
             sleep(Duration::from_millis(10)).await;
@@ -133,11 +137,11 @@ impl Injection {
         }
         let model = *self.rng.pick(&Persistence::ALL);
         self.down_for_a_while(vec![i], Some(model)).await;
-        self.nemesis.happened("failed-log-sync");
+        self.nemesis.count_situation("failed-log-sync");
     }
 
-    /// A removed member returns with its old disk. The others were all started anew in the
-    /// meantime, so they must have stored that it was removed.
+    /// Restarts the removed member in slot `i` with its old disk, and checks that it can't commit a
+    /// write. We restart all the others first, to test that they persisted the removal.
     pub(super) async fn return_removed(&mut self, i: usize) {
         self.world().kill(i).await;
         for other in self.slots() {
@@ -147,21 +151,21 @@ impl Injection {
             }
         }
         self.world().start(i).await;
-        sleep(RETURN).await;
+        sleep(RETURN_PAUSE).await;
         let name = self.world().slots[i].name.clone();
         let put = self.nemesis.admin().put_again(&name, "none").await;
-        // The machine itself reports that there is no such key, so the put was committed.
+        // "key not found" comes from the state machine, so it proves that the put committed.
         if put.is_ok() || put.as_ref().is_err_and(|text| text.contains("key not found")) {
             let text = format!("{name} was removed, but serves after its return: {put:?}");
             self.nemesis.found.add(Violation::new("removed-member", text));
         }
-        self.learns_of_its_removal(i).await;
-        self.nemesis.happened("removed-member-returns");
+        self.check_removed_member_exits(i).await;
+        self.nemesis.count_situation("removed-member-returns");
     }
 
-    /// A removed member must end, or refuse to start, soon after it reaches one of the others. When
-    /// the faults are over, it reaches all.
-    async fn learns_of_its_removal(&self, i: usize) {
+    /// A removed member must exit or refuse to start soon after it reaches a peer, which it can do
+    /// at the latest when the fault phase ends.
+    async fn check_removed_member_exits(&self, i: usize) {
         let world = self.world();
         let until = world.time.elapsed() + REMOVED_LIMIT;
         let rejections = || lock(&self.nemesis.rejections).get(&i).copied().unwrap_or(0);
@@ -175,27 +179,29 @@ impl Injection {
         }
     }
 
-    /// Removes a member whose disk is lost, while another one is cut off and misses it.
+    /// Removes the wiped member `id` while another member is partitioned away and misses the
+    /// change.
     ///
-    /// Sometimes, an operator first adds a member at the same URL, never starts it, and removes it
-    /// again. Then the member that lags knows that URL under an id that was never used.
+    /// Two times out of three, the operator first replaces it with a member at the same URL that
+    /// never starts, and it is that member's removal that is missed. The lagging member then
+    /// associates the URL with an id that never ran.
     pub(super) async fn miss_a_replacement(&mut self, lost: usize, id: u64, others: &[String]) {
         let mut id = id;
         if self.rng.below(3) > 0 {
-            self.leave(others, id).await;
+            self.remove_member(others, id).await;
             let url = self.world().peer_url(&self.world().slots[lost].name);
             let Some(listed) = self.add(&url, others, true).await else { return };
             id = listed.iter().find(|m| m.peer_urls.contains(&url)).map_or(0, |m| m.id);
-            // The member that will lag hears of this.
+            // Let the addition reach the member that is about to be partitioned.
             sleep(ADDED_PAUSE).await;
         }
-        self.leave_one_behind(lost, others);
-        self.leave(others, id).await;
+        self.partition_one_member(lost, others);
+        self.remove_member(others, id).await;
     }
 
-    /// Cuts off one member from the others for a while. The new member may reach it, and ask it for
-    /// the members.
-    fn leave_one_behind(&mut self, replaced: usize, others: &[String]) {
+    /// Partitions a random member of `others` in the background. Usually the new member in slot
+    /// `replaced` can still reach it, and so may get a stale member list from it.
+    fn partition_one_member(&mut self, replaced: usize, others: &[String]) {
         let world = self.world().clone();
         let name = self.rng.pick(others).clone();
         let Some(late) = world.slot(&name) else { return };
@@ -218,6 +224,6 @@ impl Injection {
             }
         });
         *lock(&self.nemesis.lagging) = Some(name);
-        self.nemesis.happened("replacement-is-missed");
+        self.nemesis.count_situation("replacement-is-missed");
     }
 }

@@ -1,5 +1,5 @@
-//! A member loses data, and no operator helps. Its flags may be as stale as those that an installer
-//! leaves behind when it grows a cluster.
+//! A member loses data and must repair itself without an operator. Its `--initial-cluster` may be
+//! stale, as it is after an installer has grown the cluster one member at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,23 +19,23 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::Phase;
 
-/// How long a repair may take after the other faults have ended.
+/// How long a repair may take once the fault phase is over.
 const REPAIR_LIMIT: Duration = Duration::from_secs(120);
 
-/// How long the healthy majority may commit nothing during a repair, without other faults.
-const PAUSE_LIMIT: Duration = Duration::from_secs(30);
+/// How long the healthy majority may fail to commit during a repair, once the fault phase is over.
+const WRITE_STALL_LIMIT: Duration = Duration::from_secs(30);
 
-/// How long rare code paths and slow entries hinder a repair that happens before the other faults.
-/// They are faults too, and some of them allow no progress at all.
+/// How long buggify and slow applies stay enabled during `repair_log`. They have to stop
+/// eventually, because some combinations prevent all progress.
 const STRAIN_LIMIT: Duration = Duration::from_secs(25);
 
-/// The time in which the member hears from its peers, before other faults begin. A member whose
-/// flags name nobody, or whose directory is an old copy, cannot know its past without them.
-const CONTACT: Duration = Duration::from_millis(2_500);
+/// A fault-free period in which the peers can contact the restarted member. If its flags list no
+/// peers or its directory was rolled back, that is its only way to learn that it has lost data.
+const PEER_CONTACT_TIME: Duration = Duration::from_millis(2_500);
 
 impl Nemesis {
-    /// Lets one member lose data. Returns the task that awaits its repair, once other faults may
-    /// begin.
+    /// Makes one member lose data, and returns as soon as other faults may begin. The returned task
+    /// waits for the repair.
     pub(super) async fn begin_repair(self: &Arc<Self>) -> JoinHandle<()> {
         let rng = Rng::new(self.world.plan.seed, "loss");
         let mut injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
@@ -50,7 +50,8 @@ impl Nemesis {
         task
     }
 
-    /// Damages the log of one member, and waits for its repair. Such damage must happen alone.
+    /// Damages one member's log and waits for the repair. No other fault may run concurrently (see
+    /// `Injection::damage`).
     pub(super) async fn repair_log(self: &Arc<Self>) {
         let (mut rng, length) = (Rng::new(self.world.plan.seed, "loss"), Duration::from_secs(1));
         let fault = *rng.pick(&[
@@ -62,11 +63,11 @@ impl Nemesis {
         ]);
         self.wait_for_members().await;
         sleep(length).await;
-        *lock(&self.over) = self.world.time.elapsed() + length;
+        *lock(&self.faults_end) = self.world.time.elapsed() + length;
         let mut injection = Box::pin(Injection { nemesis: self.clone(), rng, length }.run(fault));
         if within(STRAIN_LIMIT, &mut injection).await.is_none() {
-            *lock(&self.over) = self.world.time.elapsed();
-            self.end_strain();
+            *lock(&self.faults_end) = self.world.time.elapsed();
+            self.stop_buggify_and_slow_applies();
             injection.await;
         }
     }
@@ -79,15 +80,16 @@ impl Injection {
             return None;
         }
         self.nemesis.wait_for_members().await;
-        let i = self.any()?;
+        let i = self.random_serving()?;
         let (slot, saved) = (&world.slots[i], world.slots[i].disk.save());
         sleep(self.rng.duration(Duration::from_millis(500), Duration::from_secs(2))).await;
-        if !self.all_well().await || !self.can_heal(i).await {
+        if !self.cluster_is_healthy().await || !self.can_heal(i).await {
             return None;
         }
         lock(&self.nemesis.damaged).insert(i);
         world.kill(i).await;
-        // With rare code paths, connections break all the time, and the member may hear nobody.
+        // With buggify or packet loss, connections break so often that the peers may not get
+        // through in time, so the flags must list at least one of them.
         let is_steady = world.plan.buggify == 0 && world.plan.network.loss == 0;
         let mut names = lock(&self.nemesis.members).clone();
         names.truncate(if is_steady { i + 1 } else { (i + 1).max(2) });
@@ -101,20 +103,22 @@ impl Injection {
             _ => world.wipe(i).await,
         }
         world.prepare_bootstrap(i, world.cluster_flag(&names));
-        self.nemesis.happened("stale-flags");
+        self.nemesis.count_situation("stale-flags");
         world.start(i).await;
         if loss == 1 || names.len() == 1 {
-            sleep(CONTACT).await;
+            sleep(PEER_CONTACT_TIME).await;
         }
-        // Without any peer, a member whose flags name nobody would give up, and wait for a restart.
+        // Restore the full flags for later restarts. Otherwise, if the member restarted while no
+        // peer can reach it, it would give up and wait for another restart.
         if names.len() == 1 {
             world.prepare_bootstrap(i, world.cluster_flag(&lock(&self.nemesis.members)));
         }
         Some(i)
     }
 
-    /// Tells whether a member would rejoin by itself. An older format level does not allow it, and
-    /// neither do three repairs in a day. One fault may need two.
+    /// Returns `true` if slot `i` would rejoin on its own after losing data. That needs a format
+    /// level with self-repair, and at most one earlier repair: a member gives up after three in a
+    /// day, and a single fault can cause two.
     pub(super) async fn can_heal(&self, i: usize) -> bool {
         let slot = &self.world().slots[i];
         let status = self.nemesis.admin().upgrade_status(&slot.name).await;
@@ -123,8 +127,8 @@ impl Injection {
             && Record::read(&Files, &paths).times[1] == 0
     }
 
-    /// Starts a damaged member. It must return as a voter, and the others must take writes
-    /// meanwhile.
+    /// Starts the damaged member in slot `i`. Checks that it comes back as a voter, and that the
+    /// others keep committing writes meanwhile.
     pub(super) async fn await_repair(&mut self, i: usize) {
         let (world, nemesis) = (self.world().clone(), self.nemesis.clone());
         let name = &world.slots[i].name;
@@ -133,16 +137,16 @@ impl Injection {
         lock(&nemesis.damaged).insert(i);
         world.start(i).await;
         let began = world.time.elapsed();
-        let mut written = began;
-        while world.phase(i) != Phase::Serving || !self.all_well().await {
-            // The machine itself reports that there is no such key, so the put was committed.
+        let mut last_commit = began;
+        while world.phase(i) != Phase::Serving || !self.cluster_is_healthy().await {
+            // "key not found" comes from the state machine, so it proves that the put committed.
             let put = nemesis.admin().put_again(self.rng.pick(&others).as_str(), "none").await;
             let now = world.time.elapsed();
             if put.as_ref().is_err_and(|text| text.contains("key not found")) {
-                written = now;
+                last_commit = now;
             }
-            let is_late = |since: Duration, limit| now > since.max(nemesis.over()) + limit;
-            if is_late(began, REPAIR_LIMIT) || is_late(written, PAUSE_LIMIT) {
+            let is_late = |since: Duration, limit| now > since.max(nemesis.faults_end()) + limit;
+            if is_late(began, REPAIR_LIMIT) || is_late(last_commit, WRITE_STALL_LIMIT) {
                 let text = format!("{name} has not returned, and a put gives {put:?}");
                 nemesis.found.add(Violation::new("self-repair", text));
             }
@@ -152,6 +156,6 @@ impl Injection {
             sleep(Duration::from_millis(500)).await;
         }
         lock(&nemesis.damaged).remove(&i);
-        nemesis.happened("self-repair");
+        nemesis.count_situation("self-repair");
     }
 }

@@ -33,12 +33,16 @@ impl Injection {
         let decision =
             self.world().time.elapsed() + self.rng.duration(duration / 5, duration * 2 / 3);
         while self.world().time.elapsed() < decision && self.wait(200, 1_500).await {
-            let Some(i) = self.any() else { continue };
+            let Some(i) = self.random_serving() else { continue };
             self.check_rollback(i).await;
             if self.rng.below(4) > 0 {
                 let is_rollback = self.world().release(i) == NEW;
                 self.restart_with(i, if is_rollback { OLD } else { NEW }).await;
-                self.nemesis.happened(if is_rollback { "rollback" } else { "member-upgrade" });
+                self.nemesis.count_situation(if is_rollback {
+                    "rollback"
+                } else {
+                    "member-upgrade"
+                });
             } else if self.finalize(i).await != Some(OLD) {
                 break;
             }
@@ -46,10 +50,10 @@ impl Injection {
         while self.wait(50, 500).await {
             if let Some(old) = self.slots().into_iter().find(|i| self.world().release(*i) == OLD) {
                 self.restart_with(old, NEW).await;
-            } else if let Some(i) = self.any()
+            } else if let Some(i) = self.random_serving()
                 && self.finalize(i).await == Some(NEW)
             {
-                self.nemesis.happened("finalized-upgrade");
+                self.nemesis.count_situation("finalized-upgrade");
                 // The conversion begins now.
                 if self.wait(0, 50).await {
                     let fault = *self.rng.pick(&[
@@ -67,14 +71,15 @@ impl Injection {
     /// Sleeps for some milliseconds. Returns whether the time for faults goes on.
     async fn wait(&mut self, least: u64, most: u64) -> bool {
         self.nemesis.hold(Duration::from_millis(self.rng.between(least, most))).await;
-        self.world().time.elapsed() < self.nemesis.over() && !self.nemesis.found.any()
+        self.world().time.elapsed() < self.nemesis.faults_end() && !self.nemesis.found.any()
     }
 
     /// Installs a release. It restarts the member, unless another injection is busy with it.
     async fn restart_with(&mut self, i: usize, release: FormatLevel) {
         let world = self.world();
         world.install(i, release);
-        let is_free = || self.slots().contains(&i) && !lock(&self.nemesis.barred).contains(&i);
+        let is_free =
+            || self.slots().contains(&i) && !lock(&self.nemesis.start_reserved).contains(&i);
         if world.wanted(i) && world.phase(i) == Phase::Serving && is_free() {
             world.kill(i).await;
             if is_free() {
