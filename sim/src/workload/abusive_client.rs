@@ -1,15 +1,15 @@
-//! A client that tries to cost a member more than it should. It does two things again and again:
+//! A client that tries to waste a member's memory, in two ways:
 //!
-//! - It opens a stream with many watches, and reads nothing until the member's queue for the stream
-//!   is full. Then it disconnects.
-//! - It announces large messages and never sends them. The member must not allocate memory for
-//!   them.
+//! - It opens many watches on one stream and never reads from it, so that the member's send queue
+//!   fills up, and then disconnects.
+//! - It sends the length prefix of a large gRPC message but never the rest. The member must not
+//!   allocate a buffer of that length up front.
 //!
-//! Nothing is recorded, because none of this may change a key.
+//! Neither changes any key, so nothing goes into the history.
 //!
 //! | checker | rule |
 //! |---|---|
-//! | `unsent-costs-nothing` | a member allocates nothing of the size that a client only announced |
+//! | `unsent-costs-nothing` | a member doesn't allocate memory for bytes that were only announced |
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -30,29 +30,23 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::endpoint::{Endpoint, Requests};
 
-/// How many requests announce a large message at once.
+/// The number of concurrent requests that announce a large message.
 const ANNOUNCED: usize = 12;
 
-/// More allocations of the announced size than this are no coincidence.
+/// Up to this many unrelated allocations may happen to have the announced size.
 const COINCIDENCES_MAX: u64 = 2;
 
-/// The allocation for a message may be larger than the message by this much.
+/// Allocations up to this much larger than the announced size also count.
 const SLACK_BYTES: usize = 16 << 10;
 
-/// The abusive client.
 pub struct AbusiveClient {
-    /// Its machine.
     pub endpoint: Endpoint,
-    /// Its random numbers.
     pub rng: Rng,
-    /// What it shares with other clients.
     pub shared: ClientContext,
-    /// Where violations go.
     pub found: Found,
 }
 
 impl AbusiveClient {
-    /// Runs until told to stop.
     pub async fn run(mut self) {
         while !self.shared.stopped() {
             let pause = self.rng.between(200, 2_500);
@@ -70,8 +64,8 @@ impl AbusiveClient {
         }
     }
 
-    /// Opens many watches that begin in the past, reads none of their events, and closes the
-    /// stream.
+    /// Opens many watches from the oldest available revision, leaves their events unread for a
+    /// while, and drops the stream.
     async fn abandon_watches(&mut self, member: &str) {
         let (send, requests) = Requests::new();
         let compacted = self.shared.compacted.load(Ordering::SeqCst);
@@ -82,7 +76,7 @@ impl AbusiveClient {
             ..WatchRequest::default()
         };
         for _ in 0..self.rng.between(20, 200) {
-            // The receiver is still here.
+            // Can't fail, because we still hold the receiver.
             let _ = send.send(watcher::create(&watch));
         }
         let mut client = self.endpoint.watch(member);
@@ -92,8 +86,8 @@ impl AbusiveClient {
         drop(opened);
     }
 
-    /// Announces large messages, sends only their first bytes, and looks at what the members
-    /// allocated.
+    /// Starts requests that announce over 1 MB but send only 200 bytes, and counts the allocations
+    /// of the announced size.
     async fn announce(&mut self, member: &str) {
         let len = self.rng.between(1_100_000, 1_500_000);
         let bytes = usize::try_from(len).expect("a small number");
@@ -126,7 +120,7 @@ impl AbusiveClient {
     }
 }
 
-/// The body of a request whose end never comes.
+/// A request body that yields one chunk and then hangs forever.
 struct Announced(Option<Bytes>);
 
 impl http_body::Body for Announced {

@@ -1,7 +1,7 @@
-//! Draws the operations of a client.
+//! Generates a client's random operations.
 //!
-//! There are few keys, so the clients' operations meet. Each value is unique, so a checker can tell
-//! who wrote it. Each client chooses its own lease ids, and never uses one twice.
+//! The key space is small, so that clients contend. Every value is unique, so that the checker can
+//! tell which write a read observed. Clients choose their own lease ids and never reuse one.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use checker::op::{
 use crate::plan::{Kind, Load};
 use crate::runtime::rng::Rng;
 
-/// The state from which a client's operations are drawn.
+/// One client's operation generator, with what that client has learned from its responses.
 pub struct Draw {
     rng: Rng,
     load: Load,
@@ -22,16 +22,15 @@ pub struct Draw {
     next: u64,
     /// Leases that this client granted and believes to exist.
     leases: Vec<i64>,
-    /// The latest moment at which each of them ends, as far as this client knows.
-    ends: std::collections::BTreeMap<i64, Duration>,
-    /// The newest revision seen.
+    /// The latest time at which each lease expires, going by the last TTL that this client saw.
+    expiries: std::collections::BTreeMap<i64, Duration>,
+    /// The highest revision that this client has seen.
     pub revision: i64,
-    /// The modification revisions of keys, as this client last saw them.
-    seen: std::collections::BTreeMap<Blob, i64>,
+    /// The last `mod_revision` that this client saw for each key, for use in compares.
+    mod_revisions: std::collections::BTreeMap<Blob, i64>,
 }
 
 impl Draw {
-    /// Starts without any knowledge.
     pub fn new(rng: Rng, load: Load, client: u64) -> Self {
         Self {
             rng,
@@ -39,55 +38,54 @@ impl Draw {
             client,
             next: 0,
             leases: Vec::new(),
-            ends: std::collections::BTreeMap::new(),
+            expiries: std::collections::BTreeMap::new(),
             revision: 1,
-            seen: std::collections::BTreeMap::new(),
+            mod_revisions: std::collections::BTreeMap::new(),
         }
     }
 
-    /// Returns the generator.
     pub fn rng(&mut self) -> &mut Rng {
         &mut self.rng
     }
 
-    /// Remembers the keys in a reply.
-    pub fn saw(&mut self, reply: &checker::op::Reply) {
+    pub fn note_reply(&mut self, reply: &checker::op::Reply) {
         self.revision = self.revision.max(reply.header().revision);
         reply.each_kv(&mut |kv| {
-            self.seen.insert(kv.key.clone(), kv.mod_revision);
+            self.mod_revisions.insert(kv.key.clone(), kv.mod_revision);
         });
     }
 
-    /// Remembers that a lease was granted.
-    pub fn granted(&mut self, id: i64) {
+    pub fn note_granted(&mut self, id: i64) {
         self.leases.push(id);
     }
 
-    /// Remembers that a lease has this many seconds left from now.
-    pub fn lives(&mut self, id: i64, now: Duration, ttl: i64) {
-        self.ends.insert(id, now + Duration::from_secs(u64::try_from(ttl).unwrap_or(0)));
+    /// Records that lease `id` has `ttl` seconds left at time `now`.
+    pub fn note_ttl(&mut self, id: i64, now: Duration, ttl: i64) {
+        self.expiries.insert(id, now + Duration::from_secs(u64::try_from(ttl).unwrap_or(0)));
     }
 
-    /// Returns how long to wait until a lease is about to end. Only at that moment can a renewal
-    /// and the end of the lease meet. Returns `None` if the client does not want this now, or the
-    /// end is too far away.
-    pub fn wait_for_end(&mut self, id: i64, now: Duration) -> Option<Duration> {
-        let end = *self.ends.get(&id)?;
+    /// Returns a delay that lands within 200 ms of the lease's expiry, so that a keep-alive can
+    /// race with it. Returns `None` five times out of six, and whenever the delay would be 2 s or
+    /// more.
+    pub fn delay_until_expiry(&mut self, id: i64, now: Duration) -> Option<Duration> {
+        let end = *self.expiries.get(&id)?;
         let jitter = Duration::from_millis(self.rng.below(250));
         let wait = (end + jitter).checked_sub(now + Duration::from_millis(50))?;
         (self.rng.below(6) == 0 && wait < Duration::from_secs(2)).then_some(wait)
     }
 
-    /// Returns the rest of a common pause, if there is one at this time of the run.
+    /// If `now` is inside a lull (a period in which all clients pause), returns the time left in
+    /// it.
     pub fn lull(&self, now: Duration) -> Option<Duration> {
         let (every, length) = self.load.lull;
         let millis = u64::try_from(now.as_millis()).unwrap_or(0).checked_rem(every)?;
-        // A run never begins with a pause.
+        // The lull is at the end of each period, so a run never starts with one.
         let into = millis.checked_sub(every - length)?;
         Some(Duration::from_millis(length - into))
     }
 
-    /// Draws the deletion of one key, if this client both deletes and compacts, and chance agrees.
+    /// Returns a single-key delete with probability 1/3, provided that this client's mix includes
+    /// both deletes and compactions.
     pub fn last_delete(&mut self) -> Option<Operation> {
         let does = |kind: Kind| self.load.mix.iter().any(|(other, _)| *other == kind);
         if !does(Kind::Delete) || !does(Kind::Compact) || self.rng.below(3) > 0 {
@@ -99,18 +97,17 @@ impl Draw {
     }
 
     /// Returns a compaction at the newest revision that this client has seen.
-    pub fn compact_here(&mut self) -> Operation {
+    pub fn compact_at_newest(&mut self) -> Operation {
         let physical = self.rng.below(2) == 0;
         Operation::Compact(Compact { revision: self.revision, physical })
     }
 
-    /// Forgets a lease that is gone.
-    pub fn gone(&mut self, id: i64) {
+    pub fn forget_lease(&mut self, id: i64) {
         self.leases.retain(|other| *other != id);
-        self.ends.remove(&id);
+        self.expiries.remove(&id);
     }
 
-    /// Draws a kind and then an operation of it.
+    /// Draws the next operation according to the weights in `Load::mix`.
     pub fn operation(&mut self) -> Operation {
         let total: u64 = self.load.mix.iter().map(|(_, weight)| weight).sum();
         let mut at = self.rng.below(total);
@@ -150,8 +147,7 @@ impl Draw {
             Kind::Lease => {
                 self.next += 1;
                 let id = i64::try_from((self.client + 1) << 32 | self.next).unwrap_or(1);
-                // Any number except 0 is a valid id, even a negative one, and must be kept like the
-                // others (etcd#14239).
+                // Negative lease ids are valid, and must be persisted like any other (etcd#14239).
                 let id = if self.rng.below(8) == 0 { -id } else { id };
                 let (low, high) = self.load.ttl;
                 let ttl = low
@@ -178,12 +174,12 @@ impl Draw {
                 None => self.of_kind(Kind::Lease),
             },
             Kind::Compact => {
-                // Compactions are rare, because old revisions could otherwise never be read.
+                // Keep compactions rare, or historical reads would hardly ever succeed.
                 if self.rng.below(4) > 0 {
                     return self.of_kind(Kind::HistoricalGet);
                 }
-                // Often compacts at the very newest known revision. Only this shows how the rows of
-                // that revision are treated.
+                // Often compact at exactly the newest known revision, which is an edge case for the
+                // rows written at that revision.
                 let most = if self.rng.below(3) == 0 { 1 } else { 60 };
                 let back = i64::try_from(self.rng.below(most)).unwrap_or(0);
                 let physical = self.rng.below(4) == 0;
@@ -194,7 +190,7 @@ impl Draw {
 
     fn key(&mut self) -> Blob {
         let n = self.rng.below(self.load.keys);
-        // A few keys are longer than LMDB's limit.
+        // Some keys exceed LMDB's maximum key size.
         let padding = if n % 13 == 12 { 600 } else { 0 };
         Blob::from(format!("k{n:02}{}", "x".repeat(padding)))
     }
@@ -213,13 +209,13 @@ impl Draw {
         if self.leases.is_empty() {
             return None;
         }
-        // Usually one of the newest leases, because the others ended long ago.
+        // Prefer the three newest leases, because older ones have probably expired.
         let some = if self.rng.below(4) == 0 { self.leases.len() } else { 3 };
         let newest = self.leases.len().saturating_sub(some);
         Some(*self.rng.pick(&self.leases[newest..]))
     }
 
-    /// Returns a key, or sometimes a range.
+    /// Draws a `(key, range_end)` pair, which usually denotes a single key.
     fn span(&mut self) -> (Blob, Blob) {
         let key = self.key();
         let end = match self.rng.below(8) {
@@ -249,7 +245,7 @@ impl Draw {
     fn range(&mut self) -> Range {
         let (key, range_end) = self.span();
         let mut range = Range { key, range_end, ..Range::default() };
-        // The options are drawn independently, so every combination occurs.
+        // Draw each option independently, so that every combination occurs.
         if self.rng.below(5) == 0 {
             range.limit = i64::try_from(self.rng.between(1, 5)).unwrap_or(1);
         }
@@ -272,7 +268,7 @@ impl Draw {
         range
     }
 
-    /// Limits the revisions of the keys to return.
+    /// Sets a random one of the `min/max_mod/create_revision` filters.
     fn filter(&mut self, range: &mut Range) {
         let back = i64::try_from(self.rng.below(40)).unwrap_or(0);
         let bound = (self.revision - back).max(1);
@@ -285,10 +281,10 @@ impl Draw {
     }
 
     fn compare(&mut self) -> Compare {
-        // If the target is a range, the relation must hold for every key in it.
+        // A compare on a range must hold for every key in it.
         let (key, range_end) =
             if self.rng.below(6) == 0 { self.span() } else { (self.key(), Blob::default()) };
-        let known = self.seen.get(&key).copied();
+        let known = self.mod_revisions.get(&key).copied();
         let target = match self.rng.below(6) {
             0 => Target::Version(i64::try_from(self.rng.below(4)).unwrap_or(0)),
             1 => Target::Create(0),
@@ -308,7 +304,7 @@ impl Draw {
 
     fn compare_and_set(&mut self) -> Operation {
         let key = self.key();
-        let known = self.seen.get(&key).copied().unwrap_or(0);
+        let known = self.mod_revisions.get(&key).copied().unwrap_or(0);
         let put = Put { key: key.clone(), value: self.value(), ..Put::default() };
         let get = Range { key: key.clone(), ..Range::default() };
         Operation::Txn(Txn {
@@ -323,8 +319,8 @@ impl Draw {
         })
     }
 
-    /// Draws a transaction without writes. Each part of it may be empty. If `serializable` is set,
-    /// most ranges are.
+    /// Draws a read-only transaction, in which the compares and either branch may be empty. With
+    /// `serializable`, most (but not all) of its ranges are serializable.
     fn read_txn(&mut self, depth: u32, serializable: bool) -> Txn {
         let compare = (0..self.rng.below(3)).map(|_| self.compare()).collect();
         let mut branch = || {
@@ -341,8 +337,8 @@ impl Draw {
         Txn { compare, success: branch(), failure: branch() }
     }
 
-    /// Draws a transaction that writes none of the ranges in `written`, and adds its own writes to
-    /// them.
+    /// Draws a transaction whose writes avoid the ranges in `written`, and appends its own to that
+    /// list.
     fn txn(&mut self, depth: u32, written: &mut Vec<(Blob, Blob)>) -> Txn {
         let compare = (0..self.rng.below(3)).map(|_| self.compare()).collect();
         // Only one branch runs, so both may write the same keys.
@@ -353,8 +349,8 @@ impl Draw {
         Txn { compare, success, failure }
     }
 
-    /// Returns the operations of a transaction. None writes a key twice, because that would be
-    /// rejected.
+    /// Draws one branch of a transaction. Writes that overlap `written` are dropped, because the
+    /// server rejects a transaction that writes a key twice.
     fn branch(&mut self, depth: u32, written: &mut Vec<(Blob, Blob)>) -> Vec<Operation> {
         let mut ops = Vec::new();
         for _ in 0..self.rng.below(5) {

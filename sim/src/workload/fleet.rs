@@ -1,10 +1,11 @@
-//! A fleet of polite clients, which grows until the member rejects one.
+//! A fleet of well-behaved clients that grows until the member rejects one, to check that its
+//! memory accounting matches reality.
 //!
 //! | checker | rule |
 //! |---|---|
-//! | `memory-is-free` | at the first rejection, the member has really allocated half of its budget |
-//! | `charges-match-heap` | by then, the charges have grown by 90 to 140 % of the allocations |
-//! | `stable-overload` | the earlier clients keep their streams, they can list together, and a new one is served after they have left |
+//! | `memory-is-free` | at the first rejection, the member's heap is at least half of its budget |
+//! | `charges-match-heap` | by then, charged memory has grown by 90 to 140 % of the heap's growth |
+//! | `stable-overload` | admitted clients keep their streams and can list concurrently, and a new client is admitted once they have left |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,28 +23,31 @@ use crate::runtime::trace::lock;
 use crate::world::World;
 use crate::world::endpoint::{Endpoint, PROBE_PORT, Requests};
 
-/// The key that each watch stream watches first.
+/// Every watch stream watches this key, so one put tests them all.
 const KEY: &str = "fleet";
-/// The number of simultaneous lists, and the number of values of 20 KB in each.
+/// `use_all` runs `LISTS` concurrent lists, each of `LIST_KEYS` values of 20 KB.
 const LISTS: usize = 150;
 const LIST_KEYS: usize = 12;
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
-/// The fleet.
 pub struct Fleet {
-    /// The run.
     pub world: Arc<World>,
-    /// The slot of the member that it uses.
+    /// The slot of the member under test.
     pub slot: usize,
-    /// The member's budget in bytes.
+    /// The member's memory budget in bytes.
     pub budget: usize,
-    /// The things that each client keeps open.
+    /// What each client keeps open.
     pub load: FleetLoad,
-    /// The number of client machines. Without authentication, each one is an identity.
+    /// The number of client machines. Without authentication, the member treats each machine as one
+    /// identity.
     pub machines: usize,
 }
 
-/// The things that the clients have open.
+struct MemoryBytes {
+    heap: usize,
+    charged: usize,
+}
+
 #[derive(Default)]
 struct Open {
     clients: Vec<Endpoint>,
@@ -55,7 +59,7 @@ struct Open {
     )>,
 }
 
-/// Returns an error unless the next message of a stream is good.
+/// Returns an error unless the stream's next message satisfies `is_good`.
 async fn expect<M: std::fmt::Debug>(
     stream: &mut Streaming<M>,
     is_good: fn(&M) -> bool,
@@ -67,7 +71,7 @@ async fn expect<M: std::fmt::Debug>(
 }
 
 impl Fleet {
-    /// Fills the member, uses it, and leaves.
+    /// Adds clients until one is rejected, then runs the checks in the module's table.
     pub async fn run(self) -> Result<(), Violation> {
         let machines =
             Vec::from_iter((0..self.machines).map(|n| self.world.endpoint(&format!("fleet{n}"))));
@@ -79,10 +83,11 @@ impl Fleet {
             }
         };
         let after = self.memory(&machines[0]).await;
-        let [heap, charged] = [0, 1].map(|at| after[at].saturating_sub(before[at]));
+        let heap = after.heap.saturating_sub(before.heap);
+        let charged = after.charged.saturating_sub(before.charged);
         let clients = open.clients.len();
         let text = format!("{clients} clients use {heap} bytes and pay for {charged}: {rejection}");
-        if after[0] < self.budget / 2 {
+        if after.heap < self.budget / 2 {
             return Err(Violation::new("memory-is-free", text));
         } else if !(90..=140).contains(&(100 * charged / heap)) {
             return Err(Violation::new("charges-match-heap", text));
@@ -104,17 +109,18 @@ impl Fleet {
         &self.world.slots[self.slot].name
     }
 
-    /// Returns the bytes that the member has allocated, and those that it has charged.
-    async fn memory(&self, from: &Endpoint) -> [usize; 2] {
+    /// Reads the member's real heap usage from the simulator, and its own accounting from
+    /// `/metrics`.
+    async fn memory(&self, from: &Endpoint) -> MemoryBytes {
         let (_, page) = from.get(self.member(), PROBE_PORT, "/metrics").await.unwrap_or_default();
         let pools = page.lines().filter(|line| line.starts_with("mainstay_memory_used_bytes"));
         let charged: f64 =
             pools.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum();
         let cpu = lock(&self.world.slots[self.slot].machine).cpu.expect("the run has limits");
-        [cpu.heap.usage().bytes, charged as usize]
+        MemoryBytes { heap: cpu.heap.usage().bytes, charged: charged as usize }
     }
 
-    /// Adds a client. A message that cannot be sent shows as an error in the next response.
+    /// Adds a client to `open`. We ignore send errors, because a broken stream fails the next read.
     async fn join(&self, mut client: Endpoint, open: &mut Open) -> Result<(), Status> {
         let (streams, watchers) = match self.load {
             FleetLoad::Sessions => (0, 0),
@@ -152,7 +158,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Lets clients list together, and then tries each stream.
+    /// Runs concurrent lists, then checks that every watch and keep-alive stream still works.
     async fn use_all(&self, mut open: Open) -> Result<(), Status> {
         let mut kv = open.clients[0].kv(self.member());
         for n in 0..LIST_KEYS {
@@ -168,7 +174,7 @@ impl Fleet {
             crate::runtime::spawn(async move { kv.range(all).await.map(drop) })
         };
         for list in Vec::from_iter(open.clients.iter().cycle().take(LISTS).cloned().map(list)) {
-            list.await.expect("nobody aborts it")?;
+            list.await.expect("the task is never aborted")?;
         }
         kv.put(put(KEY.into(), 5_000)).await?;
         for (_, responses) in &mut open.watches {

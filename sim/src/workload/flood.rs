@@ -1,9 +1,9 @@
-//! A client that sends many requests at once, again and again. Other clients and the members
-//! themselves must not suffer from that.
+//! A client that sends bursts of concurrent requests, which must not harm the members or other
+//! clients.
 //!
-//! Half of the requests are reads. The others are writes that every member rejects when it applies
-//! them, because their key does not exist. So they cost as much as other writes, but they change
-//! nothing, and nothing is recorded.
+//! Half of the requests are reads. The rest are `ignore_value` puts on a missing key, which go
+//! through the log like any write but fail when they are applied. Since they change nothing, they
+//! stay out of the history.
 
 use std::time::Duration;
 
@@ -18,20 +18,15 @@ use crate::world::endpoint::Endpoint;
 /// No other client uses this key.
 const KEY: &str = "flood";
 
-/// The client.
 pub struct Flood {
-    /// Its machine.
     pub endpoint: Endpoint,
-    /// Its random numbers.
     pub rng: Rng,
-    /// What it shares with other clients.
     pub shared: ClientContext,
-    /// How many requests it sends at once.
+    /// The number of concurrent requests in a burst.
     pub requests: u64,
 }
 
 impl Flood {
-    /// Runs until told to stop.
     pub async fn run(mut self) {
         while !self.shared.stopped() {
             let pause = self.rng.between(200, 3_000);
@@ -45,8 +40,7 @@ impl Flood {
                 .map(|number| {
                     let mut kv = self.endpoint.kv(&member);
                     crate::runtime::spawn(async move {
-                        // The outcome does not matter. The member may also reject some of the
-                        // requests.
+                        // We ignore the outcome: an overloaded member may reject requests.
                         if number % 2 == 0 {
                             let get = pb::RangeRequest { key: KEY.into(), ..Default::default() };
                             drop(within(Duration::from_secs(5), kv.range(get)).await);
@@ -62,7 +56,7 @@ impl Flood {
                 })
                 .collect();
             for call in calls {
-                // Nobody ends these tasks.
+                // These tasks are never aborted.
                 let _ = call.await;
             }
         }

@@ -1,4 +1,4 @@
-//! The history that all clients write, in the order of events.
+//! The history of all client operations, in the order in which they happened.
 
 use std::sync::{Arc, Mutex};
 
@@ -7,7 +7,7 @@ use madsim::time::TimeHandle;
 
 use crate::runtime::trace::{Trace, lock};
 
-/// The history of a run. Clones share it.
+/// Clones share the same records.
 #[derive(Clone)]
 pub struct History {
     records: Arc<Mutex<Vec<Record>>>,
@@ -16,12 +16,11 @@ pub struct History {
 }
 
 impl History {
-    /// Starts an empty history.
     pub fn new(trace: Trace) -> Self {
         Self { records: Arc::default(), time: TimeHandle::current(), trace }
     }
 
-    /// Adds what happened just now.
+    /// Appends an event at the current simulated time, and adds it to the trace.
     pub fn record(&self, process: u64, node: u64, what: What) {
         let kind = match &what {
             What::Invoke(_) => "invoke",
@@ -39,17 +38,14 @@ impl History {
         lock(&self.records).push(Record { time, process, node, what });
     }
 
-    /// Takes everything recorded.
     pub fn take(&self) -> Vec<Record> {
         std::mem::take(&mut *lock(&self.records))
     }
 
-    /// Returns how much was recorded.
     pub fn len(&self) -> usize {
         lock(&self.records).len()
     }
 
-    /// Says whether nothing was recorded.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

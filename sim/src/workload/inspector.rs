@@ -1,16 +1,16 @@
-//! A client with requests that nobody else makes: one read in several forms, compares that make no
-//! sense, lists of leases and members, and requests that must be rejected. It changes only a lease
-//! of its own, and checks each respond at once.
+//! A client for the requests that the main workload doesn't make: the same read in several forms,
+//! malformed compares, lease and member lists, and invalid requests. It checks each response on the
+//! spot rather than through the history, and changes nothing except one lease of its own.
 //!
 //! | checker | rule |
 //! |---|---|
-//! | `range-stream` | a streamed read returns the same as a plain one at the same revision |
-//! | `range-txn` | so does a read in a transaction, whether or not it goes through the log |
-//! | `compare` | a compare that makes no sense has the same outcome as in etcd |
-//! | `lease-exists` | an existing lease is not granted again |
-//! | `lease-list` | the list has only leases that somebody asked for, and none twice |
-//! | `member-list` | each member has an id and a peer URL that no other member has |
-//! | `rejection` | an impossible request is rejected with etcd's code and message |
+//! | `range-stream` | `RangeStream` returns the same as `Range` at the same revision |
+//! | `range-txn` | so does a range in a transaction, whether or not it goes through the log |
+//! | `compare` | a malformed compare has the same outcome as in etcd |
+//! | `lease-exists` | granting an existing lease id fails |
+//! | `lease-list` | the lease list has no duplicates, and only ids that some client tried to grant |
+//! | `member-list` | member ids and peer URLs are present and unique |
+//! | `rejection` | an invalid request is rejected with etcd's code and message |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,35 +29,28 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::endpoint::Endpoint;
 
-/// The result of a read: the keys, and a reply with the rest.
+/// All keys of a read, and its last response, which carries `more` and `count`.
 type Read = (Vec<mainstay_proto::mvccpb::KeyValue>, pb::RangeResponse);
 
-/// The inspector.
 pub struct Inspector {
-    /// Its connection to the members.
     pub endpoint: Endpoint,
-    /// Its own random stream.
     pub rng: Rng,
-    /// The state that all clients share.
     pub shared: ClientContext,
-    /// Where violations go.
     pub found: Found,
-    /// How long it waits for a response.
     pub timeout: Duration,
 }
 
-/// A lease that nobody grants.
+/// A lease id that is never granted.
 const NO_LEASE: i64 = 0x7777_7777_7777;
-/// A lease that only the inspector grants, again and again. It lasts longer than any run.
+/// The inspector's own lease. Its TTL outlasts any run.
 const OWN_LEASE: i64 = 0x5151_5151_5151;
 const OWN_TTL: i64 = 100_000;
 /// A revision that no run reaches.
 const FUTURE: i64 = 1 << 40;
-/// A key that nobody writes.
+/// A key that is never written.
 const NO_KEY: &str = "none";
 
-/// A request that must be rejected.
-enum Bad {
+enum InvalidRequest {
     Put(pb::PutRequest),
     Range(pb::RangeRequest),
     Stream(pb::RangeRequest),
@@ -74,11 +67,11 @@ enum Bad {
     Add,
 }
 
-/// A way to read.
+/// An alternative to a plain `Range` request.
 #[derive(Clone, Copy, Debug)]
 enum Form {
     Stream,
-    /// In a transaction that only reads, alone or inside another transaction.
+    /// In a read-only transaction, optionally nested in another.
     Txn {
         nested: bool,
     },
@@ -89,7 +82,6 @@ enum Form {
 }
 
 impl Inspector {
-    /// Sends requests until told to stop.
     pub async fn run(mut self) {
         while !self.shared.stopped() {
             let pause = self.rng.between(30, 800);
@@ -101,7 +93,7 @@ impl Inspector {
             let member = self.rng.pick(&names).clone();
             let other = self.rng.pick(&names).clone();
             let seen = match self.rng.below(12) {
-                0..=3 => self.same(&member, &other).await,
+                0..=3 => self.compare_read_forms(&member, &other).await,
                 4 => self.leases(&member).await,
                 5 => self.members(&member).await,
                 6 => self.grant_twice(&member).await,
@@ -114,8 +106,9 @@ impl Inspector {
         }
     }
 
-    /// Reads a range as a whole, and then again in another way from another member.
-    async fn same(&mut self, member: &str, other: &str) -> Option<Violation> {
+    /// Reads a range from `member`, then from `other` at the same revision in a random [`Form`],
+    /// and compares the results.
+    async fn compare_read_forms(&mut self, member: &str, other: &str) -> Option<Violation> {
         let key = bytes::Bytes::from(format!("k{:02}", self.rng.below(40)));
         let mut ask = pb::RangeRequest {
             key: if self.rng.below(2) == 0 { bytes::Bytes::from_static(b"k") } else { key },
@@ -157,8 +150,7 @@ impl Inspector {
         Some(Violation::new(checker, text))
     }
 
-    /// Reads a stream to its end. Returns `None` if the stream broke, because then there is no
-    /// response.
+    /// Collects a `RangeStream`. Returns `None` if the stream fails or times out.
     async fn streamed(&mut self, member: &str, ask: pb::RangeRequest) -> Option<Read> {
         let replies = within(self.timeout, self.endpoint.kv(member).range_stream(ask)).await?;
         let mut replies = replies.ok()?.into_inner();
@@ -172,7 +164,6 @@ impl Inspector {
         Some((kvs, last?))
     }
 
-    /// Reads in a transaction.
     async fn in_txn(&mut self, member: &str, ask: pb::RangeRequest, form: Form) -> Option<Read> {
         let (Form::Txn { nested } | Form::LoggedTxn { nested }) = form else { return None };
         let mut txn = match form {
@@ -206,10 +197,10 @@ impl Inspector {
         }
     }
 
-    /// Returns a compare whose outcome does not depend on the keys in the store.
+    /// Sends one of the [`odd_compares`], and checks its outcome.
     async fn odd_compare(&mut self, member: &str) -> Option<Violation> {
         let cases = odd_compares();
-        let (compare, due) = self.rng.pick(&cases);
+        let (compare, expected) = self.rng.pick(&cases);
         let txn = pb::TxnRequest {
             compare: vec![compare.clone()],
             success: ops(vec![Inner::RequestRange(range("k00"))]),
@@ -217,11 +208,11 @@ impl Inspector {
         };
         let reply = within(self.timeout, self.endpoint.kv(member).txn(txn)).await?;
         let succeeded = reply.ok()?.into_inner().succeeded;
-        (succeeded != *due)
+        (succeeded != *expected)
             .then(|| Violation::new("compare", format!("{member} says {succeeded} of {compare:?}")))
     }
 
-    /// Grants a lease twice.
+    /// Checks that granting `OWN_LEASE` a second time fails.
     async fn grant_twice(&mut self, member: &str) -> Option<Violation> {
         const EXISTS: &str = "etcdserver: lease already exists";
         lock(&self.shared.leases).insert(OWN_LEASE);
@@ -281,87 +272,96 @@ impl Inspector {
             }
             Err(status) => status,
         };
-        // A member that can take no requests at all responds with other errors.
+        // These errors mean that the member rejected the request for an unrelated reason.
         let busy = [
             "etcdserver: too many requests",
             "etcdserver: rpc not supported for learner",
             "etcdserver: mvcc: database space exceeded",
             "etcdserver: corrupt cluster",
-            // The server checks this before it looks whether the member exists.
+            // This check comes before the lookup of the member.
             "etcdserver: re-configuration failed due to not enough started members",
         ];
-        let trouble = matches!(
+        let is_unavailable = matches!(
             status.code(),
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Internal
         ) || busy.contains(&status.message())
             || !status.message().starts_with("etcdserver: ");
-        // The member may have been removed since it was listed. The server also checks first
-        // whether the member is in sync.
-        let not_looked_at = matches!(bad, Bad::PromoteVoter)
+        // The voter may have been removed since we listed it, and the in-sync check comes before
+        // the is-a-learner check.
+        let failed_earlier_check = matches!(bad, InvalidRequest::PromoteVoter)
             && [
                 "etcdserver: member not found",
                 "etcdserver: can only promote a learner member which is in sync with leader",
             ]
             .contains(&status.message());
-        if trouble || not_looked_at || (status.code(), status.message()) == (*code, *text) {
+        if is_unavailable
+            || failed_earlier_check
+            || (status.code(), status.message()) == (*code, *text)
+        {
             return None;
         }
-        let text = format!("{member} says {status:?} where {code:?}, {text:?} is due");
+        let text = format!("{member} returned {status:?}, expected {code:?}, {text:?}");
         Some(Violation::new("rejection", text))
     }
 
-    async fn ask(&mut self, member: &str, bad: &Bad) -> std::result::Result<String, Status> {
+    async fn ask(
+        &mut self,
+        member: &str,
+        bad: &InvalidRequest,
+    ) -> std::result::Result<String, Status> {
         let mut kv = self.endpoint.kv(member);
         let mut lease = self.endpoint.lease(member);
         let mut cluster = self.endpoint.cluster(member);
         let mut maintenance = self.endpoint.maintenance(member);
         let said = match bad {
-            Bad::Put(put) => format!("{:?}", kv.put(put.clone()).await?),
-            Bad::Range(range) => format!("{:?}", kv.range(range.clone()).await?),
-            Bad::Stream(range) => {
+            InvalidRequest::Put(put) => format!("{:?}", kv.put(put.clone()).await?),
+            InvalidRequest::Range(range) => format!("{:?}", kv.range(range.clone()).await?),
+            InvalidRequest::Stream(range) => {
                 let mut stream = kv.range_stream(range.clone()).await?.into_inner();
                 format!("{:?}", stream.message().await?)
             }
-            Bad::Delete(delete) => format!("{:?}", kv.delete_range(delete.clone()).await?),
-            Bad::Txn(txn) => format!("{:?}", kv.txn(txn.clone()).await?),
-            Bad::Compact(revision) => {
+            InvalidRequest::Delete(delete) => {
+                format!("{:?}", kv.delete_range(delete.clone()).await?)
+            }
+            InvalidRequest::Txn(txn) => format!("{:?}", kv.txn(txn.clone()).await?),
+            InvalidRequest::Compact(revision) => {
                 let request = pb::CompactionRequest { revision: *revision, physical: false };
                 format!("{:?}", kv.compact(request).await?)
             }
-            Bad::Hash(revision) => {
+            InvalidRequest::Hash(revision) => {
                 let request = pb::HashKvRequest { revision: *revision };
                 format!("{:?}", maintenance.hash_kv(request).await?)
             }
-            Bad::Grant(ttl) => {
+            InvalidRequest::Grant(ttl) => {
                 let request = pb::LeaseGrantRequest { id: NO_LEASE, ttl: *ttl };
                 format!("{:?}", lease.lease_grant(request).await?)
             }
-            Bad::Revoke => {
+            InvalidRequest::Revoke => {
                 let request = pb::LeaseRevokeRequest { id: NO_LEASE };
                 format!("{:?}", lease.lease_revoke(request).await?)
             }
-            Bad::Promote => {
+            InvalidRequest::Promote => {
                 let request = pb::MemberPromoteRequest { id: 77 };
                 format!("{:?}", cluster.member_promote(request).await?)
             }
-            Bad::PromoteVoter => {
+            InvalidRequest::PromoteVoter => {
                 let request = pb::MemberListRequest { linearizable: true };
                 let members = cluster.member_list(request).await?.into_inner().members;
                 let voter = members.iter().find(|member| !member.is_learner);
                 let request = pb::MemberPromoteRequest { id: voter.map_or(0, |member| member.id) };
                 format!("{:?}", cluster.member_promote(request).await?)
             }
-            Bad::Update => {
+            InvalidRequest::Update => {
                 let peer_urls = vec!["http://nobody:2380".to_owned()];
                 let request = pb::MemberUpdateRequest { id: 77, peer_urls };
                 format!("{:?}", cluster.member_update(request).await?)
             }
-            Bad::Add => {
+            InvalidRequest::Add => {
                 let peer_urls = vec!["nonsense".to_owned()];
                 let request = pb::MemberAddRequest { peer_urls, is_learner: true };
                 format!("{:?}", cluster.member_add(request).await?)
             }
-            Bad::Remove => {
+            InvalidRequest::Remove => {
                 let request = pb::MemberRemoveRequest { id: 77 };
                 format!("{:?}", cluster.member_remove(request).await?)
             }
@@ -382,8 +382,8 @@ fn ops(requests: Vec<Inner>) -> Vec<pb::RequestOp> {
     requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect()
 }
 
-fn txn(success: Vec<Inner>) -> Bad {
-    Bad::Txn(pb::TxnRequest { success: ops(success), ..Default::default() })
+fn txn(success: Vec<Inner>) -> InvalidRequest {
+    InvalidRequest::Txn(pb::TxnRequest { success: ops(success), ..Default::default() })
 }
 
 fn compare(key: &'static str, target: Target, result: Result, operand: Operand) -> pb::Compare {
@@ -396,11 +396,11 @@ fn compare(key: &'static str, target: Target, result: Result, operand: Operand) 
     }
 }
 
-/// Compares that make no sense, and their outcomes in etcd:
-/// - An operand of another kind counts as 0 or empty.
-/// - An unknown target equals everything.
-/// - An unknown relation always holds.
-/// - No relation holds for the value of a missing key.
+/// Malformed compares, with their outcomes in etcd:
+/// - An operand of the wrong type counts as 0 or empty.
+/// - An unknown target compares equal to everything.
+/// - An unknown operator is always true.
+/// - Any compare on the value of a missing key is false.
 fn odd_compares() -> Vec<(pb::Compare, bool)> {
     let unknown_target = |result| {
         let known = compare("k00", Target::Version, result, Operand::Version(3));
@@ -421,8 +421,8 @@ fn odd_compares() -> Vec<(pb::Compare, bool)> {
     ]
 }
 
-/// Returns impossible requests, and etcd's responses to them.
-fn cases() -> Vec<(Bad, Code, &'static str)> {
+/// Invalid requests, with etcd's status code and message for each.
+fn cases() -> Vec<(InvalidRequest, Code, &'static str)> {
     use Code::{InvalidArgument, NotFound, OutOfRange};
     const KEY: &str = "etcdserver: key is not provided";
     const LEASE: &str = "etcdserver: requested lease not found";
@@ -435,24 +435,24 @@ fn cases() -> Vec<(Bad, Code, &'static str)> {
     let many = (0..129).map(|_| Inner::RequestRange(range("k00"))).collect();
     let absent = pb::PutRequest { ignore_value: true, value: "".into(), ..put(NO_KEY) };
     vec![
-        (Bad::Put(put("")), InvalidArgument, KEY),
-        (Bad::Range(range("")), InvalidArgument, KEY),
-        (Bad::Stream(range("")), InvalidArgument, KEY),
-        (Bad::Delete(pb::DeleteRangeRequest::default()), InvalidArgument, KEY),
+        (InvalidRequest::Put(put("")), InvalidArgument, KEY),
+        (InvalidRequest::Range(range("")), InvalidArgument, KEY),
+        (InvalidRequest::Stream(range("")), InvalidArgument, KEY),
+        (InvalidRequest::Delete(pb::DeleteRangeRequest::default()), InvalidArgument, KEY),
         (
-            Bad::Put(pb::PutRequest { ignore_value: true, ..put("k00") }),
+            InvalidRequest::Put(pb::PutRequest { ignore_value: true, ..put("k00") }),
             InvalidArgument,
             "etcdserver: value is provided",
         ),
         (
-            Bad::Put(pb::PutRequest { ignore_lease: true, ..no_lease() }),
+            InvalidRequest::Put(pb::PutRequest { ignore_lease: true, ..no_lease() }),
             InvalidArgument,
             "etcdserver: lease is provided",
         ),
-        (Bad::Put(absent), InvalidArgument, "etcdserver: key not found"),
-        (Bad::Put(no_lease()), NotFound, LEASE),
+        (InvalidRequest::Put(absent), InvalidArgument, "etcdserver: key not found"),
+        (InvalidRequest::Put(no_lease()), NotFound, LEASE),
         (txn(vec![Inner::RequestPut(no_lease())]), NotFound, LEASE),
-        // The operations before it in the transaction must not happen either.
+        // The first put must not take effect either.
         (
             txn(vec![
                 Inner::RequestPut(put("k00")),
@@ -461,8 +461,16 @@ fn cases() -> Vec<(Bad, Code, &'static str)> {
             NotFound,
             LEASE,
         ),
-        (Bad::Range(pb::RangeRequest { revision: FUTURE, ..range("k") }), OutOfRange, AHEAD),
-        (Bad::Stream(pb::RangeRequest { revision: FUTURE, ..range("k") }), OutOfRange, AHEAD),
+        (
+            InvalidRequest::Range(pb::RangeRequest { revision: FUTURE, ..range("k") }),
+            OutOfRange,
+            AHEAD,
+        ),
+        (
+            InvalidRequest::Stream(pb::RangeRequest { revision: FUTURE, ..range("k") }),
+            OutOfRange,
+            AHEAD,
+        ),
         (
             txn(vec![
                 Inner::RequestRange(pb::RangeRequest { revision: FUTURE, ..range("k") }),
@@ -471,8 +479,16 @@ fn cases() -> Vec<(Bad, Code, &'static str)> {
             OutOfRange,
             AHEAD,
         ),
-        (Bad::Range(pb::RangeRequest { sort_order: 3, ..range("k") }), InvalidArgument, SORT),
-        (Bad::Range(pb::RangeRequest { sort_target: 5, ..range("k") }), InvalidArgument, SORT),
+        (
+            InvalidRequest::Range(pb::RangeRequest { sort_order: 3, ..range("k") }),
+            InvalidArgument,
+            SORT,
+        ),
+        (
+            InvalidRequest::Range(pb::RangeRequest { sort_target: 5, ..range("k") }),
+            InvalidArgument,
+            SORT,
+        ),
         (
             txn(vec![Inner::RequestPut(put("k00")), Inner::RequestPut(put("k00"))]),
             InvalidArgument,
@@ -484,19 +500,23 @@ fn cases() -> Vec<(Bad, Code, &'static str)> {
             TWICE,
         ),
         (txn(many), InvalidArgument, "etcdserver: too many operations in txn request"),
-        (Bad::Compact(FUTURE), OutOfRange, AHEAD),
-        (Bad::Compact(-1), OutOfRange, "etcdserver: mvcc: required revision has been compacted"),
-        (Bad::Hash(FUTURE), OutOfRange, AHEAD),
-        (Bad::Grant(9_000_000_001), OutOfRange, "etcdserver: too large lease TTL"),
-        (Bad::Revoke, NotFound, LEASE),
-        (Bad::Promote, NotFound, "etcdserver: member not found"),
+        (InvalidRequest::Compact(FUTURE), OutOfRange, AHEAD),
         (
-            Bad::PromoteVoter,
+            InvalidRequest::Compact(-1),
+            OutOfRange,
+            "etcdserver: mvcc: required revision has been compacted",
+        ),
+        (InvalidRequest::Hash(FUTURE), OutOfRange, AHEAD),
+        (InvalidRequest::Grant(9_000_000_001), OutOfRange, "etcdserver: too large lease TTL"),
+        (InvalidRequest::Revoke, NotFound, LEASE),
+        (InvalidRequest::Promote, NotFound, "etcdserver: member not found"),
+        (
+            InvalidRequest::PromoteVoter,
             Code::FailedPrecondition,
             "etcdserver: can only promote a learner member",
         ),
-        (Bad::Remove, NotFound, "etcdserver: member not found"),
-        (Bad::Update, NotFound, "etcdserver: member not found"),
-        (Bad::Add, InvalidArgument, "etcdserver: given member URLs are invalid"),
+        (InvalidRequest::Remove, NotFound, "etcdserver: member not found"),
+        (InvalidRequest::Update, NotFound, "etcdserver: member not found"),
+        (InvalidRequest::Add, InvalidArgument, "etcdserver: given member URLs are invalid"),
     ]
 }

@@ -1,9 +1,8 @@
-//! The clients. They read, write and watch over real gRPC, and record everything for the checker in
-//! `jepsen/checker`.
+//! The simulated clients. They read, write and watch over real gRPC, and record a history for the
+//! checker in `jepsen/checker`.
 //!
-//! A client has only one operation open at a time. It never repeats a write whose outcome it does
-//! not know. Such a write could happen twice, and that would be the client's fault and not the
-//! store's.
+//! Each client has at most one operation in flight, and never retries a write whose outcome is
+//! unknown: the retry could apply the write twice, and the checker would blame the store for it.
 
 pub mod abusive_client;
 pub mod draw;
@@ -32,54 +31,46 @@ use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::world::endpoint::{Endpoint, Response, is_unreachable};
 
-/// The names of the members that clients may call, kept by the world.
+/// The names of the members that clients may call. The nemesis updates it as the membership
+/// changes.
 pub type Members = Arc<Mutex<Vec<String>>>;
 
-/// Counts what clients did.
+/// Operation counts, summed over all clients.
 #[derive(Clone, Debug, Default)]
 pub struct Score {
-    /// Operations sent.
     pub sent: u64,
-    /// Operations completed.
     pub completed: u64,
-    /// Operations rejected.
     pub rejected: u64,
-    /// Operations of unknown outcome.
+    /// Operations that may or may not have taken effect, such as timeouts.
     pub unknown: u64,
-    /// Operations sent and completed, by kind.
+    /// `(sent, completed)` for each kind of operation.
     pub mix: BTreeMap<&'static str, (u64, u64)>,
 }
 
-/// The state that all clients share.
 #[derive(Clone)]
 pub struct ClientContext {
-    /// The history that they write.
     pub history: History,
-    /// The members that they may call.
     pub members: Members,
-    /// Set when they must stop.
+    /// Set when the clients should finish.
     pub stop: Arc<std::sync::atomic::AtomicBool>,
-    /// The counts of their operations.
     pub score: Arc<Mutex<Score>>,
-    /// The newest revision at which a client compacted; 0 before the first compaction.
+    /// The highest revision that any client has compacted at; 0 before the first compaction.
     pub compacted: Arc<std::sync::atomic::AtomicI64>,
-    /// The leases that a client has asked for.
+    /// The id of every lease that any client has tried to grant, successfully or not.
     pub leases: Arc<Mutex<BTreeSet<i64>>>,
 }
 
 impl ClientContext {
-    /// Says whether it is time to stop.
     pub fn stopped(&self) -> bool {
         self.stop.load(std::sync::atomic::Ordering::SeqCst)
     }
 }
 
-/// Returns the number in a member's name, for the history.
+/// Returns a member's node number in the history, for example 3 for `m3`.
 pub fn number(member: &str) -> u64 {
     member.trim_start_matches('m').parse().unwrap_or(0)
 }
 
-/// Returns the name of an operation's kind, for the counts.
 fn kind(op: &Operation) -> &'static str {
     match op {
         Operation::Put(_) => "put",
@@ -95,7 +86,8 @@ fn kind(op: &Operation) -> &'static str {
     }
 }
 
-/// Runs one client until told to stop.
+/// Runs one client until `shared.stop` is set. `think` is the range of pauses between operations in
+/// milliseconds, and `wander` the chance per million of picking a new member for an operation.
 pub async fn client(
     process: u64,
     mut endpoint: Endpoint,
@@ -112,7 +104,7 @@ pub async fn client(
         sleep(Duration::from_millis(pause)).await;
         if let Some(rest) = draw.lull(time.elapsed()) {
             if let Some(to) = &member {
-                last_words(process, &mut endpoint, to, timeout, &shared, &mut draw).await;
+                delete_and_compact(process, &mut endpoint, to, timeout, &shared, &mut draw).await;
             }
             sleep(rest).await;
             continue;
@@ -127,11 +119,11 @@ pub async fn client(
         let to = member.clone().expect("it was just chosen");
         let op = draw.operation();
         if let Operation::LeaseKeepAlive(renewal) = &op
-            && let Some(wait) = draw.wait_for_end(renewal.id, time.elapsed())
+            && let Some(wait) = draw.delay_until_expiry(renewal.id, time.elapsed())
         {
             sleep(wait).await;
-            // Renews the lease several times around that moment. Once the lease is ending, each
-            // renewal must fail.
+            // Send a burst of keep-alives to race with the expiry. Once the lease has started to
+            // expire, all further keep-alives must fail.
             for _ in 0..draw.rng().below(6) {
                 perform(process, &mut endpoint, &to, &op, timeout, &shared, &mut draw).await;
                 let pause = draw.rng().between(1, 40);
@@ -139,7 +131,7 @@ pub async fn client(
             }
         }
         let ok = perform(process, &mut endpoint, &to, &op, timeout, &shared, &mut draw).await;
-        // A fresh lease usually gets a key at once.
+        // Usually try to attach a key to the new lease right away.
         if let (Operation::LeaseGrant(grant), true) = (&op, ok)
             && draw.rng().below(4) > 0
         {
@@ -151,16 +143,16 @@ pub async fn client(
             perform(process, &mut endpoint, &to, &put, timeout, &shared, &mut draw).await;
         }
         if !ok && draw.rng().below(2) == 0 {
-            // Like many clients, it tries another member after a failure.
+            // Fail over to a random member, as many real clients do.
             member = None;
         }
     }
 }
 
-/// Sometimes a client deletes a key before a common pause, and compacts right there. The newest
-/// revision then holds only a tombstone. A mistake with that revision shows only until somebody
-/// writes a newer one.
-async fn last_words(
+/// Before a lull, sometimes deletes a key and compacts at that revision, so that the newest
+/// revision consists of a single compacted tombstone. Bugs in that state only show until the next
+/// write, which is why we need the lull.
+async fn delete_and_compact(
     process: u64,
     endpoint: &mut Endpoint,
     to: &str,
@@ -170,12 +162,12 @@ async fn last_words(
 ) {
     let Some(delete) = draw.last_delete() else { return };
     if perform(process, endpoint, to, &delete, timeout, shared, draw).await {
-        let compact = draw.compact_here();
+        let compact = draw.compact_at_newest();
         perform(process, endpoint, to, &compact, timeout, shared, draw).await;
     }
 }
 
-/// Sends one operation and records it. Returns whether it is known to have happened.
+/// Sends one operation and records it in the history. Returns `true` if it definitely succeeded.
 async fn perform(
     process: u64,
     endpoint: &mut Endpoint,
@@ -197,18 +189,17 @@ async fn perform(
     }
     let response = endpoint.call(to, op, timeout).await;
     let down = matches!(&response, Response::Rejected(text) if is_unreachable(text));
-    let ok = take_in(process, node, response, op, shared, draw);
+    let ok = record_response(process, node, response, op, shared, draw);
     if down {
-        // The member is not running. Like a client library, this client waits before it tries
-        // again.
+        // The member is unreachable, so back off as a client library would.
         let pause = draw.rng().between(20, 300);
         sleep(Duration::from_millis(pause)).await;
     }
     ok
 }
 
-/// Records the result of an operation.
-fn take_in(
+/// Updates the history, the score and `draw` with a response. Returns `true` if it is a success.
+fn record_response(
     process: u64,
     node: u64,
     response: Response,
@@ -223,14 +214,14 @@ fn take_in(
             score.completed += 1;
             score.mix.entry(kind(op)).or_default().1 += 1;
             if let Reply::LeaseGrant(grant) = &reply {
-                draw.granted(grant.id);
-                draw.lives(grant.id, now, grant.ttl);
+                draw.note_granted(grant.id);
+                draw.note_ttl(grant.id, now, grant.ttl);
             }
-            draw.saw(&reply);
+            draw.note_reply(&reply);
             if let (Operation::LeaseKeepAlive(asked), Reply::LeaseKeepAlive(told)) = (op, &reply) {
                 match told.ttl {
-                    0 => draw.gone(asked.id),
-                    ttl => draw.lives(asked.id, now, ttl),
+                    0 => draw.forget_lease(asked.id),
+                    ttl => draw.note_ttl(asked.id, now, ttl),
                 }
             }
             if let Operation::Compact(compact) = op {

@@ -1,12 +1,12 @@
-//! The abusive clients of a run with limits, one for each [`Abuse`]. Each asks for a multiple of
-//! the member's budget, or for seconds of a thread's time. They speak HTTP/2 themselves, because a
-//! gRPC library would not let them do this.
+//! The noisy neighbours of a run with resource limits, one per [`Abuse`]. Each demands several
+//! times the member's memory budget, or seconds of CPU time. They use `h2` or raw sockets, because
+//! a gRPC library wouldn't let them misbehave like this.
 //!
-//! A member may reject or disconnect them at any time, so they check only one thing:
+//! The member is free to reject or disconnect them at any time, so they check only one rule:
 //!
 //! | checker | rule |
 //! |---|---|
-//! | `control-before-data` | a stream that is far behind creates a watch without sending its backlog first |
+//! | `control-before-data` | a watch stream that is far behind confirms a new watch without sending its whole backlog first |
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -35,42 +35,37 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// The smallest and the largest window of HTTP/2.
+/// HTTP/2's default and maximum flow-control windows.
 const WINDOW_MIN: u32 = 65_535;
 const WINDOW_MAX: u32 = (1 << 31) - 1;
 
 /// How long a client keeps its requests open after it has sent the last one.
 const HOLD: Duration = Duration::from_secs(2);
 
-/// The bytes that a lagging watch is behind, and how many of them may come before the response to a
-/// later request.
+/// `lag_and_create` falls `BACKLOG` bytes behind and then creates a watch. At most
+/// `BACKLOG_BEFORE_CONTROL_MAX` bytes of events may arrive before the confirmation.
 const BACKLOG: usize = 12 << 20;
 const BACKLOG_BEFORE_CONTROL_MAX: usize = 3 << 20;
 
-/// An abusive client.
 pub struct Neighbour {
-    /// Its machine.
     pub runtime: Runtime,
-    /// The member that it abuses.
     pub member: String,
-    /// The token of its user, if authentication is on.
+    /// The auth token, if authentication is on.
     pub token: Option<String>,
-    /// The limits of the run.
     pub limits: Limits,
-    /// Its random numbers.
     pub rng: Rng,
-    /// Where violations go.
     pub found: Found,
 }
 
 impl Neighbour {
-    /// Abuses the member once. Returns `None` if the member has ended a connection early.
+    /// Performs `abuse` once. Returns `None` if it stopped early, usually because the member closed
+    /// a connection.
     pub async fn run(mut self, abuse: Abuse) -> Option<()> {
         sleep(Duration::from_millis(self.rng.below(1_000))).await;
         match abuse {
             Abuse::GzipWatches => self.send_gzip_bombs().await,
             Abuse::UnreadResponses => {
-                // `GET /` from the static table of HPACK, or a method without a path.
+                // HPACK static-table encodings of `GET /`, or of a `POST` without a path.
                 let (port, headers) = *self.rng.pick(&[
                     (PROBE_PORT, GET),
                     (CLIENT_PORT, GET),
@@ -146,7 +141,7 @@ impl Neighbour {
 
     async fn send_gzip_bombs(&mut self) -> Option<()> {
         self.maybe_forget_token();
-        // The message has only an unknown field.
+        // The message consists of one unknown field full of zeros, which compresses very well.
         let mut padding = Vec::new();
         prost::encoding::bytes::encode(15, &vec![0_u8; self.value_max()], &mut padding);
         let path = *self.rng.pick(&[WATCH, WATCH, PUT, "/etcdserverpb.Lease/LeaseKeepAlive"]);
@@ -154,7 +149,8 @@ impl Neighbour {
             .await
     }
 
-    /// Sends the same bytes on many streams, and reads no response.
+    /// Sends `bytes` on each of `count` streams, and never reads the responses. `ends` sets
+    /// END_STREAM.
     async fn open_many(&self, path: &str, bytes: Bytes, count: usize, ends: bool) -> Option<()> {
         let (mut connection, mut open) = (self.connect(WINDOW_MIN).await?, Vec::new());
         for _ in 0..count {
@@ -177,7 +173,8 @@ impl Neighbour {
         Some(())
     }
 
-    /// Sends requests with these encoded headers, until the member stops reading them.
+    /// Floods the member with raw HEADERS frames (each followed by RST_STREAM if `resets`) without
+    /// reading anything, and gives up if the member stops reading.
     async fn send_without_reading(
         &mut self,
         port: u16,
@@ -219,7 +216,7 @@ impl Neighbour {
 
     async fn send_huge_transactions(&mut self) -> Option<()> {
         self.maybe_forget_token();
-        // A delete and a put need about 20 bytes together.
+        // A delete and a put encode to about 20 bytes together.
         let count = self.limits.request_max / *self.rng.pick(&[24, 100]);
         let delete = pb::DeleteRangeRequest { key: "d".into(), ..Default::default() };
         let deletes = (0..count).map(|_| Request::RequestDeleteRange(delete.clone()));
@@ -232,7 +229,7 @@ impl Neighbour {
         Some(())
     }
 
-    /// Writes some megabytes, and returns the request that lists them.
+    /// Writes up to 3 MiB under `list/`, and returns the request that lists it.
     async fn write_list(&mut self) -> Option<pb::RangeRequest> {
         let mut connection = self.connect(WINDOW_MAX).await?;
         let size = *self.rng.pick(&[20_000, self.value_max()]);
@@ -246,7 +243,8 @@ impl Neighbour {
         })
     }
 
-    /// Asks for a long list again and again. With a deadline, the client reads all that comes.
+    /// Sends hundreds of large list requests. With a `deadline` the responses are read, otherwise
+    /// they are left unread.
     async fn list(&mut self, window: u32, deadline: Option<&'static str>) -> Option<()> {
         let (list, mut connection) =
             (message(&self.write_list().await?), self.connect(window).await?);
@@ -324,7 +322,7 @@ impl Neighbour {
         self.runtime.connect(&Address::tcp(&self.member, port)).await.ok()
     }
 
-    /// Opens a connection whose streams accept `window` bytes before the client reads.
+    /// Opens an HTTP/2 connection with a per-stream receive window of `window` bytes.
     async fn connect(&self, window: u32) -> Option<Connection> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(window).initial_connection_window_size(WINDOW_MAX);
@@ -334,17 +332,17 @@ impl Neighbour {
     }
 }
 
-/// A connection for gRPC calls. It closes when it is dropped.
+/// An HTTP/2 connection for gRPC calls. Dropping it closes it.
 struct Connection {
     sender: SendRequest<Bytes>,
     token: Option<String>,
-    /// The header `grpc-timeout` of new calls.
+    /// The `grpc-timeout` header for new calls.
     deadline: Option<&'static str>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Connection {
-    /// Opens a stream and sends messages on it.
+    /// Starts a call and sends `messages`, which must already have their gRPC length prefixes.
     async fn open(
         &mut self,
         path: &str,
@@ -371,7 +369,7 @@ impl Connection {
         Some((response, stream))
     }
 
-    /// Sends a request, and waits for the end of its response, whatever it says.
+    /// Makes a unary call and waits for it to finish, ignoring its status.
     async fn call(&mut self, path: &str, message: Bytes) -> Option<()> {
         read(self.open(path, message, true).await?.0).await;
         Some(())
@@ -388,7 +386,7 @@ impl Drop for Connection {
     }
 }
 
-/// Reads a response, and forgets it.
+/// Reads and discards a response body.
 async fn read(response: ResponseFuture) {
     let Ok(mut body) = response.await.map(http::Response::into_body) else { return };
     while next_data(&mut body).await.is_some() {}
@@ -400,7 +398,7 @@ async fn next_data(body: &mut RecvStream) -> Option<Bytes> {
     Some(data)
 }
 
-/// The responses of a watch stream.
+/// Decodes the gRPC messages of a watch stream.
 struct Responses {
     body: RecvStream,
     buffer: BytesMut,
@@ -421,13 +419,13 @@ impl Responses {
     }
 }
 
-/// Returns a put of an incompressible value with this size.
+/// Returns a put with an incompressible value of `size` bytes.
 pub(crate) fn put(key: String, size: usize) -> pb::PutRequest {
     let value = Rng::new(0, &key).text(size).into();
     pb::PutRequest { key: key.into(), value, ..Default::default() }
 }
 
-/// Returns a transaction with these requests. It nests them, to stay within `--max-txn-ops`.
+/// Wraps `requests` in a transaction, nested as deeply as needed to stay within `--max-txn-ops`.
 fn nested(requests: Vec<Request>) -> pb::TxnRequest {
     const WIDTH: usize = 32;
     if requests.len() > WIDTH {
@@ -440,7 +438,7 @@ fn nested(requests: Vec<Request>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
-/// Returns the message that creates a watch of a prefix.
+/// Encodes a request that creates a watch on `prefix`.
 fn create_watch(prefix: &'static str) -> Bytes {
     let create = pb::WatchCreateRequest {
         key: prefix.into(),
@@ -465,7 +463,7 @@ fn with_prefix(is_compressed: bool, content: &[u8]) -> Bytes {
     [&[u8::from(is_compressed)][..], &len.to_be_bytes(), content].concat().into()
 }
 
-/// Appends a frame of HTTP/2 (RFC 9113, section 4.1).
+/// Appends an HTTP/2 frame (RFC 9113, section 4.1).
 fn put_frame(to: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
     to.put_uint(payload.len() as u64, 3);
     to.put_slice(&[kind, flags]);

@@ -1,11 +1,11 @@
-//! Sends the requests of kubelets, load balancers and Prometheus: plain HTTP/1.1, with a new
-//! connection for each request. They go to the port of `--listen-metrics-urls`, which never uses
-//! TLS. If clients do not use TLS either, some requests go to the clients' port, so that both
-//! protocols meet there. Only that port has the JSON gateway.
+//! Probes the members as kubelets, load balancers and Prometheus do: plain HTTP/1.1, with a new
+//! connection per request. Probes go to the `--listen-metrics-urls` port, which never uses TLS. In
+//! runs without client TLS, some go to the client port instead, to mix HTTP/1.1 with gRPC there and
+//! to reach the JSON gateway.
 //!
 //! | checker | rule |
 //! |---|---|
-//! | `probe` | a complete response has one of the forms that etcd uses for that path |
+//! | `probe` | every complete response has a format that etcd uses for that path |
 
 use std::io;
 use std::time::Duration;
@@ -17,33 +17,27 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::endpoint::{CLIENT_PORT, Endpoint, PROBE_PORT};
 
-/// The prober.
 pub struct Prober {
-    /// Its connection to the members.
     pub endpoint: Endpoint,
-    /// Its own random stream.
     pub rng: Rng,
-    /// The state that all clients share.
     pub shared: ClientContext,
-    /// Where violations go.
     pub found: Found,
-    /// How long it waits for a response.
     pub timeout: Duration,
-    /// Whether the clients' port accepts only TLS.
+    /// Whether the client port requires TLS.
     pub tls: bool,
 }
 
-/// The form of a path's response.
+/// The expected format of a response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// One JSON document with a reason.
+    /// A JSON object with `health` and `reason`.
     Health,
-    /// A line for each of these checks, or only "ok".
+    /// One line per check, with names from this list, or just "ok".
     Checks(&'static [&'static str]),
     Version,
     Metrics,
     NotFound,
-    /// A message of the JSON gateway or its error, for this request.
+    /// We POST this body to the JSON gateway, and expect a message or a gRPC error as JSON.
     Json(&'static str),
 }
 
@@ -76,7 +70,6 @@ const TARGETS: &[(&str, Form)] = &[
 ];
 
 impl Prober {
-    /// Sends probes until told to stop.
     pub async fn run(mut self) {
         while !self.shared.stopped() {
             let pause = self.rng.between(200, 3_000);
@@ -99,7 +92,7 @@ impl Prober {
             let wrong = match response {
                 Ok((status, body)) => judge(target, form, status, &body),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error.to_string()),
-                // The connection was rejected, reset or closed too early, so there is no response.
+                // The connection was refused, reset or closed early, so there is nothing to check.
                 Err(_) => Ok(()),
             };
             if let Err(wrong) = wrong {
@@ -110,21 +103,21 @@ impl Prober {
     }
 }
 
-/// Checks a response, and returns what is wrong with it.
+/// Returns `Err` with the status and body if they don't match `form`.
 fn judge(target: &str, form: Form, status: u16, body: &str) -> Result<(), String> {
     let right = match (form, status) {
-        // A member has few pages while it is being repaired, and it must still count as alive.
+        // During a repair most endpoints are unavailable, but `/livez` must still succeed.
         (_, 503) if body.contains("REPAIR IN PROGRESS") => !target.starts_with("/livez"),
         (Form::Metrics, 200) if body.starts_with("# HELP mainstay_repairs_total") => true,
         (Form::Health, 200) => body == r#"{"health":"true","reason":""}"#,
-        (Form::Health, 503) => is_reason(target, body),
+        (Form::Health, 503) => has_valid_reason(target, body),
         (Form::Checks(_), 200) if !target.contains("verbose") => body == "ok\n",
-        (Form::Checks(names), 200) => {
-            body.strip_suffix("ok\n").is_some_and(|lines| are_checks(names, lines) == Some(false))
-        }
-        (Form::Checks(names), 503) => {
-            body.strip_suffix('\n').is_some_and(|lines| are_checks(names, lines) == Some(true))
-        }
+        (Form::Checks(names), 200) => body
+            .strip_suffix("ok\n")
+            .is_some_and(|lines| any_check_failed(names, lines) == Some(false)),
+        (Form::Checks(names), 503) => body
+            .strip_suffix('\n')
+            .is_some_and(|lines| any_check_failed(names, lines) == Some(true)),
         (Form::Version, 200) => {
             body.starts_with(r#"{"etcdserver":"3."#) && body.contains(r#""etcdcluster":""#)
         }
@@ -139,9 +132,8 @@ fn judge(target: &str, form: Form, status: u16, body: &str) -> Result<(), String
     if right { Ok(()) } else { Err(format!("{status} {body:?}")) }
 }
 
-/// Tells whether a body names a known reason for being unhealthy. It must not name a reason that
-/// the request excluded.
-fn is_reason(target: &str, body: &str) -> bool {
+/// Returns `true` if `body` gives a known reason for being unhealthy that `target` didn't exclude.
+fn has_valid_reason(target: &str, body: &str) -> bool {
     let reason = body
         .strip_prefix(r#"{"health":"false","reason":""#)
         .and_then(|rest| rest.strip_suffix("\"}\n"))
@@ -153,9 +145,9 @@ fn is_reason(target: &str, body: &str) -> bool {
     }
 }
 
-/// If all lines are checks that were asked for, returns whether any of them failed. Otherwise
-/// returns `None`.
-fn are_checks(names: &[&str], lines: &str) -> Option<bool> {
+/// Parses `[+]name ok` and `[-]name failed: ...` lines. Returns `None` if a line is malformed or
+/// its check is not in `names`.
+fn any_check_failed(names: &[&str], lines: &str) -> Option<bool> {
     let mut failed = false;
     for line in lines.lines() {
         let (sign, rest) = line.split_at_checked(3)?;
@@ -177,13 +169,24 @@ mod tests {
     #[test]
     fn responses_that_etcd_does_not_give_are_seen() {
         let ready = Form::Checks(READYZ);
-        let ill = |reason: &str| format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
+        let unhealthy =
+            |reason: &str| format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
         let known = |target, form, status, body: &str| judge(target, form, status, body).is_ok();
-        assert!(known("/health", Form::Health, 503, &ill("ALARM NOSPACE")));
-        assert!(!known("/health?exclude=NOSPACE", Form::Health, 503, &ill("ALARM NOSPACE")));
-        assert!(known("/health", Form::Health, 503, &ill("RANGE ERROR:etcdserver: no leader")));
-        assert!(!known("/health", Form::Health, 200, &ill("RAFT NO LEADER")));
-        assert!(!known("/health?serializable=true", Form::Health, 503, &ill("RAFT NO LEADER")));
+        assert!(known("/health", Form::Health, 503, &unhealthy("ALARM NOSPACE")));
+        assert!(!known("/health?exclude=NOSPACE", Form::Health, 503, &unhealthy("ALARM NOSPACE")));
+        assert!(known(
+            "/health",
+            Form::Health,
+            503,
+            &unhealthy("RANGE ERROR:etcdserver: no leader")
+        ));
+        assert!(!known("/health", Form::Health, 200, &unhealthy("RAFT NO LEADER")));
+        assert!(!known(
+            "/health?serializable=true",
+            Form::Health,
+            503,
+            &unhealthy("RAFT NO LEADER")
+        ));
         assert!(known("/readyz", ready, 200, "ok\n"));
         assert!(!known("/readyz", ready, 200, "[+]non_learner ok\nok\n"));
         assert!(known("/readyz?verbose", ready, 200, "[+]non_learner ok\nok\n"));

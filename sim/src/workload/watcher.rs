@@ -1,13 +1,12 @@
-//! A client that watches. Its streams come and go, and its watches resume where they were
-//! interrupted.
+//! A watching client that keeps reconnecting, and resumes its watches where they left off.
 //!
-//! Like a careful client, it remembers the revision up to which it has received all events. It
-//! knows this from events and progress notices. After a disconnect, it asks for the next revision.
-//! Sometimes it reads slowly, so that the server has to send it history. Sometimes it starts at an
-//! old revision or at a future one.
+//! Like a careful real client, it uses events and progress notifications to track the revision that
+//! it has seen everything up to, and resumes from the next one. Some watches start at an old or a
+//! future revision, and some streams are read slowly, so that the server has to catch them up from
+//! history.
 //!
-//! At the end, when the cluster is healed, it must receive everything. Each watch that was not
-//! canceled stays open until no more events come, so the checker may require all its events.
+//! Once the cluster has been healed, the client drains its stream: every watch that wasn't canceled
+//! stays open until events stop arriving, so the checker can require that none are missing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,7 +28,7 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::endpoint::{Endpoint, Requests, Response};
 
-/// Numbers for streams and watches that are unique in a run.
+/// Hands out ids for streams and watches that are unique within a run.
 #[derive(Clone, Default)]
 pub struct Numbers(Arc<AtomicU64>);
 
@@ -39,82 +38,73 @@ impl Numbers {
     }
 }
 
-/// A watch from the view of its client.
 struct Watch {
-    /// Its number in the history, for the present stream.
+    /// The watch's id in the history. It gets a new one on each stream.
     number: u64,
     request: WatchRequest,
-    /// The client has seen everything before this revision.
+    /// The revision to resume from; the client has seen everything before it.
     next: i64,
-    /// The server's id for it, once it is created.
+    /// The server's watch id, once the server has confirmed the watch.
     id: Option<i64>,
-    over: bool,
+    canceled: bool,
 }
 
-/// A watching client.
 pub struct Watcher {
-    /// Its process number in the history.
+    /// The client's process number in the history.
     pub process: u64,
-    /// Its machine.
     pub endpoint: Endpoint,
-    /// Its random stream.
     pub rng: Rng,
-    /// How many keys there are.
+    /// The size of the workload's key space.
     pub keys: u64,
-    /// The state that all clients share.
     pub shared: ClientContext,
-    /// The run's numbers.
     pub numbers: Numbers,
-    /// Where it reports that the cluster does not serve it.
     pub found: Found,
-    /// The newest revision that it heard of; 0 at first.
+    /// The highest resume revision of any of its watches so far; initially 0.
     pub seen: i64,
-    /// How many watches it opens at once, as soon as they need history that was compacted; 0 for
-    /// none.
+    /// If not 0, the client waits for a compaction and then opens this many watches from revision 1
+    /// on a single stream.
     pub crowd: u64,
 }
 
-/// From this many watches on, they are a crowd, and the client reads everything at full speed.
+/// A stream with at least this many watches is read at full speed and not closed early.
 const CROWD_MIN: usize = 100;
 
-/// How often a crowd's client waits for a compaction by another client before it compacts itself.
+/// How many times a crowd waits `RETRY_PAUSE` for another client to compact, before it compacts at
+/// `CROWD_COMPACTS_AT` itself.
 const CROWD_WAITS: u32 = 3;
 
-/// The revision that it compacts at.
 const CROWD_COMPACTS_AT: i64 = 5;
 
-/// Its process number in the history grows by this much for the compaction, because a watching
-/// process makes no other requests.
-const COMPACTS: u64 = 1_000;
+/// Added to `process` when recording that compaction, because a watching process in the history
+/// must make no other requests.
+const COMPACTOR_PROCESS_OFFSET: u64 = 1_000;
 
-/// How many streams may break after the cluster was healed, because old connections still end then.
-const LAST_STREAMS: u32 = 10;
+/// How many streams we try after the cluster is healed. The first few may still break, because they
+/// can use connections that died earlier.
+const DRAIN_ATTEMPTS: u32 = 10;
 
-/// The pause between two of them.
-const LAST_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// If nothing arrives for this long, everything has arrived. The keepalive needs less time to
-/// notice that the other end lost its power and has forgotten the connection.
-const LAST_QUIET: Duration = Duration::from_secs(18);
+/// While draining, this much silence means that everything has arrived. It must be longer than the
+/// keepalive takes to detect a connection whose peer lost power.
+const DRAIN_SILENCE: Duration = Duration::from_secs(18);
 
-/// How long a stream is read at the end after its last event. Progress notices never end, but
-/// events do.
-const LAST_READ: Duration = Duration::from_secs(30);
+/// While draining, stop this long after the last event. `DRAIN_SILENCE` alone is not enough,
+/// because progress notifications keep coming.
+const DRAIN_LIMIT: Duration = Duration::from_secs(30);
 
-/// How the client left a stream.
 #[derive(PartialEq, Eq)]
-enum Left {
-    /// The stream broke, or the client chose to try another member.
+enum StreamEnd {
+    /// The stream broke or has no watches left, or the client chose to reconnect.
     Closed,
-    /// The stream is open, and everything has arrived.
-    Read,
+    /// The stream is still open, and all events have arrived.
+    Drained,
 }
 
 impl Watcher {
-    /// Watches until told to stop.
     pub async fn run(mut self) {
         let mut watches: Vec<Watch> = Vec::new();
-        let (mut last_streams, mut waits) = (0, 0);
+        let (mut drain_attempts, mut waits) = (0, 0);
         loop {
             let stopped = self.shared.stopped();
             if self.crowd > 0 {
@@ -122,15 +112,16 @@ impl Watcher {
                     return;
                 }
                 if self.shared.compacted.load(Ordering::SeqCst) < 2 {
-                    sleep(LAST_PAUSE).await;
+                    sleep(RETRY_PAUSE).await;
                     waits += 1;
-                    // In many runs nobody else compacts.
+                    // In many runs no other client compacts.
                     if waits > CROWD_WAITS {
                         self.compact().await;
                     }
                     continue;
                 }
-                watches = (0..std::mem::take(&mut self.crowd)).map(|_| from_the_first()).collect();
+                watches =
+                    (0..std::mem::take(&mut self.crowd)).map(|_| watch_from_revision_1()).collect();
             }
             if watches.is_empty() {
                 watches = (0..self.rng.between(1, 3)).map(|_| self.draw()).collect();
@@ -138,42 +129,40 @@ impl Watcher {
             let names = lock(&self.shared.members).clone();
             if !names.is_empty() {
                 let member = self.rng.pick(&names).clone();
-                if self.stream(&member, &mut watches).await == Left::Read {
+                if self.stream(&member, &mut watches).await == StreamEnd::Drained {
                     return;
                 }
             }
             if stopped {
-                last_streams += 1;
-                if last_streams == LAST_STREAMS || watches.iter().all(|watch| watch.over) {
+                drain_attempts += 1;
+                if drain_attempts == DRAIN_ATTEMPTS || watches.iter().all(|watch| watch.canceled) {
                     break;
                 }
             }
             self.seen = watches.iter().map(|watch| watch.next).fold(self.seen, i64::max);
-            watches.retain(|watch| !watch.over);
-            // A client that only resumes never starts at another revision, so it sometimes begins
-            // anew.
+            watches.retain(|watch| !watch.canceled);
+            // Sometimes start over, because resumed watches never exercise other start revisions.
             if !stopped && self.rng.below(4) == 0 {
                 watches.clear();
             }
             let pause = self.rng.between(1, 300);
-            // At the end, a stream that cannot be opened yet counts too. The client then waits
-            // longer.
-            sleep(if stopped { LAST_PAUSE } else { Duration::from_millis(pause) }).await;
+            // Back off longer while draining, because a failure to connect also uses up an attempt.
+            sleep(if stopped { RETRY_PAUSE } else { Duration::from_millis(pause) }).await;
         }
-        if watches.iter().any(|watch| !watch.over) {
-            let text = format!("{LAST_STREAMS} watch streams broke after the cluster was healed");
+        if watches.iter().any(|watch| !watch.canceled) {
+            let text = format!("{DRAIN_ATTEMPTS} watch streams broke after the cluster was healed");
             self.found.add(Violation::new("watch-liveness", text));
         }
     }
 
-    /// Compacts at an early revision, and records it like any other client.
+    /// Compacts at `CROWD_COMPACTS_AT`, and records that in the history.
     async fn compact(&mut self) {
         let names = lock(&self.shared.members).clone();
         if names.is_empty() {
             return;
         }
         let member = self.rng.pick(&names).clone();
-        let (process, node) = (self.process + COMPACTS, number(&member));
+        let (process, node) = (self.process + COMPACTOR_PROCESS_OFFSET, number(&member));
         let compact = Compact { revision: CROWD_COMPACTS_AT, physical: false };
         let op = Operation::Compact(compact);
         self.shared.history.record(process, node, What::Invoke(op.clone()));
@@ -199,11 +188,11 @@ impl Watcher {
         };
         let compacted = self.shared.compacted.load(Ordering::SeqCst);
         let start_revision = match self.rng.below(7) {
-            // History begins exactly here.
+            // The edge case: the oldest revision that can still be watched.
             5 => compacted,
             0 => 1,
             1 => i64::try_from(self.rng.between(1, 1_000)).unwrap_or(1),
-            // Most often in the future.
+            // Usually a future revision.
             2 | 3 => self.seen + i64::try_from(self.rng.between(1, 400)).unwrap_or(1),
             _ => 0,
         };
@@ -217,12 +206,12 @@ impl Watcher {
             progress_notify: self.rng.below(2) == 0,
             fragment: self.rng.below(3) == 0,
         };
-        Watch { number: 0, next: start_revision, request, id: None, over: false }
+        Watch { number: 0, next: start_revision, request, id: None, canceled: false }
     }
 
-    /// Opens one stream to one member. It lasts until it breaks or the client chooses to try
-    /// another member.
-    async fn stream(&mut self, member: &str, watches: &mut Vec<Watch>) -> Left {
+    /// Runs `watches` on one stream to `member`, until it breaks, the client decides to reconnect,
+    /// or it is drained.
+    async fn stream(&mut self, member: &str, watches: &mut Vec<Watch>) -> StreamEnd {
         let node = number(member);
         let stream = self.numbers.next();
         let (send, requests) = Requests::new();
@@ -237,7 +226,8 @@ impl Watcher {
             record(WatchRecord::Create { stream, watch: watch.number, request });
             let _ = send.send(create(&watch.request));
         }
-        // Asks at once, while watches with an old start revision are still behind.
+        // Request progress immediately, while watches with an old start revision are still catching
+        // up.
         if self.rng.below(4) == 0 {
             let union = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
             let _ = send.send(pb::WatchRequest { request_union: Some(union) });
@@ -246,7 +236,7 @@ impl Watcher {
         let opened = within(limit, self.endpoint.watch(member).watch(requests)).await;
         let Some(Ok(opened)) = opened else {
             record(WatchRecord::Closed { stream });
-            return Left::Closed;
+            return StreamEnd::Closed;
         };
         let mut replies = opened.into_inner();
         let mut created = 0;
@@ -255,13 +245,13 @@ impl Watcher {
         let mut turns = self.rng.between(3, 400) + if crowd { 1_000_000 } else { 0 };
         let time = TimeHandle::current();
         let mut stop_seen = None;
-        let mut last_news = Duration::ZERO;
+        let mut last_event = Duration::ZERO;
         loop {
             turns -= 1;
             let stopping = self.shared.stopped();
-            let since = stopping.then(|| last_news.max(*stop_seen.get_or_insert(time.elapsed())));
-            if since.is_some_and(|since| time.elapsed() - since > LAST_READ) {
-                return Left::Read;
+            let since = stopping.then(|| last_event.max(*stop_seen.get_or_insert(time.elapsed())));
+            if since.is_some_and(|since| time.elapsed() - since > DRAIN_LIMIT) {
+                return StreamEnd::Drained;
             }
             if turns == 0 && !stopping {
                 break;
@@ -275,46 +265,46 @@ impl Watcher {
                 let _ = send.send(pb::WatchRequest { request_union: Some(union) });
             }
             if turns % 8 == 0 && !stopping {
-                // This read makes the members push progress notices to the watchers whose range
-                // begins at its key.
+                // This read makes the members push a progress notification to the watches whose
+                // range starts at `k`.
                 let get = pb::RangeRequest { key: "k".into(), limit: 1, ..Default::default() };
                 within(Duration::from_millis(50), self.endpoint.kv(member).range(get)).await;
             }
             if self.rng.below(60) == 0
                 && !stopping
-                && let Some(watch) = watches.iter().find(|w| w.id.is_some() && !w.over)
+                && let Some(watch) = watches.iter().find(|w| w.id.is_some() && !w.canceled)
             {
                 let watch_id = watch.id.expect("it was just looked at");
                 record(WatchRecord::CancelRequested { watch: watch.number });
                 let union = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id });
                 let _ = send.send(pb::WatchRequest { request_union: Some(union) });
             }
-            let wait = if stopping { LAST_QUIET } else { Duration::from_secs(1) };
+            let wait = if stopping { DRAIN_SILENCE } else { Duration::from_secs(1) };
             match within(wait, replies.message()).await {
                 Some(Ok(Some(reply))) => {
                     if !reply.events.is_empty() {
-                        last_news = time.elapsed();
+                        last_event = time.elapsed();
                     }
-                    take_in(&reply, stream, watches, &mut created, &history, process, node);
+                    record_response(&reply, stream, watches, &mut created, &history, process, node);
                 }
                 Some(_) => break,
-                None if stopping => return Left::Read,
+                None if stopping => return StreamEnd::Drained,
                 None => {}
             }
             turns = turns.max(1);
-            if watches.iter().all(|watch| watch.over) {
+            if watches.iter().all(|watch| watch.canceled) {
                 break;
             }
         }
         record(WatchRecord::Closed { stream });
-        Left::Closed
+        StreamEnd::Closed
     }
 }
 
-/// Returns a watch from the first revision on, for the key that every run writes.
-fn from_the_first() -> Watch {
+/// Returns a watch from revision 1 on `k00`, a key that every run writes.
+fn watch_from_revision_1() -> Watch {
     let request = WatchRequest { key: "k00".into(), start_revision: 1, ..WatchRequest::default() };
-    Watch { number: 0, next: 1, request, id: None, over: false }
+    Watch { number: 0, next: 1, request, id: None, canceled: false }
 }
 
 pub(super) fn create(request: &WatchRequest) -> pb::WatchRequest {
@@ -339,8 +329,8 @@ pub(super) fn create(request: &WatchRequest) -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(union) }
 }
 
-/// Records a response, and updates the watches that it belongs to.
-fn take_in(
+/// Records a response in the history, and advances the watches that it applies to.
+fn record_response(
     reply: &pb::WatchResponse,
     stream: u64,
     watches: &mut [Watch],
@@ -352,13 +342,13 @@ fn take_in(
     let record = |what| history.record(process, node, What::Watch(what));
     let header = wire::header(reply.header.as_ref());
     if reply.created {
-        // The responses to create requests come in the order of the requests.
+        // Create responses arrive in request order.
         let Some(watch) = watches.get_mut(*created) else { return };
         *created += 1;
         if reply.canceled {
-            // A rejected watch has no id of its own. Its response has -1, which otherwise means the
-            // whole stream.
-            watch.over = true;
+            // A rejected watch gets no id. Its response carries -1, which elsewhere means "all
+            // watches on this stream".
+            watch.canceled = true;
             record(WatchRecord::Canceled {
                 watch: watch.number,
                 header,
@@ -374,11 +364,11 @@ fn take_in(
         record(WatchRecord::Created { watch: watch.number, header });
         return;
     }
-    // NB: Messages for an ended watch are recorded too, because the checker must see them.
+    // Include canceled watches: the checker must see any message that arrives after a cancellation.
     let found = watches.iter_mut().find(|watch| watch.id == Some(reply.watch_id));
     if reply.canceled {
         let Some(watch) = found else { return };
-        watch.over = true;
+        watch.canceled = true;
         record(WatchRecord::Canceled {
             watch: watch.number,
             header,
@@ -392,7 +382,7 @@ fn take_in(
         let watch = found.as_ref().map(|watch| watch.number);
         let revision = header.revision;
         record(WatchRecord::Progress { stream, watch: if all { None } else { watch }, header });
-        for watch in watches.iter_mut().filter(|w| w.id.is_some() && !w.over) {
+        for watch in watches.iter_mut().filter(|w| w.id.is_some() && !w.canceled) {
             if all || watch.id == Some(reply.watch_id) {
                 watch.next = watch.next.max(revision + 1);
             }

@@ -1,11 +1,11 @@
-//! The client that must not notice its neighbours in a run with limits. It asks for little, and
-//! never repeats a request.
+//! The client that must be unaffected by the noisy neighbours in a run with resource limits. Its
+//! load is light, and it never retries.
 //!
 //! | checker | rule |
 //! |---|---|
-//! | `well-behaved-client` | each put, get and watch event comes in time, and without an error |
-//! | `renewed-lease` | each renewal succeeds before the lease would end |
-//! | `needless-election` | no response has a later term than the first one |
+//! | `well-behaved-client` | every put, get and watch event succeeds within its time limit |
+//! | `renewed-lease` | every keep-alive succeeds before the lease would expire |
+//! | `needless-election` | the Raft term never increases |
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -23,26 +23,23 @@ const KEY: &str = "well-behaved";
 /// The TTL of the lease, in seconds.
 const TTL: u8 = 4;
 
-/// The time limit of a read that needs nothing but a serving thread.
+/// The time limit for a serializable read, which only needs a free serving thread.
 const LOCAL_LIMIT: Duration = Duration::from_secs(1);
 
-/// The client.
 #[derive(Clone)]
 pub struct WellBehaved {
-    /// Its machine.
     pub endpoint: Endpoint,
-    /// The member that it uses.
     pub member: String,
-    /// The term of the leader.
+    /// The Raft term at the start of the run.
     pub term: u64,
     /// The pause between two puts.
     pub pause: Duration,
-    /// The time limit of a request that waits for the log.
+    /// The time limit for requests that depend on the Raft log.
     pub limit: Duration,
 }
 
 impl WellBehaved {
-    /// Runs until something goes wrong.
+    /// Runs until a check fails.
     pub async fn run(self) -> Violation {
         let Err(violation) = tokio::select! {
             biased;
@@ -58,7 +55,7 @@ impl WellBehaved {
             (self.endpoint.kv(&self.member), self.endpoint.watch(&self.member));
         let (send, requests) = Requests::new();
         let create = pb::WatchCreateRequest { key: KEY.into(), ..Default::default() };
-        // The receiver is still here.
+        // Can't fail, because we still hold the receiver.
         let _ = send
             .send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
         let mut events =
@@ -111,7 +108,7 @@ impl WellBehaved {
         let id = self.expect("a grant", self.limit, grant).await?.into_inner().id;
         let (send, requests) = Requests::new();
         let renew = || {
-            // If the stream has ended, the next response says why.
+            // If the stream is closed, reading the next response reports why.
             let _ = send.send(pb::LeaseKeepAliveRequest { id });
         };
         renew();

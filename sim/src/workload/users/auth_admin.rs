@@ -1,9 +1,9 @@
-//! The operator of a cluster with authentication.
+//! The admin of the authentication workload.
 //!
-//! It makes one change after the other, and knows the result of each one that was acknowledged. If
-//! a change has no response, it may still take effect later. So the operator then reads users and
-//! roles from the cluster. The auth revision counts the changes, and shows whether there was one
-//! that the operator does not know of.
+//! It makes one change at a time, and mirrors each acknowledged one in a local `Table`. A change
+//! that fails or times out may still take effect later, so after one the admin rereads users and
+//! roles from the cluster. Every change increments the auth revision, which lets the admin detect
+//! one that it doesn't know about.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,35 +24,32 @@ use crate::world::endpoint::{Endpoint, Line};
 const ROOT: &str = "root";
 const ROLES: [&str; 3] = ["r1", "r2", "r3"];
 
-/// How long the operator waits for a response.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often the operator repeats a question.
+/// Retries for reads and marker puts.
 const READ_RETRIES: u32 = 5;
 
-/// A member's errors if it does not know who asks. With mTLS, it then looks for the user with the
-/// name in the certificate.
+/// The errors that mean our token is missing or invalid. The last one occurs with mTLS, where the
+/// member falls back to the user named in the client certificate.
 const UNKNOWN_CALLER: [&str; 3] =
     ["invalid auth token", "user name is empty", "user name not found"];
 
-/// How long it may take to switch authentication off in a healed cluster.
+/// How long disabling authentication may take at the end of the run.
 const OFF_LIMIT: Duration = Duration::from_secs(120);
 
-/// After this time, no request without a response takes effect in a healed cluster.
-const SETTLED: Duration = Duration::from_secs(5);
+/// In a healed cluster, a timed-out request can't take effect later than this.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// A permission: the first area, the area after the last one, and etcd's number for the access. If
-/// both areas are the same, the permission is only for the key with which the area begins. Nobody
-/// writes that key, so it permits no area.
+/// The areas `from..to`, and etcd's permission type (0 read, 1 write, 2 both). If `from == to`, it
+/// covers only the single key `AREAS[from]`, which is never written, and so grants no area.
 type Permission = (usize, usize, i32);
 
-/// Returns the end of a permission's range. It is empty for a single key.
+/// Returns a permission's `range_end`, which is empty for a single key.
 fn range_end(from: usize, to: usize) -> &'static str {
     if from == to { "" } else { AREAS[to] }
 }
 
-/// Users with their roles, and roles with their permissions. Each range of a role has one
-/// permission.
+/// Each user's roles and each role's permissions. A role has at most one permission per range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Table {
     users: BTreeMap<String, BTreeSet<String>>,
@@ -82,35 +79,29 @@ impl Table {
     }
 }
 
-/// The operator.
 pub struct AuthAdmin {
-    /// Its machine. All machines of the run share its token, except those of the users.
+    /// Its root token is shared with every other endpoint in the run, except those of the users.
     pub endpoint: Endpoint,
-    /// Its random numbers.
     pub rng: Rng,
-    /// The state that all clients share.
     pub shared: ClientContext,
-    /// The notes for the judge.
     pub book: Book,
-    /// Where violations go.
     pub found: Found,
     state: State,
 }
 
-/// The operator's knowledge of the cluster.
+/// What the admin knows about the cluster.
 #[derive(Default)]
 struct State {
     member: Option<String>,
-    /// The users and roles after all changes that were acknowledged.
+    /// Users and roles as of the last acknowledged change.
     table: Table,
-    /// The auth revision after them, or `None` after a change without a response.
+    /// The auth revision that matches `table`, or `None` after a change with an unknown outcome.
     revision: Option<u64>,
     signed_out: BTreeMap<String, Duration>,
     passwords: u64,
 }
 
 impl AuthAdmin {
-    /// Prepares an operator for a cluster without users.
     pub fn new(
         endpoint: Endpoint,
         rng: Rng,
@@ -121,15 +112,16 @@ impl AuthAdmin {
         Self { endpoint, rng, shared, book, found, state: State::default() }
     }
 
-    /// Changes permissions until told to stop. Then it switches authentication off.
+    /// Alternates between changes and quiet windows until the run stops, then disables
+    /// authentication.
     pub async fn run(mut self) {
         self.set_up().await;
         while !self.shared.stopped() {
             for _ in 0..self.rng.between(1, 3) {
                 self.change().await;
             }
-            self.repair().await;
-            self.stay().await;
+            self.restore_users_and_roles().await;
+            self.record_window().await;
         }
         self.switch_off().await;
     }
@@ -138,7 +130,8 @@ impl AuthAdmin {
         TimeHandle::current().elapsed()
     }
 
-    /// Returns the member that the operator uses now. After a failure, it is another one.
+    /// Returns the member for the next request: usually the previous one, but a random one after a
+    /// failure.
     fn member(&mut self) -> Option<String> {
         let names = lock(&self.shared.members).clone();
         let kept = self.state.member.take().filter(|name| names.contains(name));
@@ -148,7 +141,7 @@ impl AuthAdmin {
         self.state.member.clone()
     }
 
-    /// Asks members one after the other until one of them responds.
+    /// Like `ask`, but retries on other members. Only for requests that are safe to repeat.
     async fn read<T>(
         &mut self,
         call: impl AsyncFn(AuthClient<Line>) -> Result<Response<T>, Status>,
@@ -163,8 +156,7 @@ impl AuthAdmin {
         response
     }
 
-    /// Asks a member. If the member does not accept the operator's token, this gets a new one and
-    /// asks again.
+    /// Sends `call` to one member. If that rejects our token, authenticates and tries once more.
     async fn ask<T>(
         &mut self,
         call: impl AsyncFn(AuthClient<Line>) -> Result<Response<T>, Status>,
@@ -204,19 +196,20 @@ impl AuthAdmin {
         Err(text)
     }
 
-    /// Makes a change. Returns whether it was acknowledged. `counts` is the number by which it
-    /// increases the auth revision.
-    async fn make<T>(
+    /// Sends a change that raises the auth revision by `revision_increment`. Returns `true` if it
+    /// was acknowledged.
+    async fn send_change<T>(
         &mut self,
-        counts: u64,
+        revision_increment: u64,
         call: impl AsyncFn(AuthClient<Line>) -> Result<Response<T>, Status>,
     ) -> bool {
         let made = self.ask(call).await.is_ok();
-        self.state.revision = self.state.revision.filter(|_| made).map(|before| before + counts);
+        self.state.revision =
+            self.state.revision.filter(|_| made).map(|before| before + revision_increment);
         made
     }
 
-    /// Creates the operator's own user, and switches authentication on.
+    /// Creates the root user and enables authentication.
     async fn set_up(&mut self) {
         while !self.shared.stopped() {
             let user = pb::AuthUserAddRequest {
@@ -226,7 +219,7 @@ impl AuthAdmin {
             };
             let role =
                 pb::AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
-            // An earlier attempt may have worked without a response, so only the last step counts.
+            // These fail if an earlier, timed-out attempt succeeded, so we only check `enable`.
             let _ = self.ask(async |mut to| to.user_add(user.clone()).await).await;
             let _ = self.ask(async |mut to| to.user_grant_role(role.clone()).await).await;
             if self.enable().await {
@@ -237,7 +230,7 @@ impl AuthAdmin {
     }
 
     async fn enable(&mut self) -> bool {
-        self.make(0, async |mut to| to.auth_enable(pb::AuthEnableRequest {}).await).await
+        self.send_change(0, async |mut to| to.auth_enable(pb::AuthEnableRequest {}).await).await
     }
 
     fn permission(&mut self) -> Permission {
@@ -247,7 +240,6 @@ impl AuthAdmin {
         (from, to, i32::try_from(self.rng.below(3)).unwrap_or(0))
     }
 
-    /// Makes a random change.
     async fn change(&mut self) {
         let role = (*self.rng.pick(&ROLES)).to_owned();
         let user = *self.rng.pick(&USERS);
@@ -264,26 +256,26 @@ impl AuthAdmin {
                 let revoke =
                     pb::AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
                 if self
-                    .make(1, async |mut it| it.role_revoke_permission(revoke.clone()).await)
+                    .send_change(1, async |mut it| it.role_revoke_permission(revoke.clone()).await)
                     .await
                 {
                     self.state.table.revoke(&role, from, to);
                 }
             }
-            11..15 => self.give_or_take(user, &role).await,
+            11..15 => self.toggle_role(user, &role).await,
             15..17 => self.change_password(user).await,
             17 => {
                 let asked = self.now();
                 let name = user.to_owned();
                 let delete = pb::AuthUserDeleteRequest { name };
-                if self.make(1, async |mut it| it.user_delete(delete.clone()).await).await {
+                if self.send_change(1, async |mut it| it.user_delete(delete.clone()).await).await {
                     self.state.table.users.remove(user);
                     self.state.signed_out.insert(user.to_owned(), asked);
                 }
             }
             18 => {
                 let delete = pb::AuthRoleDeleteRequest { role: role.clone() };
-                if self.make(1, async |mut it| it.role_delete(delete.clone()).await).await {
+                if self.send_change(1, async |mut it| it.role_delete(delete.clone()).await).await {
                     self.state.table.roles.remove(&role);
                     for roles in self.state.table.users.values_mut() {
                         roles.remove(&role);
@@ -295,7 +287,7 @@ impl AuthAdmin {
                 let off = async |mut it: AuthClient<Line>| {
                     it.auth_disable(pb::AuthDisableRequest {}).await
                 };
-                if self.make(1, off).await {
+                if self.send_change(1, off).await {
                     for user in USERS {
                         self.state.signed_out.insert(user.to_owned(), asked);
                     }
@@ -316,20 +308,20 @@ impl AuthAdmin {
             range_end: range_end(from, to).into(),
         };
         let grant = pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(perm) };
-        if self.make(1, async |mut it| it.role_grant_permission(grant.clone()).await).await {
+        if self.send_change(1, async |mut it| it.role_grant_permission(grant.clone()).await).await {
             self.state.table.grant(role, permission);
         }
     }
 
-    async fn give_or_take(&mut self, user: &str, role: &str) {
+    async fn toggle_role(&mut self, user: &str, role: &str) {
         let has = self.state.table.users.get(user).is_some_and(|roles| roles.contains(role));
         let (name, role) = (user.to_owned(), role.to_owned());
         let made = if has {
             let take = pb::AuthUserRevokeRoleRequest { name, role: role.clone() };
-            self.make(1, async |mut it| it.user_revoke_role(take.clone()).await).await
+            self.send_change(1, async |mut it| it.user_revoke_role(take.clone()).await).await
         } else {
             let give = pb::AuthUserGrantRoleRequest { user: name, role: role.clone() };
-            self.make(1, async |mut it| it.user_grant_role(give.clone()).await).await
+            self.send_change(1, async |mut it| it.user_grant_role(give.clone()).await).await
         };
         let roles = self.state.table.users.entry(user.to_owned()).or_default();
         match (made, has) {
@@ -339,7 +331,6 @@ impl AuthAdmin {
         }
     }
 
-    /// Returns a password that was never used.
     fn new_password(&mut self) -> String {
         self.state.passwords += 1;
         format!("p{}", self.state.passwords)
@@ -353,21 +344,22 @@ impl AuthAdmin {
             password: password.clone(),
             ..Default::default()
         };
-        if self.make(1, async |mut it| it.user_change_password(request.clone()).await).await {
+        if self.send_change(1, async |mut it| it.user_change_password(request.clone()).await).await
+        {
             self.state.signed_out.insert(name, asked);
             let old = self.note_password(user, password);
             self.try_old_password(user, old).await;
         }
     }
 
-    /// Authenticates with a password that was replaced a moment ago. Some members may not have
-    /// applied the change yet.
+    /// Checks that a password that was just replaced is rejected, even by a member that may not
+    /// have applied the change yet.
     async fn try_old_password(&mut self, user: &str, password: String) {
         let names = lock(&self.shared.members).clone();
         if names.is_empty() || password.is_empty() {
             return;
         }
-        // The member that has responded knows the change, so this may be another one.
+        // Pick any member, because the one that acknowledged the change has certainly applied it.
         let member = self.rng.pick(&names).clone();
         let request = pb::AuthenticateRequest { name: user.to_owned(), password };
         let response = within(TIMEOUT, self.endpoint.auth(&member).authenticate(request)).await;
@@ -377,7 +369,7 @@ impl AuthAdmin {
         }
     }
 
-    /// Returns the password before this one. It is empty if there was none.
+    /// Records an acknowledged password, and returns the previous one (empty if there was none).
     fn note_password(&self, user: &'static str, password: String) -> String {
         let now = self.now();
         let mut notes = lock(&self.book);
@@ -389,15 +381,15 @@ impl AuthAdmin {
         old
     }
 
-    /// Finds out which users and roles there are, and creates the missing ones.
-    async fn repair(&mut self) {
-        if self.state.revision.is_none() && !self.learn().await {
+    /// Recreates deleted users and roles, after refreshing `table` if it may be stale.
+    async fn restore_users_and_roles(&mut self) {
+        if self.state.revision.is_none() && !self.refresh_table().await {
             return;
         }
         for role in ROLES {
             if !self.state.table.roles.contains_key(role) {
                 let add = pb::AuthRoleAddRequest { name: role.to_owned() };
-                if self.make(1, async |mut it| it.role_add(add.clone()).await).await {
+                if self.send_change(1, async |mut it| it.role_add(add.clone()).await).await {
                     self.state.table.roles.insert(role.to_owned(), BTreeSet::new());
                     self.grant(role).await;
                 }
@@ -411,29 +403,29 @@ impl AuthAdmin {
                     password: password.clone(),
                     ..Default::default()
                 };
-                if self.make(1, async |mut it| it.user_add(add.clone()).await).await {
+                if self.send_change(1, async |mut it| it.user_add(add.clone()).await).await {
                     self.state.table.users.insert(user.to_owned(), BTreeSet::new());
                     self.note_password(user, password);
                     let role = *self.rng.pick(&ROLES);
-                    self.give_or_take(user, role).await;
+                    self.toggle_role(user, role).await;
                 }
             }
         }
     }
 
-    /// Returns the auth revision if authentication is on.
+    /// Returns the auth revision, or `None` if the request fails or authentication is off.
     async fn revision(&mut self) -> Option<u64> {
         let status = self.read(async |mut it| it.auth_status(pb::AuthStatusRequest {}).await).await;
         let status = status.ok()?;
         if !status.enabled {
-            // A request without a response may have switched it off late.
+            // A timed-out `AuthDisable` may have taken effect late.
             self.enable().await;
             return None;
         }
         Some(status.auth_revision)
     }
 
-    /// Reads users and roles, as one member after the other shows them.
+    /// Reads all users and roles. This takes many requests, which may go to different members.
     async fn read_table(&mut self) -> Result<Table, String> {
         let mut table = Table::default();
         let users =
@@ -459,8 +451,9 @@ impl AuthAdmin {
         Ok(table)
     }
 
-    /// Reads users and roles at one auth revision. Returns whether that worked.
-    async fn learn(&mut self) -> bool {
+    /// Replaces `table` with a consistent read from the cluster, and reports a violation if they
+    /// differ at the same auth revision. Returns `false` if a read failed or the revision moved.
+    async fn refresh_table(&mut self) -> bool {
         let Some(before) = self.revision().await else { return false };
         let Ok(table) = self.read_table().await else { return false };
         if self.revision().await != Some(before) {
@@ -476,8 +469,8 @@ impl AuthAdmin {
         true
     }
 
-    /// Puts a marker. Returns its revision.
-    async fn mark(&mut self) -> Option<i64> {
+    /// Writes the marker key, and returns the revision of that write.
+    async fn put_marker(&mut self) -> Option<i64> {
         for _ in 0..READ_RETRIES {
             let member = self.member()?;
             let put = pb::PutRequest { key: "marker".into(), ..Default::default() };
@@ -490,21 +483,21 @@ impl AuthAdmin {
         None
     }
 
-    /// Lets the permissions stay as they are for a while, and notes them.
-    async fn stay(&mut self) {
-        // The first marker follows the last change at once, because some members may not have
-        // applied the change yet.
+    /// Leaves the permissions unchanged for a while, and records that period as a [`Window`].
+    async fn record_window(&mut self) {
+        // Open the window right after the last change, so that it covers the time in which some
+        // members have not applied that change yet.
         let known = self.state.revision;
-        let mut begin = self.mark().await;
-        if !self.learn().await {
+        let mut begin = self.put_marker().await;
+        if !self.refresh_table().await {
             return;
         }
         if known.is_none() || known != self.state.revision {
-            begin = self.mark().await;
+            begin = self.put_marker().await;
         }
         let length = self.rng.between(50, 900);
         sleep(Duration::from_millis(length)).await;
-        let end = self.mark().await;
+        let end = self.put_marker().await;
         let revision = self.revision().await;
         let (Some(begin), Some(end)) = (begin, end) else { return };
         if revision.is_none() || revision != self.state.revision {
@@ -520,7 +513,7 @@ impl AuthAdmin {
         lock(&self.book).windows.push(window);
     }
 
-    /// Switches authentication off for the rest of the run.
+    /// Disables authentication, and confirms that no delayed `AuthEnable` turns it back on.
     async fn switch_off(&mut self) {
         let until = self.now() + OFF_LIMIT;
         let mut last = String::new();
@@ -529,7 +522,7 @@ impl AuthAdmin {
                 async |mut it: AuthClient<Line>| it.auth_disable(pb::AuthDisableRequest {}).await;
             match self.ask(off).await {
                 Ok(_) => {
-                    sleep(SETTLED).await;
+                    sleep(SETTLE_TIME).await;
                     let status = async |mut it: AuthClient<Line>| {
                         it.auth_status(pb::AuthStatusRequest {}).await
                     };
@@ -546,8 +539,7 @@ impl AuthAdmin {
     }
 }
 
-/// Returns a string with all users, roles and the auth revision, as one member shows them without
-/// authentication.
+/// Renders one member's users, roles and auth revision for comparison. Authentication must be off.
 pub async fn describe(endpoint: &mut Endpoint, member: &str) -> Result<String, String> {
     let said = |status: Status| status.message().to_owned();
     let mut client = endpoint.auth(member);
@@ -581,10 +573,10 @@ mod tests {
         let all: Areas = 0b1111;
         assert_eq!(table.permissions("ann"), Permissions { read: 0b0011, write: 0b0110 });
         assert_eq!(table.permissions("bob"), Permissions::default());
-        // Another access replaces the first one on the same range, and only there.
+        // A grant replaces the role's permission on the same range, and no other.
         table.grant("r1", (0, 2, 1));
         assert_eq!(table.permissions("ann"), Permissions { read: 0, write: 0b0111 });
-        // A permission for one key permits no area.
+        // A single-key permission grants no area.
         table.grant("r1", (3, 3, 2));
         assert_eq!(table.permissions("ann"), Permissions { read: 0, write: 0b0111 });
         table.revoke("r2", 1, 3);

@@ -1,5 +1,5 @@
-//! A user who tries everything, permitted or not, and who also uses tokens and passwords that
-//! should have ended.
+//! A user who sends requests regardless of permissions, and also tries tokens and passwords that
+//! should no longer work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,34 +20,25 @@ use crate::workload::ClientContext;
 use crate::world::World;
 use crate::world::endpoint::{Endpoint, Requests};
 
-/// How long a user waits for a response.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A member's clock may be slower than this one. The difference is at most the time that passed,
-/// divided by this number.
+/// A member's clock may run slow by up to `1 / DRIFT`, so we wait that much longer than the TTL.
 const DRIFT: u32 = 10;
 
-/// A user.
 pub struct AuthUser {
-    /// The name.
     pub user: &'static str,
-    /// The world, which knows the processes of the members.
     pub world: Arc<World>,
-    /// The user's machine, without a token of its own.
+    /// Must not share the admin's root token; each request carries its own.
     pub endpoint: Endpoint,
-    /// Its random numbers.
     pub rng: Rng,
-    /// The state that all clients share.
     pub shared: ClientContext,
-    /// The notes for the judge.
     pub book: Book,
-    /// Where violations go.
     pub found: Found,
-    /// How many keys were written.
+    /// The number of puts sent so far, which makes each key unique.
     pub written: u64,
 }
 
-/// A token, and the moment at which it arrived.
+/// A token, and when we received it.
 #[derive(Clone)]
 struct Session {
     token: AsciiMetadataValue,
@@ -63,7 +54,6 @@ impl Session {
 }
 
 impl AuthUser {
-    /// Sends requests until told to stop.
     pub async fn run(mut self) {
         let mut session: Option<Session> = None;
         let mut member = String::new();
@@ -77,7 +67,7 @@ impl AuthUser {
             if !names.contains(&member) || self.rng.below(5) == 0 {
                 member = self.rng.pick(&names).clone();
             }
-            // An old token is kept for a while even if it is rejected.
+            // Keep using a token for a while even if it is rejected, to test revoked tokens.
             if session.is_none() || self.rng.below(25) == 0 {
                 session = self.authenticate(&member).await.or(session);
             }
@@ -94,7 +84,7 @@ impl AuthUser {
         }
     }
 
-    /// Authenticates and stays away, again and again until told to stop.
+    /// An alternative to `run` that only tests token expiry.
     pub async fn run_rarely(mut self) {
         while !self.shared.stopped() {
             let pause = self.rng.between(50, 500);
@@ -102,7 +92,7 @@ impl AuthUser {
             let names = lock(&self.shared.members).clone();
             if !names.is_empty() {
                 let member = self.rng.pick(&names).clone();
-                self.return_late(&member).await;
+                self.try_expired_token(&member).await;
             }
         }
     }
@@ -117,18 +107,18 @@ impl AuthUser {
         lock(&self.book).acts.push(act);
     }
 
-    /// Authenticates, and uses the token when it must have expired.
+    /// Authenticates, waits for the token to expire, and records any read that still succeeds.
     ///
-    /// Each member measures the time since it learned of the token or saw it last. The member that
-    /// has served the authentication knew the token then. After a restart, it may learn of the
-    /// token once more from its log, so a restart excuses it.
-    async fn return_late(&mut self, member: &str) {
+    /// Each member times a token from when it first learned of it or last saw it used, so we ask
+    /// the member that issued it. If that member restarts, replaying its log may restart the timer,
+    /// so we then discard the result.
+    async fn try_expired_token(&mut self, member: &str) {
         let Some(place) = self.world.slot(member) else { return };
         let starts = self.world.starts(place);
         let Some(session) = self.authenticate(member).await else { return };
         let ttl = Duration::from_secs(self.world.plan.rare.token_ttl);
         sleep(ttl + ttl / DRIFT).await;
-        // The user may not read every area.
+        // Try every area, because a read that lacks permission would fail anyway.
         for area in 0..AREAS.len() - 1 {
             let response = self.read(&session, member, area, area + 1).await;
             if let Some(revision) = response
@@ -143,7 +133,7 @@ impl AuthUser {
         }
     }
 
-    /// Authenticates. Sometimes, the user tries a password that was replaced.
+    /// Authenticates, sometimes with a replaced password, which must fail.
     async fn authenticate(&mut self, member: &str) -> Option<Session> {
         let passwords = lock(&self.book).passwords.get(self.user).cloned()?;
         let asked = self.now();
@@ -164,12 +154,12 @@ impl AuthUser {
         Some(Session { token, since: self.now() })
     }
 
-    /// Writes a new key in an area. Sometimes, a transaction reads the area, too.
+    /// Writes a new key in `area`, sometimes in a transaction that also reads the area.
     async fn put(&mut self, session: &Session, member: &str, area: usize) -> bool {
         self.written += 1;
         let key = format!("{}/{}/{}", AREAS[area], self.user, self.written);
         let put = pb::PutRequest { key: key.clone().into(), ..Default::default() };
-        // Without a response, the write may still take effect later.
+        // Record it before sending, because a write that times out may still take effect.
         self.note(session, span(area, area + 1), ActionKind::Write(key));
         let mut client = self.endpoint.kv(member);
         if self.rng.below(4) > 0 {
@@ -193,7 +183,7 @@ impl AuthUser {
         true
     }
 
-    /// Reads some areas. Returns the revision of the response, if there is one.
+    /// Reads the areas `from..to`. Returns the response's revision if the read succeeds.
     async fn read(
         &mut self,
         session: &Session,
@@ -207,7 +197,7 @@ impl AuthUser {
         Some(response?.ok()?.into_inner().header.map_or(0, |header| header.revision))
     }
 
-    /// Watches some areas for a while.
+    /// Watches the areas `from..to` for up to 4 s, and records the events.
     async fn watch(&mut self, session: &Session, member: &str, from: usize, to: usize) -> bool {
         let (send, requests) = Requests::new();
         let create = pb::WatchCreateRequest {
@@ -216,7 +206,7 @@ impl AuthUser {
             ..Default::default()
         };
         let request_union = Some(RequestUnion::CreateRequest(create));
-        // The receiver is still here.
+        // Can't fail, because we still hold the receiver.
         let _ = send.send(pb::WatchRequest { request_union });
         let mut client = self.endpoint.watch(member);
         let opened = within(TIMEOUT, client.watch(session.request(requests))).await;

@@ -1,4 +1,4 @@
-//! Compares what users did with what they were permitted to do.
+//! Checks the users' recorded requests against the permissions that were in force.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,13 +10,14 @@ use crate::invariants::Violation;
 use crate::runtime::time::{sleep, within};
 use crate::world::endpoint::Endpoint;
 
-/// How long a healed member may take for a response.
+/// The timeout for each attempt.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a healed member is asked.
+/// Attempts per request, 200 ms apart, once all faults have been healed.
 const ATTEMPTS: u32 = 5;
 
-/// Judges a run. `written` contains the revision of each key that was written.
+/// Returns the first act that should have been denied. `written` maps each key in the final store
+/// to its `mod_revision`. Acts outside all windows are not judged.
 pub fn judge(notes: &Notes, written: &BTreeMap<String, i64>) -> Option<Violation> {
     notes.acts.iter().find_map(|act| {
         let window = notes.windows.iter().find(|window| takes_effect_in(act, window, written))?;
@@ -24,13 +25,14 @@ pub fn judge(notes: &Notes, written: &BTreeMap<String, i64>) -> Option<Violation
     })
 }
 
-/// Tells whether an act surely took effect with the permissions of a window.
+/// Returns `true` if `act` definitely took effect under the permissions of `window`.
 fn takes_effect_in(act: &Act, window: &Window, written: &BTreeMap<String, i64>) -> bool {
     let (begin, end) = window.revisions;
     match &act.kind {
         ActionKind::Write(key) => written.get(key).is_some_and(|at| (begin..end).contains(at)),
         ActionKind::Read(revision) => (begin..end).contains(revision),
-        // The member had applied the first marker, and nobody had asked for another change yet.
+        // The member had applied the opening marker, and the admin had not sent the next change
+        // yet.
         ActionKind::Event(revision, arrived) => *revision > begin && *arrived < window.until,
     }
 }
@@ -46,7 +48,7 @@ fn judge_act(act: &Act, window: &Window) -> Option<Violation> {
     let within = |permitted: Areas| act.areas & !permitted == 0;
     match act.kind {
         ActionKind::Event(..) if !within(permissions.read) => broken("permitted-watch"),
-        // A watch stays open after its token has ended.
+        // An open watch outlives its token, so the token checks below don't apply.
         ActionKind::Event(..) => None,
         ActionKind::Write(_) if !within(permissions.write) => broken("permitted-write"),
         ActionKind::Read(_) if !within(permissions.read) => broken("permitted-read"),
@@ -56,8 +58,8 @@ fn judge_act(act: &Act, window: &Window) -> Option<Violation> {
     }
 }
 
-/// Reads the keys of the users from a healed cluster without authentication, and judges the run.
-/// Then it compares the members.
+/// Checks that all members agree on users and roles, then reads the users' keys and calls
+/// [`judge`]. The cluster must be healed and have authentication disabled.
 pub async fn verdict(
     endpoint: &mut Endpoint,
     members: &[String],
@@ -65,7 +67,7 @@ pub async fn verdict(
 ) -> Option<Violation> {
     let mut texts = BTreeMap::new();
     for member in members {
-        let text = repeat(
+        let text = retry(
             async |endpoint: &mut Endpoint| auth_admin::describe(endpoint, member).await,
             endpoint,
         );
@@ -82,7 +84,7 @@ pub async fn verdict(
         return Some(Violation::new("equal-users", format!("{texts:#?}")));
     }
     let member = members.first()?;
-    let all = repeat(
+    let all = retry(
         async |endpoint: &mut Endpoint| {
             let [first, .., end] = AREAS;
             let range =
@@ -105,8 +107,7 @@ pub async fn verdict(
     }
 }
 
-/// Asks again after an error.
-async fn repeat<T>(
+async fn retry<T>(
     ask: impl AsyncFn(&mut Endpoint) -> Result<T, String>,
     endpoint: &mut Endpoint,
 ) -> Result<T, String> {

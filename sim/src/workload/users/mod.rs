@@ -1,27 +1,29 @@
-//! Users with passwords and roles, and an operator who changes them while faults happen.
+//! The authentication workload: an admin changes users and permissions during faults, while users
+//! try to exceed their permissions.
 //!
-//! The keys are in four *areas*. The operator ([`auth_admin`]) grants and revokes ranges of areas,
-//! gives and takes roles, changes passwords, deletes users, and switches authentication off and on.
-//! The users ([`auth_user`]) read, write and watch all areas, whether they may or not. They also
-//! use old tokens and old passwords, and stay away until their token has expired. [`judge`]
-//! compares what worked with what was permitted.
+//! The key space is split into four *areas*. The admin ([`auth_admin`]) grants and revokes ranges
+//! of areas, assigns and removes roles, changes passwords, deletes users, and toggles
+//! authentication. The users ([`auth_user`]) read, write and watch all areas regardless of their
+//! permissions, and also try old passwords and revoked or expired tokens. Afterwards, [`judge`]
+//! checks that everything that succeeded was permitted.
 //!
-//! Each response has a revision of the store, but no auth revision. So the operator puts a marker
-//! when the permissions are settled, and another one before it changes them again. Between these
-//! two revisions, every member has the same permissions, because a member applies the log in order.
-//! This time is a [`Window`]. If the auth revision has changed in the meantime, a change without a
-//! response has taken effect late, and there is no window.
+//! Responses carry the store revision but not the auth revision, so we can't tell directly which
+//! permissions applied to a request. Instead, the admin writes a marker key after a batch of
+//! changes, and again before the next batch. Since members apply the log in order, they all have
+//! the same permissions between those two revisions, which form a [`Window`]. The window is
+//! discarded if the auth revision moved in the meantime, because then a timed-out change took
+//! effect late.
 //!
 //! | checker | rule |
 //! |---|---|
-//! | `permitted-write` | a write takes effect only if its user may write the key at that point of the log |
-//! | `permitted-read` | a read returns keys only if its user may read the range at the revision of the response |
-//! | `permitted-watch` | a watch delivers an event only if its user may read the range at that moment |
-//! | `token-ends` | a token has no effect after another password, a deleted user, or authentication that was off |
-//! | `token-expires` | a token has no effect after nobody has used it for its time to live |
-//! | `password-ends` | nobody authenticates with a password after it was replaced |
-//! | `change-visible` | after an acknowledged change of users and roles, all members show it |
-//! | `equal-users` | the members of a healed cluster have the same users, roles and auth revision |
+//! | `permitted-write` | a write takes effect only if its user may write the key at that point in the log |
+//! | `permitted-read` | a read succeeds only if its user may read the range at the response's revision |
+//! | `permitted-watch` | a watch delivers an event only while its user may read the range |
+//! | `token-ends` | changing the password, deleting the user or disabling authentication revokes a token |
+//! | `token-expires` | a token stops working once it has been unused for its TTL |
+//! | `password-ends` | a replaced password no longer authenticates |
+//! | `change-visible` | every member shows an acknowledged change to users and roles |
+//! | `equal-users` | after healing, all members have the same users, roles and auth revision |
 
 pub mod auth_admin;
 pub mod auth_user;
@@ -31,16 +33,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The first key of each area, and the end of the last one. An area ends where the next one begins.
+/// Area `i` is the key range `AREAS[i]..AREAS[i + 1]`.
 pub const AREAS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// The users.
 pub const USERS: [&str; 3] = ["ann", "bob", "eve"];
 
-/// A set of areas, with one bit for each.
+/// A bit set of areas.
 pub type Areas = u8;
 
-/// Returns the areas from one to another, which is not included.
+/// Returns the set of the areas `from..to`.
 pub fn span(from: usize, to: usize) -> Areas {
     (from..to).fold(0, |areas, area| areas | 1 << area)
 }
@@ -48,70 +49,63 @@ pub fn span(from: usize, to: usize) -> Areas {
 /// The areas that a user may read and write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
-    /// The areas that the user may read.
     pub read: Areas,
-    /// The areas that the user may write.
     pub write: Areas,
 }
 
-/// A time without a change of permissions.
+/// A period in which the permissions are known not to have changed.
 #[derive(Clone, Debug)]
 pub struct Window {
-    /// The revisions of the two markers.
+    /// The revisions of the opening and the closing marker.
     pub revisions: (i64, i64),
-    /// The moment until which no other change was requested.
+    /// The admin sent no further change before this time.
     pub until: Duration,
-    /// The permissions of each user.
+    /// By user name.
     pub permissions: BTreeMap<String, Permissions>,
-    /// The moment of the last sign-out of each user. Older tokens have no effect.
+    /// When the admin sent the last change that revoked each user's tokens. Tokens obtained before
+    /// then must not work.
     pub signed_out: BTreeMap<String, Duration>,
 }
 
-/// Something that a user did, or tried to do.
+/// A request by a user, recorded for the judge.
 #[derive(Clone, Debug)]
 pub struct Act {
-    /// The user.
     pub user: &'static str,
-    /// When the user got the token.
+    /// When the user received the token.
     pub authenticated: Duration,
-    /// Whether the token had not been used for so long that it must have expired.
+    /// Whether the token had been unused for longer than its TTL.
     pub expired: bool,
-    /// The areas that the request needs.
+    /// The areas that the request touches.
     pub areas: Areas,
-    /// What it was.
     pub kind: ActionKind,
 }
 
-/// The kinds of acts.
 #[derive(Clone, Debug)]
 pub enum ActionKind {
-    /// A write of a key that nobody else writes. It may have failed.
+    /// An attempt to write this key, which is unique. The final store shows whether it succeeded.
     Write(String),
-    /// A read, with the revision of the response.
+    /// A successful read, with the revision of its response.
     Read(i64),
-    /// An event of a watch, with its revision and the moment of its arrival.
+    /// A watch event, with its revision and arrival time.
     Event(i64, Duration),
 }
 
-/// The passwords of a user.
+/// One user's password history.
 #[derive(Clone, Debug, Default)]
 pub struct Passwords {
-    /// The last one that was acknowledged.
+    /// The last password whose change was acknowledged.
     pub current: String,
-    /// The older ones, each with the moment at which its replacement was acknowledged.
+    /// Earlier passwords, each with the time at which its replacement was acknowledged.
     pub old: Vec<(String, Duration)>,
 }
 
-/// The records that the operator and the users share.
+/// What the admin and the users record for each other and for the judge.
 #[derive(Debug, Default)]
 pub struct Notes {
-    /// The passwords of each user.
     pub passwords: BTreeMap<&'static str, Passwords>,
-    /// The times without a change.
     pub windows: Vec<Window>,
-    /// The requests of the users.
     pub acts: Vec<Act>,
 }
 
-/// The notes of a run. Clones share them.
+/// The shared handle to a run's [`Notes`].
 pub type Book = Arc<Mutex<Notes>>;
