@@ -172,7 +172,7 @@ impl Injection {
         let before = rejections();
         while world.wanted(i) && rejections() == before && !self.nemesis.found.any() {
             if world.time.elapsed() > until {
-                let text = format!("{} was removed, but goes on", world.slots[i].name);
+                let text = format!("{} was removed, but keeps running", world.slots[i].name);
                 self.nemesis.found.add(Violation::new("removed-member", text));
             }
             sleep(Duration::from_millis(100)).await;

@@ -1,5 +1,5 @@
-//! A user's password changes. Serving threads see the new table of users before the driver has
-//! finished the entry. From that moment on, the user's old token must be rejected.
+//! After a password change, the serving threads see the new user table before the driver has
+//! finished processing the entry. The user's old token must already be rejected in that gap.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::world::endpoint::Endpoint;
 
-/// The time for applying an entry on the worker, and again for giving it back to the driver.
+/// The worker takes this long to apply an entry, and as long again to hand it back to the driver.
 const STEP: Duration = Duration::from_secs(1);
 
 const USER: &str = "root";
@@ -20,7 +20,7 @@ const USER: &str = "root";
 pub(super) fn run(options: &Options) -> Held {
     play(calm(1, 32), options, async |scene| {
         crate::runtime::buggify::want("events_are_published_late");
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.unrecorded = true;
         let mut client = scene.world.endpoint("operator");
         let mut unfinished = 0;
@@ -36,7 +36,7 @@ pub(super) fn run(options: &Options) -> Held {
                 let mut auth = client.auth("m1");
                 let change =
                     crate::runtime::spawn(async move { auth.user_change_password(change).await });
-                // The member hashes the password, and then it applies the entry.
+                // One step to hash the password, one to apply the entry, and half of the hand-back.
                 sleep(STEP * 5 / 2).await;
                 let get =
                     pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
@@ -45,7 +45,7 @@ pub(super) fn run(options: &Options) -> Held {
                     other => return Err(Status::unknown(format!("the old token got {other:?}"))),
                 }
                 unfinished += usize::from(!change.is_finished());
-                change.await.expect("nobody ends this task")?;
+                change.await.expect("the task is never aborted")?;
                 lock(&scene.world.slots[0].machine).computing = (Duration::ZERO, Duration::ZERO);
                 authenticate(&mut client).await?;
             }
@@ -57,7 +57,7 @@ pub(super) fn run(options: &Options) -> Held {
     })
 }
 
-/// Turns authentication on, and authenticates.
+/// Creates the root user, enables authentication, and logs in.
 async fn require_password(client: &mut Endpoint) -> Result<(), Status> {
     let mut auth = client.auth("m1");
     let (name, password) = (USER.into(), USER.into());

@@ -1,5 +1,6 @@
-//! A lease changes while LeaseTimeToLive waits for the worker that reads its keys. The response
-//! must not show a key that the user may not read, or a lease without its keys.
+//! A lease changes while a `LeaseTimeToLive` request is waiting for a worker to list its keys. The
+//! response must neither reveal a newly attached key that the user may not read, nor show a revoked
+//! lease as alive with no keys.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::world::endpoint::{Endpoint, RootToken};
 
-/// More keys than a serving thread reads itself.
+/// Enough keys that the serving thread hands the request to a worker.
 const KEYS: u32 = 150;
 
 const LEASE: i64 = 1;
@@ -23,12 +24,12 @@ const WAIT: Duration = Duration::from_secs(1);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(1, 35), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.unrecorded = true;
         let client = |name| scene.world.endpoint(name).with_root_token(RootToken::default());
         let (mut root, mut alice) = (client("operator"), client("alice"));
         let machine = &scene.world.slots[0].machine;
-        // Returns when the request has passed its first checks.
+        // Starts the request, and returns once it has passed its initial checks and is waiting.
         #[allow(
             clippy::async_yields_async,
             reason = "the caller acts before it awaits the response"
@@ -51,11 +52,11 @@ pub(super) fn run(options: &Options) -> Held {
 
             let call = ask(&mut alice).await;
             attach(&mut root, "secret".into()).await?;
-            let denied = call.await.expect("nobody ends this task").err().map(|it| it.code());
+            let denied = call.await.expect("the task is never aborted").err().map(|it| it.code());
 
             let call = ask(&mut root).await;
             root.lease("m1").lease_revoke(pb::LeaseRevokeRequest { id: LEASE }).await?;
-            let ttl = call.await.expect("nobody ends this task")?.into_inner().ttl;
+            let ttl = call.await.expect("the task is never aborted")?.into_inner().ttl;
 
             root.auth("m1").auth_disable(pb::AuthDisableRequest {}).await?;
             Ok::<_, Status>((denied, ttl))
@@ -65,7 +66,7 @@ pub(super) fn run(options: &Options) -> Held {
     })
 }
 
-/// Grants the lease, lets `alice` read all its keys, and turns authentication on.
+/// Grants the lease with `KEYS` keys, lets `alice` read those keys, and enables authentication.
 async fn set_up(client: &mut Endpoint) -> Result<(), Status> {
     client.lease("m1").lease_grant(pb::LeaseGrantRequest { id: LEASE, ttl: 600 }).await?;
     for number in 0..KEYS {

@@ -1,5 +1,6 @@
-//! A client lists like Kubernetes: it reads the current revision at any member, and waits until its
-//! watcher reports it. The report must come without a request, and after the events that it covers.
+//! Kubernetes' consistent list from cache: the client reads the current revision from any member,
+//! then waits for its watch to reach that revision. The progress notification must arrive without
+//! being requested, and after the events that it covers.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(1);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 31), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.settle().await;
         let mut client = scene.world.endpoint("apiserver");
         for watched in scene.names.clone() {

@@ -1,5 +1,6 @@
-//! A cluster is fenced for longer than a lease lives, with and without a power loss. It serves
-//! nothing meanwhile. When the fence is lifted, the lease has its whole time again.
+//! A cluster is fenced for longer than a lease's TTL, once with and once without a power cut. It
+//! must reject all client requests while fenced, and the lease must have its full TTL again when
+//! the fence is lifted.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ const TTL: Duration = Duration::from_secs(20);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 63), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.put_until_done("m1", "k", TTL).await?;
         let client = &mut scene.world.endpoint("operator");
         let grant = pb::LeaseGrantRequest { id: 63, ttl: TTL.as_secs().cast_signed() };

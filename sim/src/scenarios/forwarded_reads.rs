@@ -1,4 +1,4 @@
-//! Reads and renewals at members that do not lead: they must be quick, and never stale.
+//! Linearizable reads and keep-alives on followers and learners must be fast, and never stale.
 
 use std::time::Duration;
 
@@ -14,12 +14,13 @@ use crate::world::endpoint::{Endpoint, Requests, Response};
 const LIMIT: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// With three voters, a follower's read needs one round trip, and so does a batch of renewals.
+/// With three voters, a follower's read must take only one round trip to the leader, and so must a
+/// batch of 20 keep-alives.
 pub(super) fn one_round_trip(options: &Options) -> Held {
     const ROUND_TRIP: Duration = Duration::from_millis(200);
     play(calm(3, 41), options, async |scene| {
         scene.unrecorded = true;
-        scene.raise().await?;
+        scene.start_all().await?;
         let (leader, world) = (scene.leader().await?, scene.world.clone());
         let followers = followers(scene, &leader);
         let mut client = world.endpoint("owner");
@@ -31,7 +32,7 @@ pub(super) fn one_round_trip(options: &Options) -> Held {
             world.network.slow(from, to, ROUND_TRIP);
         }
         let read = within(ROUND_TRIP * 3 / 2, scene.admin.get(&followers[0], "k")).await;
-        must(matches!(read, Some(Ok(_))), format!("the read came to {read:?}"))?;
+        must(matches!(read, Some(Ok(_))), format!("the read resulted in {read:?}"))?;
 
         let renew = async {
             let requests = (1..=20).map(|id| pb::LeaseKeepAliveRequest { id });
@@ -44,15 +45,16 @@ pub(super) fn one_round_trip(options: &Options) -> Held {
             Some(ttls)
         };
         let ttls = within(ROUND_TRIP * 3 / 2, renew).await.flatten();
-        must(ttls == Some((101..=120).collect()), format!("the renewals came to {ttls:?}"))
+        must(ttls == Some((101..=120).collect()), format!("the renewals resulted in {ttls:?}"))
     })
 }
 
-/// A read replica serves everything. It and a deposed leader are no quorum, though.
+/// A read replica (a permanent learner) serves all kinds of requests. When it is partitioned
+/// together with a deposed leader, the two must not act as a quorum.
 pub(super) fn read_replica(options: &Options) -> Held {
     play(calm(3, READ_REPLICA_SEED), options, async |scene| {
         scene.unrecorded = true;
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.settle().await;
         let (leader, world) = (scene.leader().await?, scene.world.clone());
         let (followers, replica) = (followers(scene, &leader), "m4");
@@ -60,7 +62,7 @@ pub(super) fn read_replica(options: &Options) -> Held {
         must(added.is_ok(), format!("a learner was not added: {added:?}"))?;
         scene.names.push(replica.to_owned());
         world.prepare_to_join(scene.at(replica), world.cluster_flag(&scene.names));
-        scene.raise().await?;
+        scene.start_all().await?;
 
         let ready = scene.admin.probe(replica, "/readyz").await;
         must(matches!(ready, Ok((200, _))), format!("the replica is not ready: {ready:?}"))?;
@@ -74,7 +76,7 @@ pub(super) fn read_replica(options: &Options) -> Held {
             return must(false, "the replica rejects a watch");
         };
 
-        // The pause keeps both from noticing that the others elect a leader.
+        // Pause both, so that neither notices that the others elect a new leader.
         let minority = [scene.at(&leader), scene.at(replica)];
         for i in minority {
             world.pause(i);
@@ -94,15 +96,16 @@ pub(super) fn read_replica(options: &Options) -> Held {
         must(ttl.is_none(), format!("a revoked lease was renewed: {ttl:?}"))?;
         let end = within(LIMIT, watch.into_inner().message()).await;
         let has_ended = matches!(&end, Some(Err(it)) if it.message() == "etcdserver: no leader");
-        must(has_ended, format!("the watch came to {end:?}"))?;
+        must(has_ended, format!("the watch resulted in {end:?}"))?;
         let ready = scene.admin.probe(replica, "/readyz").await;
         must(!matches!(ready, Ok((200, _))), "the replica is ready without a leader")?;
         world.network.heal_all();
 
-        // A voter that rejoins is promoted. A replica is not.
+        // A wiped voter is promoted again after it rejoins, but a wiped replica must stay a
+        // learner.
         sleep(LIMIT).await;
         world.wipe(scene.at(replica)).await;
-        scene.raise().await?;
+        scene.start_all().await?;
         sleep(LIMIT).await;
         let status = scene.admin.status(replica).await;
         must(status.is_ok_and(|status| status.is_learner), "the replica was promoted")
@@ -118,7 +121,7 @@ async fn grant(client: &mut Endpoint, member: &str, id: i64, ttl: i64) -> Act {
     must(matches!(grant, Response::Ok(_)), format!("{member} grants no lease"))
 }
 
-/// Renews lease 1, and returns its TTL.
+/// Renews lease 1, and returns its TTL, or `None` if the request fails.
 async fn renew(client: &mut Endpoint, member: &str) -> Option<i64> {
     match client.call(member, &Operation::LeaseKeepAlive(LeaseKeepAlive { id: 1 }), TIMEOUT).await {
         Response::Ok(Reply::LeaseKeepAlive(renewed)) => Some(renewed.ttl),

@@ -1,10 +1,10 @@
-//! The three members of an etcd cluster are replaced one after the other. Before that, the operator
-//! tries each one alone, and goes back to etcd. A kill or a power loss interrupts each start, at
-//! any of its disk calls. In the end, one member gets its old directory back.
+//! A rolling replacement of a three-member etcd cluster. First, the operator tries Mainstay on each
+//! member alone and goes back to etcd. Starts are interrupted by kills and power cuts at random
+//! disk calls. At the end, one member gets its old etcd directory back.
 //!
-//! etcd itself does not run. Its members stop before the scenario begins, at states that a history
-//! of Raft can have ([`crate::etcd`]). The history of the clients begins with the responses of
-//! etcd. So the usual judgement covers both programs: no acknowledged write is lost, and revisions
+//! No real etcd runs here: [`crate::etcd`] generates the directories of stopped members, in states
+//! that Raft could have produced. The client history starts with the operations that etcd served,
+//! so the usual checker covers the handover: no acknowledged write may be lost, and revisions must
 //! continue.
 
 use std::time::Duration;
@@ -28,14 +28,14 @@ use crate::workload::number;
 use crate::world::Phase;
 use crate::world::endpoint::{Endpoint, Response};
 
-/// The process number of the clients of etcd, and of the one that reads everything afterwards.
-const BEFORE: u64 = 2;
-const AFTER: u64 = 3;
+/// Process numbers in the history, for etcd's clients and for our reads after the replacement.
+const ETCD_PROCESS: u64 = 2;
+const READER_PROCESS: u64 = 3;
 
-/// A start with an import makes about this many disk calls.
+/// Roughly the number of disk calls in a start that includes an import.
 const CALLS_MAX: u64 = 250;
 
-/// Replaces a few clusters.
+/// Runs [`replace`] for five seeds.
 pub(super) fn run(options: &Options) -> Held {
     let mut held = replace(1, options);
     for seed in 2..=5 {
@@ -44,7 +44,7 @@ pub(super) fn run(options: &Options) -> Held {
     held
 }
 
-/// Replaces the cluster of a seed.
+/// Replaces the etcd cluster that `seed` generates.
 pub fn replace(seed: u64, options: &Options) -> Held {
     let plan = calm(u32::try_from(MEMBERS).expect("a few"), seed);
     play(plan, options, async move |scene| {
@@ -63,7 +63,7 @@ pub fn replace(seed: u64, options: &Options) -> Held {
             scene.world.start(i).await;
             scene.names.push(member.name.clone());
             if scene.names.len() == 1 {
-                // The first one has no majority, and waits for the second one.
+                // The first member has no majority, so it must wait for the second.
                 sleep(rng.duration(Duration::ZERO, Duration::from_secs(5))).await;
                 let phase = scene.world.phase(i);
                 must(!matches!(phase, Phase::Ended(_)), format!("the first one: {phase:?}"))?;
@@ -82,7 +82,8 @@ pub fn replace(seed: u64, options: &Options) -> Held {
         for name in scene.names.clone() {
             compare(scene, &cluster, &name, &mut endpoint).await?;
         }
-        // The cluster has bound this id to a directory, so the old one must not join its majority.
+        // The cluster has bound this member id to the imported directory by now, so a second import
+        // of the old etcd directory must not be admitted.
         let member = rng.pick(&cluster.stopped);
         let i = scene.at(&member.name);
         scene.settle().await;
@@ -94,9 +95,9 @@ pub fn replace(seed: u64, options: &Options) -> Held {
     })
 }
 
-/// Writes down what the clients of etcd did.
+/// Records the operations of etcd's clients in the history.
 fn begin_history(scene: &Scene, cluster: &Cluster) {
-    let record = |node, what| scene.history.record(BEFORE, node, what);
+    let record = |node, what| scene.history.record(ETCD_PROCESS, node, what);
     for completed in cluster.completed() {
         let member = cluster.stopped.iter().find(|member| member.id == completed.member);
         let node = member.map_or(0, |member| number(&member.name));
@@ -115,7 +116,7 @@ fn begin_history(scene: &Scene, cluster: &Cluster) {
     }
 }
 
-/// Starts a member, and ends it at some disk call or a little later.
+/// Starts slot `i`, and kills it or cuts its power at a random disk call or within 3 s.
 async fn interrupted_start(scene: &Scene, i: usize, rng: &mut Rng) {
     scene.world.start(i).await;
     scene.world.slots[i].disk.crash_in(rng.between(1, CALLS_MAX));
@@ -127,8 +128,8 @@ async fn interrupted_start(scene: &Scene, i: usize, rng: &mut Rng) {
     }
 }
 
-/// Starts Mainstay on etcd's files while it must not take them over. They have to stay as they are,
-/// and the log that it prepares must have all of etcd's promises.
+/// Starts Mainstay on etcd's files in a situation where it must not take them over. Checks that
+/// they stay unchanged, and that the log it prepares preserves etcd's Raft state.
 async fn try_and_go_back(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: &mut Rng) -> Act {
     let i = scene.at(&member.name);
     let disk = &scene.world.slots[i].disk;
@@ -140,7 +141,7 @@ async fn try_and_go_back(scene: &Scene, cluster: &Cluster, member: &Stopped, rng
     let waits = rng.chance(700_000);
     if waits {
         scene.world.start(i).await;
-        let phase = scene.end_of(i, Duration::from_secs(5)).await;
+        let phase = scene.wait_for_exit(i, Duration::from_secs(5)).await;
         must(!matches!(phase, Phase::Ended(_)), format!("{}: {phase:?}", member.name))?;
     }
     scene.world.power_loss(i, Persistence::Nothing).await;
@@ -157,8 +158,8 @@ async fn try_and_go_back(scene: &Scene, cluster: &Cluster, member: &Stopped, rng
         .map_err(|text| Violation::new("import-keeps-promises", format!("{}: {text}", member.name)))
 }
 
-/// An operator takes back the alarms of etcd. A member that has space again may have done it
-/// already.
+/// Clears the alarms inherited from etcd. Some may be gone already, because a member clears its own
+/// NOSPACE alarm when it has space.
 async fn clear_alarms(scene: &mut Scene, cluster: &Cluster) -> Act {
     let (name, all) = (scene.names[0].clone(), pb::AlarmMember::default());
     let listed = scene.admin.alarm(&name, AlarmAction::Get, all).await;
@@ -174,8 +175,8 @@ async fn clear_alarms(scene: &mut Scene, cluster: &Cluster) -> Act {
     Ok(())
 }
 
-/// Reads everything that etcd had committed from a member: all keys at all revisions, leases,
-/// members and users.
+/// Checks that member `name` has everything that etcd had committed: all keys at all revisions, the
+/// leases, the members and the users.
 async fn compare(scene: &mut Scene, cluster: &Cluster, name: &str, endpoint: &mut Endpoint) -> Act {
     let state = cluster.state();
     let timeline = state.store.timeline();
@@ -223,7 +224,7 @@ async fn compare(scene: &mut Scene, cluster: &Cluster, name: &str, endpoint: &mu
     must(all, format!("{name}: the users are {users:?}, not {:?}", state.users))
 }
 
-/// Asks a member, and writes it into the history.
+/// Sends `operation` to member `name`, and records it in the history.
 async fn ask(
     scene: &Scene,
     endpoint: &mut Endpoint,
@@ -231,14 +232,14 @@ async fn ask(
     operation: Operation,
 ) -> Result<Reply, Violation> {
     let node = number(name);
-    scene.history.record(AFTER, node, What::Invoke(operation.clone()));
+    scene.history.record(READER_PROCESS, node, What::Invoke(operation.clone()));
     let text = match endpoint.call(name, &operation, Duration::from_secs(5)).await {
         Response::Ok(reply) => {
-            scene.history.record(AFTER, node, What::Ok(reply.clone()));
+            scene.history.record(READER_PROCESS, node, What::Ok(reply.clone()));
             return Ok(reply);
         }
         Response::Rejected(text) | Response::Unknown(text) => text,
     };
-    scene.history.record(AFTER, node, What::Info(text.clone()));
+    scene.history.record(READER_PROCESS, node, What::Info(text.clone()));
     Err(Violation::new("scenario", format!("{name}: {operation:?}: {text}")))
 }

@@ -1,5 +1,5 @@
-//! The log of a follower hangs, while its store can be written. The follower still serves current
-//! reads, and it survives a power loss.
+//! A follower's log writes hang while its store stays writable. It must still serve linearizable
+//! reads, and must survive a power cut in that state.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::runtime::trace::lock;
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 23), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let follower =
             scene.names.iter().find(|name| **name != leader).expect("there are three").clone();
@@ -23,7 +23,7 @@ pub(super) fn run(options: &Options) -> Held {
         scene.admin.set_timeout(hang / 8);
         let read = scene.admin.get(&follower, "k").await.map(|response| response.count);
         must(read == Ok(1), format!("the follower's read gives {read:?}"))?;
-        // The store's next batch is due meanwhile.
+        // Long enough for the store's next flush to come due.
         sleep(hang / 2).await;
         scene.admin.set_timeout(hang);
         scene.power_cycle(&[follower], Persistence::Torn).await

@@ -1,5 +1,5 @@
-//! A client opens more connections than the member may have files. The log must still get its new
-//! segments.
+//! A client opens more connections than the member has file descriptors. The member must still be
+//! able to create new log segments.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(super) fn run(options: &Options) -> Held {
     plan.descriptors = Some(200);
     plan.tuning.segment = 64 << 10;
     play(plan, options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.leader().await?;
         let _idle = scene.world.idle_connections("m1", 220, Duration::from_secs(5));
         sleep(Duration::from_millis(500)).await;

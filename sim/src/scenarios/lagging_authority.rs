@@ -1,6 +1,6 @@
-//! A follower lags while authentication is turned on, and again while an administrator is deleted.
-//! It must not act on its old table of users. Afterwards, a member without a quorum and without
-//! authentication must still serve its operator.
+//! A follower lags while authentication is enabled, and again while an admin user is deleted. It
+//! must not authorize requests from its stale user table. Conversely, with authentication off, a
+//! member that has no quorum must still serve maintenance requests.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::run::Options;
 use crate::runtime::time::sleep;
 use crate::world::endpoint::{Endpoint, RootToken};
 
-/// The delay from the leader to the follower. It is shorter than the election timeout.
+/// The delay on the link from the leader to the follower; shorter than the election timeout.
 const LAG: Duration = Duration::from_millis(600);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 33), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.settle().await;
         scene.unrecorded = true;
         let leader = scene.leader().await?;
@@ -48,7 +48,7 @@ pub(super) fn run(options: &Options) -> Held {
             sleep(2 * LAG).await;
             world.network.cut(from, to);
             world.network.cut(other, to);
-            // The first round begins while the member still believes that it has a leader.
+            // In the first round the member still believes that it has a leader.
             for _ in 0..2 {
                 let mut maintenance = root.maintenance(slow);
                 maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner().message().await?;
@@ -63,8 +63,8 @@ pub(super) fn run(options: &Options) -> Held {
     })
 }
 
-/// Sends all kinds of privileged requests at once, so that the member gets them before it catches
-/// up.
+/// Sends every kind of privileged request concurrently, so that they all arrive before the member
+/// catches up, and checks that each is denied.
 async fn all_are_denied(client: &mut Endpoint, member: &str, id: u64) -> Result<(), Status> {
     let mut calls = Vec::new();
     macro_rules! call {
@@ -86,7 +86,7 @@ async fn all_are_denied(client: &mut Endpoint, member: &str, id: u64) -> Result<
     call!(lease.lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 60 }));
     let denials = ["user name is empty", "invalid auth token", "revision of auth store is old"];
     for (method, call) in calls {
-        match call.await.expect("nobody ends this task") {
+        match call.await.expect("the task is never aborted") {
             Err(status) if denials.iter().any(|text| status.message().contains(text)) => {}
             other => return Err(Status::unknown(format!("{method} got {other:?}"))),
         }

@@ -1,4 +1,5 @@
-//! The leader is killed under load. Writes resume soon, and no acknowledged write is lost.
+//! The leader is killed between writes. Writes must resume quickly, and no acknowledged write may
+//! be lost.
 
 use std::time::Duration;
 
@@ -7,18 +8,19 @@ use crate::run::Options;
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 1), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let others: Vec<String> = scene.names.iter().filter(|n| **n != leader).cloned().collect();
         for i in 0..50 {
             must(scene.put(&others[i % 2], "k").await, "a put fails in a cluster without faults")?;
         }
         scene.world.kill(scene.at(&leader)).await;
-        // Each put waits only briefly, so this measures when a new put succeeds. `lost_writes.rs`
-        // is about the puts that were on their way to the dead leader.
+        // With a short timeout, we measure when a fresh put first succeeds. Puts that were in
+        // flight to the dead leader are the subject of `lost_writes.rs`.
         scene.admin.set_timeout(Duration::from_millis(300));
         let gap = scene.put_until_done(&others[0], "k", Duration::from_secs(10)).await?;
-        // The kernel of a killed process closes its connections, so nobody waits for a timeout.
+        // The kernel closes a killed process's connections, so its peers notice without waiting for
+        // a timeout.
         must(gap < Duration::from_millis(2_500), format!("writes resumed only after {gap:?}"))?;
         for i in 0..50 {
             must(

@@ -1,5 +1,5 @@
-//! Clients take a lock through the lock service while leaders change and members die. The lock
-//! never has two owners, and it never stays without a use for long.
+//! Clients contend for a lock through the lock service while leaders are killed and transferred.
+//! The lock must never have two owners, and must keep changing hands.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const CLIENTS: u64 = 5;
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 21), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let uses = Uses::default();
         let until = scene.world.time.elapsed() + Duration::from_secs(90);
         let lockers: Vec<_> = (0..CLIENTS)
@@ -40,7 +40,7 @@ pub(super) fn run(options: &Options) -> Held {
             } else {
                 let other = scene.names.iter().find(|name| **name != leader).cloned();
                 let id = scene.id(&other.expect("there are three members")).await;
-                // The transfer may fail. Then the next round tries again.
+                // A failed transfer is fine; other rounds change the leader too.
                 let _ = scene.admin.move_leader(&leader, id).await;
             }
         }
@@ -48,7 +48,7 @@ pub(super) fn run(options: &Options) -> Held {
             let _ = locker.await;
         }
         let count = uses.count();
-        // The keys of the locks are not in the history, so it cannot be judged.
+        // The lock service's writes are not in the history.
         scene.unrecorded = true;
         must(count > 100, format!("the clients owned the lock only {count} times"))
     })

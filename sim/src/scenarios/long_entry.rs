@@ -1,6 +1,5 @@
-//! Every member needs five election timeouts to apply one entry. All members and links are healthy.
-//! So nobody may start an election, and members must still serve requests that do not need this
-//! entry.
+//! Every member takes five election timeouts to apply one entry, but is otherwise healthy. No
+//! election may start, and requests that don't depend on the entry must still be served.
 
 use std::time::Duration;
 
@@ -14,16 +13,16 @@ use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::workload::number;
 
-/// More operations than a driver applies itself.
+/// Enough keys that the driver hands their deletion to a worker.
 const KEYS: u32 = 1_500;
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 17), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         for i in 0..KEYS {
             let put = scene.put(&leader, &format!("k{i:04}")).await;
-            must(put, "a healthy cluster takes puts")?;
+            must(put, "a put fails in a healthy cluster")?;
         }
         let before = scene.admin.status(&leader).await.map(|status| status.raft_term);
         let computing = (Duration::from_secs(5), Duration::from_secs(5));
@@ -37,7 +36,8 @@ pub(super) fn run(options: &Options) -> Held {
             DeleteRange { key: "k".into(), range_end: "\0".into(), ..DeleteRange::default() };
         scene.history.record(2, number(&leader), What::Invoke(Operation::DeleteRange(range)));
         let began = scene.world.time.elapsed();
-        // One job finds the cost of the deletion, and the next one applies it.
+        // The deletion takes two worker jobs of 5 s each: one to estimate its cost, one to apply
+        // it.
         while scene.world.time.elapsed() - began < Duration::from_secs(9) {
             sleep(Duration::from_millis(100)).await;
             for name in scene.names.clone() {
@@ -46,7 +46,7 @@ pub(super) fn run(options: &Options) -> Held {
             }
         }
         must(!deletion.is_finished(), "the entry did not take long")?;
-        let reply = deletion.await.expect("nobody ends this task");
+        let reply = deletion.await.expect("the task is never aborted");
         let Ok(reply) = reply else {
             return must(false, format!("the deletion failed: {reply:?}"));
         };
@@ -55,7 +55,7 @@ pub(super) fn run(options: &Options) -> Held {
         for slot in &scene.world.slots {
             lock(&slot.machine).computing = (Duration::ZERO, Duration::ZERO);
         }
-        // A member that heard nobody during the entry would campaign now.
+        // A member that had missed heartbeats while applying would campaign now.
         sleep(Duration::from_secs(3)).await;
         for name in scene.names.clone() {
             let now = scene.admin.status(&name).await.map(|status| status.raft_term);

@@ -1,6 +1,6 @@
-//! Clients write through the followers while leadership moves, and while leaders die. The leader
-//! that a write was sent to may be gone before it has replicated the write. The member then sends
-//! it to the next leader, so its client waits briefly and gets no error. The same holds for reads.
+//! Clients write through the followers while leaders are transferred and killed. If a leader goes
+//! away before replicating a forwarded write, the follower must resend it to the next leader, so
+//! the client sees a short delay instead of an error. The same goes for reads.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::workload::number;
 const WRITERS: usize = 20;
 const ROUNDS: u64 = 12;
 
-/// The longest time that a write may take. It includes an election.
+/// The limit for a put plus the following get, which leaves time for one election.
 const LONGEST: Duration = Duration::from_secs(2);
 
-/// Writes through one member until `until`. Returns the number of writes, or why one of them failed
-/// or was late.
+/// Spawns a task that puts and reads back through `member` until `until`. It returns the number of
+/// puts, or an error if any request failed or was too slow.
 fn write(
     scene: &Scene,
     writer: usize,
@@ -29,7 +29,7 @@ fn write(
     until: Duration,
 ) -> JoinHandle<Result<u64, String>> {
     let (mut admin, time) = (scene.admin.clone(), scene.world.time.clone());
-    // A member gives a write up after seven seconds.
+    // Longer than the member's own 7 s request timeout.
     admin.set_timeout(Duration::from_secs(10));
     let (history, node) = (scene.history.clone(), number(&member));
     let process = 10 + u64::try_from(writer).expect("there are few writers");
@@ -62,7 +62,7 @@ fn write(
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 23), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         for round in 0..ROUNDS {
             let leader = scene.leader().await?;
             let others: Vec<String> =
@@ -81,7 +81,7 @@ pub(super) fn run(options: &Options) -> Held {
                 must(moved.is_ok(), format!("leadership does not move: {moved:?}"))?;
             }
             for writer in writers {
-                let written = writer.await.expect("nobody ends this task");
+                let written = writer.await.expect("the task is never aborted");
                 must(written.as_ref().is_ok_and(|count| *count > 10), format!("{written:?}"))?;
             }
             if dies {

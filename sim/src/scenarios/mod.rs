@@ -1,7 +1,7 @@
-//! Situations written by hand. Each is minimal and has a name, because chance rarely produces them.
+//! Hand-written scenarios: minimal, named situations that random seeds rarely produce.
 //!
-//! A scenario runs like a seed, on a fresh thread, in its own simulation and with a judged history.
-//! But its events are written down instead of drawn.
+//! A scenario runs like a seed (on a fresh thread, in its own simulation, with its history
+//! checked), but follows a script instead of the nemesis and the random workload.
 
 pub mod archive;
 mod changed_password;
@@ -49,7 +49,7 @@ use crate::workload::number;
 use crate::world::admin::Admin;
 use crate::world::{End, Phase, World};
 
-/// A scenario's result.
+/// The report of a scenario that passed, or its failure.
 pub type Held = Result<Report, Box<Failure>>;
 
 /// The scenarios that `cargo test` plays, by name.
@@ -128,29 +128,30 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
 /// The scenarios that take too long for `cargo test`.
 pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("maintenance-week", disks::maintenance::week)];
 
-/// Plays the scenario with this name, if there is one.
+/// Runs the scenario called `name`. Returns `None` if there is no such scenario.
 pub fn run(name: &str, options: &Options) -> Option<Held> {
     let (name, scenario) = ALL.iter().chain(LONG).find(|(known, _)| *known == name)?;
     Some(scenario(&Options { scenario: Some((*name).to_owned()), ..options.clone() }))
 }
 
-/// The members of a scenario, and the only client.
+/// The cluster that a script controls, and the client that it uses.
 struct Scene {
     world: Arc<World>,
     admin: Admin,
     history: History,
     names: Vec<String>,
     puts: u64,
-    /// Where clients report violations.
+    /// Collects violations from background clients.
     found: Found,
-    /// Whether there were writes that the history does not contain. Then the history is not judged.
+    /// Set this if the script writes without recording it in `history`. The history is then
+    /// discarded instead of checked.
     unrecorded: bool,
 }
 
 /// The result of one step of a scenario.
 type Act = Result<(), Violation>;
 
-/// Returns the incompressible padding of the put with this number.
+/// Returns the incompressible padding that `put_padded` uses for put number `put`.
 fn padding(put: u64, bytes: usize) -> String {
     Rng::new(put, "padding").text(bytes)
 }
@@ -159,14 +160,14 @@ fn must(holds: bool, what: impl Into<String>) -> Act {
     if holds { Ok(()) } else { Err(Violation::new("scenario", what)) }
 }
 
-/// Makes a request that a member without a leader must reject.
+/// Adds etcd's `hasleader` header, which makes a member without a leader reject the request.
 fn requiring_leader<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
     request
 }
 
-/// Plays a scenario on a plan.
+/// Runs the script `act` on a cluster configured by `plan`, followed by the final checks.
 fn play<F>(plan: Plan, options: &Options, act: F) -> Held
 where
     F: AsyncFnOnce(&mut Scene) -> Act + Send + 'static,
@@ -187,7 +188,7 @@ fn play_boxed(plan: Plan, options: &Options, act: Script) -> Held {
             let mut scene = Scene { world, admin, history, names, puts, found, unrecorded };
             let result = act(&mut scene).await;
             let result = match result {
-                Ok(()) => scene.epilogue().await,
+                Ok(()) => scene.check_final_state().await,
                 Err(violation) => Err(violation),
             };
             finish(scene, result, &base).await
@@ -217,7 +218,7 @@ impl Scene {
     }
 
     /// Starts all members and waits until they serve.
-    async fn raise(&mut self) -> Act {
+    async fn start_all(&mut self) -> Act {
         for name in self.names.clone() {
             self.world.start(self.at(&name)).await;
         }
@@ -243,7 +244,7 @@ impl Scene {
         }
     }
 
-    /// Starts the members again that have ended for a repair, as the program does by itself.
+    /// Restarts the members that exited in order to repair themselves, as the real binary does.
     async fn restart_for_repairs(&self) {
         for i in 0..self.world.slots.len() {
             if matches!(self.world.phase(i), Phase::Ended(End::Repair(_))) {
@@ -252,8 +253,9 @@ impl Scene {
         }
     }
 
-    /// Waits until a member's process has ended by itself, and returns its last state.
-    async fn end_of(&self, i: usize, limit: Duration) -> Phase {
+    /// Waits up to `limit` for the process in slot `i` to exit, and returns its phase at that
+    /// point.
+    async fn wait_for_exit(&self, i: usize, limit: Duration) -> Phase {
         let until = self.world.time.elapsed() + limit;
         loop {
             let phase = self.world.phase(i);
@@ -281,24 +283,25 @@ impl Scene {
         Err(Violation::new("scenario", "no leader in 10 s"))
     }
 
-    /// Asks a member for its id; 0 if it does not respond.
+    /// Returns the member's id, or 0 if it doesn't respond.
     async fn id(&mut self, name: &str) -> u64 {
         let status = self.admin.status(name).await;
         status.ok().and_then(|status| status.header).map_or(0, |header| header.member_id)
     }
 
-    /// Waits until the members have been connected for as long as a membership change requires.
+    /// Waits long enough to pass the check that members have been connected for a while, without
+    /// which membership changes are rejected.
     async fn settle(&self) {
         sleep(Duration::from_secs(6)).await;
     }
 
-    /// Puts a fresh value through a member once. Returns whether it was acknowledged.
+    /// Puts a unique value through member `name`, without retrying. Returns `true` if it was
+    /// acknowledged.
     async fn put(&mut self, name: &str, key: &str) -> bool {
         self.put_padded(name, key, 0).await.is_ok()
     }
 
-    /// Puts a fresh value with this many random bytes before it through a member once. The error
-    /// says why the put was not acknowledged.
+    /// Like `put`, but prefixes the value with `bytes` random bytes, and returns the error.
     async fn put_padded(&mut self, name: &str, key: &str, bytes: usize) -> Result<(), String> {
         self.puts += 1;
         let value = format!("{}v{}", padding(self.puts, bytes), self.puts);
@@ -317,7 +320,7 @@ impl Scene {
         }
     }
 
-    /// Puts through a member until it is acknowledged, and returns how long that took.
+    /// Retries `put` until it is acknowledged, and returns how long that took.
     async fn put_until_done(
         &mut self,
         name: &str,
@@ -336,8 +339,7 @@ impl Scene {
         Ok(self.world.time.elapsed() - began)
     }
 
-    /// Takes the power of some members in the same instant, and starts them again. None of them may
-    /// need a repair then.
+    /// Cuts the power of all of `names` and restarts them. Fails if that triggers a repair.
     async fn power_cycle(&mut self, names: &[String], model: Persistence) -> Act {
         for name in names {
             self.world.power_loss(self.at(name), model).await;
@@ -351,8 +353,9 @@ impl Scene {
         must(repair.is_none(), format!("a power loss has caused a repair: {repair:?}"))
     }
 
-    /// At the end of every scenario, the members are equal, and they hold what the history says.
-    async fn epilogue(&mut self) -> Result<Vec<FinalState>, Violation> {
+    /// Runs after every script: the cluster must be live and its members must converge. Returns
+    /// their final states, for comparison with the history.
+    async fn check_final_state(&mut self) -> Result<Vec<FinalState>, Violation> {
         let names = self.names.clone();
         let limit = run::bound(&self.world.plan);
         run::check_liveness(&self.world, &mut self.admin, &names, &self.history, limit).await

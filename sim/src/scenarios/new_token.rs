@@ -1,6 +1,6 @@
-//! A client brings a new token to a follower. The follower's store has the token's entry, but its
-//! driver has not added the token yet. The request must wait for the driver, and must not be
-//! rejected.
+//! A client presents a new token to a follower whose store has applied the `Authenticate` entry,
+//! but whose driver has not registered the token yet. The request must wait for the driver rather
+//! than be rejected.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::run::Options;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 
-/// The time for applying an entry on the worker, and again for giving it back to the driver.
+/// The worker takes this long to apply an entry, and as long again to hand it back to the driver.
 const STEP: Duration = Duration::from_secs(1);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(2, 34), options, async |scene| {
         crate::runtime::buggify::want("entry_is_offloaded");
         crate::runtime::buggify::want("events_are_published_late");
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.unrecorded = true;
         let leader = scene.leader().await?;
         let follower = scene.names.iter().find(|name| **name != leader).expect("there are two");
@@ -32,7 +32,7 @@ pub(super) fn run(options: &Options) -> Held {
             client.auth(&leader).auth_enable(pb::AuthEnableRequest {}).await?;
             sleep(STEP).await;
             lock(machine).computing = (STEP, STEP);
-            // One entry in four takes both steps.
+            // Only about one entry in four hits both buggify sites, so keep trying.
             for _ in 0..40 {
                 authenticate(&mut client, &leader, "root").await?;
                 sleep(STEP * 3 / 2).await;

@@ -1,6 +1,6 @@
-//! A client reads a write whose events are not published yet. Then it starts a watch and asks for
-//! its progress. Neither response may be older than the read, and the write must not come as an
-//! event. The member's status must contain the write too.
+//! A client reads a write that has been applied but not yet published to watchers, then creates a
+//! watch and requests progress. Neither response may have an older revision than the read, and the
+//! write must not arrive as an event. The applied index in `Status` must include the write too.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::endpoint::{Endpoint, Requests};
 
-/// The time for applying an entry on the worker, and again for publishing its events.
+/// The worker takes this long to apply an entry, and as long again to publish its events.
 const STEP: Duration = Duration::from_secs(1);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(1, 31), options, async |scene| {
         crate::runtime::buggify::want("entry_is_offloaded");
         crate::runtime::buggify::want("events_are_published_late");
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.unrecorded = true;
         lock(&scene.world.slots[0].machine).computing = (STEP, STEP);
         let mut client = scene.world.endpoint("reader");
@@ -42,7 +42,7 @@ pub(super) fn run(options: &Options) -> Held {
                 must(applied > before, format!("the applied index {applied} lacks r{revision}"))?;
                 watch_after(&mut client, revision).await?;
             }
-            must(put.await.expect("nobody ends this task").is_ok(), "a put failed")?;
+            must(put.await.expect("the task is never aborted").is_ok(), "a put failed")?;
         }
         lock(&scene.world.slots[0].machine).computing = (Duration::ZERO, Duration::ZERO);
         must(unpublished > 0, "no read was ahead of the events")

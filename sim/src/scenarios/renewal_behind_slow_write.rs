@@ -1,6 +1,6 @@
-//! The leader needs several TTLs to apply one entry. Meanwhile, it must serve renewals at once, and
-//! correctly: a follower has already acknowledged a revoke that the leader has not applied, and has
-//! rejected a second grant.
+//! The leader takes several lease TTLs to apply one entry. Meanwhile it must answer keep-alives
+//! promptly, and must account for entries that it hasn't applied yet: a follower has already
+//! acknowledged the revocation of one lease, and rejected a duplicate grant of another.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::world::endpoint::Response;
 
-/// More operations than a driver applies itself.
+/// Enough keys that the driver hands their deletion to a worker.
 const KEYS: u32 = 1_500;
 
 const TTL: i64 = 3;
@@ -21,12 +21,15 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 17), options, async |scene| {
         scene.unrecorded = true;
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let follower =
             scene.names.iter().find(|name| **name != leader).expect("there are three").clone();
         for i in 0..KEYS {
-            must(scene.put(&leader, &format!("k{i:04}")).await, "a healthy cluster takes puts")?;
+            must(
+                scene.put(&leader, &format!("k{i:04}")).await,
+                "a put fails in a healthy cluster",
+            )?;
         }
         let mut client = scene.world.endpoint("owner");
         let mut call = async |at: &str, op| match client.call(at, &op, TIMEOUT).await {
@@ -36,17 +39,21 @@ pub(super) fn run(options: &Options) -> Held {
         let (kept, revoked, expired) = (1, 2, 3);
         for id in [kept, revoked, expired] {
             let grant = call(&leader, Operation::LeaseGrant(LeaseGrant { id, ttl: TTL })).await;
-            must(grant.is_some(), "a healthy cluster grants leases")?;
+            must(grant.is_some(), "a lease grant fails in a healthy cluster")?;
         }
         let slow = scene.at(&leader);
         lock(&scene.world.slots[slow].machine).computing =
             (Duration::from_secs(20), Duration::from_secs(20));
-        must(scene.admin.delete_from(&follower, "k").await.is_ok(), "the follower deletes")?;
+        must(
+            scene.admin.delete_from(&follower, "k").await.is_ok(),
+            "the delete on the follower fails",
+        )?;
         let revoke = call(&follower, Operation::LeaseRevoke(LeaseRevoke { id: revoked })).await;
-        must(revoke.is_some(), "the follower revokes")?;
+        must(revoke.is_some(), "the revoke on the follower fails")?;
         let again = call(&follower, Operation::LeaseGrant(LeaseGrant { id: kept, ttl: TTL })).await;
         must(again.is_none(), "a lease is granted twice")?;
-        // After a long pause, the end of the lease is in the log, and the renewal has to remove it.
+        // During a 2.4 s pause the lease's expiry is already written to the log, so the keep-alive
+        // has to cancel it.
         for (round, pause) in [500, 2_400, 900, 2_400, 2_400, 900].into_iter().enumerate() {
             sleep(Duration::from_millis(pause)).await;
             let at = [&leader, &follower][round % 2];
@@ -56,7 +63,10 @@ pub(super) fn run(options: &Options) -> Held {
                 }
                 let reply = call(at, Operation::LeaseKeepAlive(LeaseKeepAlive { id })).await;
                 let is_right = matches!(&reply, Some(Reply::LeaseKeepAlive(it)) if it.ttl == ttl);
-                must(is_right, format!("renewal {round} of lease {id} at {at} came to {reply:?}"))?;
+                must(
+                    is_right,
+                    format!("renewal {round} of lease {id} at {at} resulted in {reply:?}"),
+                )?;
             }
         }
         let behind =

@@ -1,4 +1,6 @@
-//! Members repair themselves, and the schedules in which a careless repair would lose writes.
+//! Self-repair scenarios, including the schedules in which a careless repair would lose writes.
+//!
+//! In the descriptions, A is usually the initial leader, B and C are followers, and x is a write.
 
 use std::time::Duration;
 
@@ -19,22 +21,23 @@ use crate::world::{End, Phase};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The cluster grows from one member, as with kubeadm. Then each member loses its disk, the first
-/// one twice, and starts with the flags that it had when it joined.
+/// The cluster grows from one member, as with kubeadm. Then each member in turn loses its disk (the
+/// first one twice), and restarts with the by now stale flags that it joined with.
 pub(super) fn grown_cluster(options: &Options) -> Held {
     play(calm(3, 30), options, async |scene| {
         scene.grow().await?;
         for i in [0, 1, 2, 0] {
             scene.world.wipe(i).await;
             sleep(Duration::from_secs(5)).await;
-            scene.returns(i).await?;
+            scene.expect_recovery(i).await?;
         }
         Ok(())
     })
 }
 
-/// The first member bootstraps again, because it hears nobody. Without a write, it rejoins at the
-/// first contact. With one, it stops for good.
+/// The first member is wiped and partitioned, so its flags make it bootstrap a new one-member
+/// cluster. If that has taken no writes, the member must rejoin on first contact. Otherwise it must
+/// report the fork and refuse to run.
 pub(super) fn unheard_first_member(options: &Options) -> Held {
     play(calm(3, 31), options, async |scene| {
         scene.grow().await?;
@@ -46,21 +49,25 @@ pub(super) fn unheard_first_member(options: &Options) -> Held {
             must(!writes || scene.admin.put("m1", "stray", "").await.is_ok(), "a put fails")?;
             scene.world.network.heal_all();
             if writes {
-                scene.is_forked(0).await?;
+                scene.expect_fork_then_wipe(0).await?;
             } else {
-                let end = scene.end_of(0, Duration::from_secs(10)).await;
-                must(matches!(end, Phase::Ended(End::Repair(_))), format!("it goes on: {end:?}"))?;
+                let end = scene.wait_for_exit(0, Duration::from_secs(10)).await;
+                must(
+                    matches!(end, Phase::Ended(End::Repair(_))),
+                    format!("the member keeps running: {end:?}"),
+                )?;
             }
-            scene.returns(0).await?;
+            scene.expect_recovery(0).await?;
         }
         Ok(())
     })
 }
 
-/// A and B commit x. B is wiped, and A stops. With B's vote, C would lead without x.
+/// A and B commit x, then B is wiped and A is killed. B must wait for A, because its vote would let
+/// C become leader without x.
 pub(super) fn no_quorum(options: &Options) -> Held {
     play(calm(3, 32), options, async |scene| {
-        let [a, b, c] = scene.begin().await?;
+        let [a, b, c] = scene.start_and_write().await?;
         scene.world.kill(c).await;
         scene.write(a).await?;
         scene.world.wipe(b).await;
@@ -68,22 +75,22 @@ pub(super) fn no_quorum(options: &Options) -> Held {
         scene.world.start(c).await;
         sleep(Duration::from_secs(1)).await;
         scene.world.start(b).await;
-        scene.waits(b).await?;
-        // Its next start hears nobody, and must remember that it has a cluster.
+        scene.expect_waiting_for_quorum(b).await?;
+        // Restarted with no peer running, B must still remember that it belongs to a cluster.
         scene.world.kill(c).await;
         scene.world.kill(b).await;
         scene.world.start(b).await;
-        scene.waits(b).await?;
+        scene.expect_waiting_for_quorum(b).await?;
         scene.world.start(c).await;
-        scene.returns(a).await
+        scene.expect_recovery(a).await
     })
 }
 
-/// In a cluster of five, the vote of C is still on its way when C is wiped. Whatever C learns from
-/// the others, it must not vote under that id again.
+/// In a five-member cluster, C is wiped while its vote is still in flight. It has forgotten that
+/// vote, so it must come back under a new id.
 pub(super) fn forgotten_vote(options: &Options) -> Held {
     play(calm(5, 33), options, async |scene| {
-        let [a, b, c] = scene.begin().await?;
+        let [a, b, c] = scene.start_and_write().await?;
         let (candidate, old) = (scene.id(&scene.name(b)).await, scene.id(&scene.name(c)).await);
         let (from, to) = (scene.world.slots[c].host, scene.world.slots[b].host);
         scene.world.network.slow(from, to, Duration::from_secs(1));
@@ -91,16 +98,17 @@ pub(super) fn forgotten_vote(options: &Options) -> Held {
         must(moved.is_ok(), format!("leadership does not move: {moved:?}"))?;
         scene.world.wipe(c).await;
         scene.world.network.slow(from, to, Duration::ZERO);
-        scene.returns(c).await?;
+        scene.expect_recovery(c).await?;
         must(scene.id(&scene.name(c)).await != old, "the wiped member has its old id")
     })
 }
 
-/// The proposals of B are not committed yet when B is wiped, and its new directory counts requests
-/// from the beginning. The checker would notice a response that belongs to another request.
+/// B is wiped while its proposals are still uncommitted, and its new directory restarts the request
+/// counter. If an old proposal were matched to a new request, the history checker would see the
+/// wrong response.
 pub(super) fn old_request(options: &Options) -> Held {
     play(calm(3, 34), options, async |scene| {
-        let [a, b, c] = scene.begin().await?;
+        let [a, b, c] = scene.start_and_write().await?;
         let (name, until) = (scene.name(b), scene.world.time.elapsed() + Duration::from_secs(2));
         let old = scene.id(&name).await;
         for i in [a, c] {
@@ -112,16 +120,16 @@ pub(super) fn old_request(options: &Options) -> Held {
         }
         scene.admin.set_timeout(Duration::from_secs(5));
         scene.world.wipe(b).await;
-        scene.returns(b).await?;
+        scene.expect_recovery(b).await?;
         must(scene.id(&name).await != old, "the new directory has the old id")
     })
 }
 
-/// A and B commit x while C is cut off. A is rolled back, and reaches only C. But C remembers how
-/// far the log of A was.
+/// A and B commit x while C is partitioned. A's disk is then rolled back, and A can reach only C. C
+/// remembers how long A's log was, so A must detect the loss and wait.
 pub(super) fn rolled_back_leader(options: &Options) -> Held {
     play(calm(3, 35), options, async |scene| {
-        let [a, b, c] = scene.begin().await?;
+        let [a, b, c] = scene.start_and_write().await?;
         let saved = scene.world.slots[a].disk.save();
         scene.write(a).await?;
         sleep(Duration::from_secs(1)).await;
@@ -133,23 +141,24 @@ pub(super) fn rolled_back_leader(options: &Options) -> Held {
         scene.world.network.heal_all();
         scene.cut(b, &[a, c]);
         scene.world.start(a).await;
-        scene.waits(a).await?;
+        scene.expect_waiting_for_quorum(a).await?;
         scene.world.network.heal_all();
-        scene.returns(a).await
+        scene.expect_recovery(a).await
     })
 }
 
-/// A and B commit x. B is rolled back while A and C are down, so B and C go on without x.
+/// A and B commit x. B's disk is rolled back while A and C are down, so B and C continue without x.
+/// A now holds the only copy, and must refuse to run rather than discard it.
 pub(super) fn only_copy(options: &Options) -> Held {
     keeps_only_copy(options, false, false)
 }
 
-/// The same, but the new leader has trimmed its log.
+/// Like `only_copy`, but the new leader has trimmed its log, so it would send A a snapshot.
 pub(super) fn only_copy_and_snapshot(options: &Options) -> Held {
     keeps_only_copy(options, true, false)
 }
 
-/// The same, but A has lost its store, so only its log has the write.
+/// Like `only_copy`, but A's store is damaged too, so x survives only in its log.
 pub(super) fn only_copy_in_log(options: &Options) -> Held {
     keeps_only_copy(options, false, true)
 }
@@ -160,10 +169,10 @@ fn keeps_only_copy(options: &Options, trims: bool, loses_store: bool) -> Held {
         plan.tuning = Tuning { snapshot_count: 10, catchup: 5, ..plan.tuning };
     }
     play(plan, options, async move |scene| {
-        let [a, b, c] = scene.begin().await?;
+        let [a, b, c] = scene.start_and_write().await?;
         scene.world.kill(c).await;
         let saved = scene.world.slots[b].disk.save();
-        // The commit index reaches the log with the next entry.
+        // Write twice, because a commit index is only persisted along with the next entry.
         for _ in 0..2 {
             must(scene.admin.put(&scene.name(a), "x", "lost").await.is_ok(), "a put fails")?;
         }
@@ -180,15 +189,16 @@ fn keeps_only_copy(options: &Options, trims: bool, loses_store: bool) -> Held {
             scene.world.slots[a].disk.cut_store(3);
         }
         scene.world.start(a).await;
-        scene.is_forked(a).await?;
-        scene.returns(a).await
+        scene.expect_fork_then_wipe(a).await?;
+        scene.expect_recovery(a).await
     })
 }
 
-/// B and C are wiped while A is down, and bootstrap with their old flags.
+/// B and C are wiped while A is down, and bootstrap afresh from their old flags. A must keep its
+/// data and report the fork.
 pub(super) fn wiped_majority(options: &Options) -> Held {
     play(calm(3, 37), options, async |scene| {
-        let [a, b, c] = scene.begin().await?;
+        let [a, b, c] = scene.start_and_write().await?;
         scene.unrecorded = true;
         scene.world.stop(a, LIMIT).await;
         scene.world.wipe(b).await;
@@ -197,15 +207,15 @@ pub(super) fn wiped_majority(options: &Options) -> Held {
         scene.world.start(c).await;
         scene.write(b).await?;
         scene.world.start(a).await;
-        scene.is_forked(a).await?;
-        scene.returns(a).await
+        scene.expect_fork_then_wipe(a).await?;
+        scene.expect_recovery(a).await
     })
 }
 
-/// The same happens right after the cluster's first write, so A has that write only in its log.
+/// Like `wiped_majority`, but right after the cluster's first write, which A has only in its log.
 pub(super) fn wiped_majority_after_one_write(options: &Options) -> Held {
     play(calm(3, 37), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.settle().await;
         let leader = scene.leader().await?;
         let [b, a, c] = [0, 1, 2].map(|offset| (scene.at(&leader) + offset) % 3);
@@ -218,57 +228,59 @@ pub(super) fn wiped_majority_after_one_write(options: &Options) -> Held {
         scene.world.start(c).await;
         scene.write(b).await?;
         scene.world.start(a).await;
-        scene.is_forked(a).await?;
-        scene.returns(a).await
+        scene.expect_fork_then_wipe(a).await?;
+        scene.expect_recovery(a).await
     })
 }
 
-/// A volume is not mounted, so the member rejoins on another disk. Then the volume is back.
+/// A member starts without its volume mounted, and rejoins on the empty directory. When the volume
+/// comes back, it must recover again and quarantine the old store.
 pub(super) fn unmounted_volume(options: &Options) -> Held {
     play(calm(3, 38), options, async |scene| {
-        let [_, b, _] = scene.begin().await?;
+        let [_, b, _] = scene.start_and_write().await?;
         scene.world.kill(b).await;
         let volume = scene.world.slots[b].disk.save();
         scene.world.wipe(b).await;
-        scene.returns(b).await?;
+        scene.expect_recovery(b).await?;
         scene.world.kill(b).await;
         scene.world.slots[b].disk.roll_back(&volume);
-        scene.returns(b).await?;
+        scene.expect_recovery(b).await?;
         must(scene.paths(b).stores.join(QUARANTINE).exists(), "the old store was not kept")
     })
 }
 
-/// An operator has removed a member. Neither damage nor an empty directory brings it back.
+/// A member that the operator removed must not rejoin through self-repair, whether its store is
+/// damaged, its log is missing or its directory is empty.
 pub(super) fn removed_member(options: &Options) -> Held {
     play(calm(3, 39), options, async |scene| {
-        let [a, b, _] = scene.begin().await?;
+        let [a, b, _] = scene.start_and_write().await?;
         let id = scene.id(&scene.name(b)).await;
         scene.world.kill(b).await;
         scene.settle().await;
         must(scene.admin.member_remove(&scene.name(a), id).await.is_ok(), "it is not removed")?;
         scene.world.slots[b].disk.cut_store(0);
-        scene.refuses(b, "permanently removed").await?;
+        scene.expect_refusal(b, "permanently removed").await?;
         std::fs::remove_dir_all(scene.paths(b).log).expect("the log is there");
-        scene.refuses(b, "no member with this name").await?;
+        scene.expect_refusal(b, "no member with this name").await?;
         scene.world.wipe(b).await;
-        scene.refuses(b, "permanently removed").await?;
+        scene.expect_refusal(b, "permanently removed").await?;
         scene.names.remove(b);
         Ok(())
     })
 }
 
-/// A store is damaged again and again. The fourth repair has to wait for the next day.
+/// A store is damaged four times in a row. The fourth repair must be refused until the next day.
 pub(super) fn faulty_machine(options: &Options) -> Held {
     play(calm(3, 42), options, async |scene| {
-        let [_, b, _] = scene.begin().await?;
+        let [_, b, _] = scene.start_and_write().await?;
         for repairs in 0..4 {
             scene.world.kill(b).await;
             scene.world.slots[b].disk.cut_store(repairs);
             if repairs == 3 {
-                scene.refuses(b, "three times in a day").await?;
+                scene.expect_refusal(b, "three times in a day").await?;
                 scene.skip_a_day(b);
             }
-            scene.returns(b).await?;
+            scene.expect_recovery(b).await?;
         }
         Ok(())
     })
@@ -282,9 +294,10 @@ pub(super) fn interrupted_rejoin(options: &Options) -> Held {
     play(calm(3, 47), options, async |scene| interrupt(scene, true).await)
 }
 
-/// Takes the power in each disk call of a repair, until the repair is recorded before that call.
+/// Repeats a repair with a power cut at disk call 1, 2, 3 and so on, until the repair gets recorded
+/// before the cut. `loses_log` forces a rejoin under a new id instead of a store rebuild.
 async fn interrupt(scene: &mut Scene, loses_log: bool) -> Act {
-    let [_, b, _] = scene.begin().await?;
+    let [_, b, _] = scene.start_and_write().await?;
     for (call, model) in (1..).zip(Persistence::ALL.into_iter().cycle()) {
         let id = scene.id(&scene.name(b)).await;
         scene.world.power_loss(b, Persistence::All).await;
@@ -297,11 +310,11 @@ async fn interrupt(scene: &mut Scene, loses_log: bool) -> Act {
         let before = scene.record(b).counts;
         scene.world.start(b).await;
         scene.world.die_in_call(b, call, Some(model));
-        let end = scene.end_of(b, LIMIT).await;
+        let end = scene.wait_for_exit(b, LIMIT).await;
         must(end == Phase::Ended(End::Crashed), format!("no crash in call {call}: {end:?}"))?;
         scene.world.power_loss(b, model).await;
         let is_recorded = scene.record(b).counts != before;
-        scene.returns(b).await?;
+        scene.expect_recovery(b).await?;
         let is_new = scene.id(&scene.name(b)).await != id;
         must(is_new == loses_log, format!("the wrong repair followed a crash in call {call}"))?;
         if is_recorded {
@@ -319,14 +332,15 @@ pub(super) fn slow_rejoin(options: &Options) -> Held {
     impatient_supervisor(options, true)
 }
 
-/// The transfer needs over two minutes, and no process gets more than 40 seconds. The first restart
-/// takes over five minutes. Meanwhile, the leader trims its log. It must send its store only once.
+/// The repair's transfer needs over two minutes, but the member is stopped every 40 s, and stays
+/// down for over five minutes the first time while the leader trims its log. The transfer must
+/// resume each time rather than start over.
 fn impatient_supervisor(options: &Options, loses_log: bool) -> Held {
     const BYTES: usize = 7_000_000;
     let mut plan = calm(3, 45);
     plan.tuning = Tuning { snapshot_count: 10, catchup: 5, batch_interval: 20, ..plan.tuning };
     play(plan, options, async move |scene| {
-        let [a, b, c] = scene.begin().await?;
+        let [a, b, c] = scene.start_and_write().await?;
         let leader = scene.name(a);
         scene.world.kill(b).await;
         if loses_log {
@@ -339,24 +353,24 @@ fn impatient_supervisor(options: &Options, loses_log: bool) -> Held {
             must(put.is_ok(), format!("a put fails although two of three members run: {put:?}"))?;
         }
         let links = [a, c].map(|from| limit(scene, &scene.name(from), &scene.name(b), 40_000));
-        for life in 0.. {
+        for attempt in 0.. {
             scene.world.start(b).await;
             for _ in 0..20 {
                 scene.write(a).await?;
                 sleep(Duration::from_secs(2)).await;
             }
             let sent: usize = links.iter().map(|sent| sent()).sum();
-            must(life < 10, format!("the repair does not end with {sent} bytes"))?;
+            must(attempt < 10, format!("the repair does not end with {sent} bytes"))?;
             if scene.world.phase(b) == Phase::Serving {
-                must(life >= 3, format!("the link was not slow: {life} restarts"))?;
+                must(attempt >= 3, format!("the link was not slow: {attempt} restarts"))?;
                 break;
             }
-            match life {
+            match attempt {
                 1 => drop(scene.world.stop(b, LIMIT).await),
                 2 => scene.world.power_loss(b, Persistence::Torn).await,
                 _ => scene.world.kill(b).await,
             }
-            sleep(Duration::from_secs(if life == 0 { 330 } else { 10 })).await;
+            sleep(Duration::from_secs(if attempt == 0 { 330 } else { 10 })).await;
         }
         let page = scene.admin.probe(&leader, "/metrics").await.unwrap_or_default().1;
         let has_sent = |line: &str| {
@@ -366,7 +380,7 @@ fn impatient_supervisor(options: &Options, loses_log: bool) -> Held {
         must(snapshots == usize::from(loses_log), format!("{snapshots} peers got a snapshot"))?;
         let left = generations::labelled(&Files, &scene.paths(b).stores);
         must(left.is_empty(), format!("unfinished stores are left: {left:?}"))?;
-        scene.returns(b).await
+        scene.expect_recovery(b).await
     })
 }
 
@@ -399,20 +413,21 @@ impl Scene {
         self.put_until_done(&self.name(i), "x", LIMIT).await.map(drop)
     }
 
-    /// Starts the cluster and writes a key. Returns the leader and two followers.
-    async fn begin(&mut self) -> Result<[usize; 3], Violation> {
-        self.raise().await?;
+    /// Starts the cluster and writes `x`. Returns the slots of the leader and two followers.
+    async fn start_and_write(&mut self) -> Result<[usize; 3], Violation> {
+        self.start_all().await?;
         self.write(0).await?;
         sleep(Duration::from_secs(3)).await;
         let leader = self.leader().await?;
         Ok([0, 1, 2].map(|offset| (self.at(&leader) + offset) % self.names.len()))
     }
 
-    /// Starts one member, writes a key, and adds the others. Each one's flags name no later member.
+    /// Starts one member, writes `x`, and adds the others one by one. Each member's
+    /// `--initial-cluster` lists only itself and its predecessors.
     async fn grow(&mut self) -> Act {
         let later = self.names.split_off(1);
         self.world.prepare_bootstrap(0, self.world.cluster_flag(&self.names));
-        self.raise().await?;
+        self.start_all().await?;
         self.write(0).await?;
         for name in later {
             self.settle().await;
@@ -420,17 +435,17 @@ impl Scene {
             must(added.is_ok(), format!("{name} was not added: {added:?}"))?;
             self.names.push(name.clone());
             self.world.prepare_to_join(self.at(&name), self.world.cluster_flag(&self.names));
-            self.raise().await?;
+            self.start_all().await?;
         }
         Ok(())
     }
 
-    /// Starts a member. As soon as it serves, it must have the data, and all members must be
-    /// voters.
-    async fn returns(&mut self, i: usize) -> Act {
+    /// Starts slot `i`. As soon as all members serve, it must have `x`, and every member must be a
+    /// voter.
+    async fn expect_recovery(&mut self, i: usize) -> Act {
         self.world.start(i).await;
         self.all_serve(LIMIT).await?;
-        // The first attempt may use a connection to the previous process.
+        // The first attempt may fail on a stale connection to the previous process.
         let mut read = self.admin.get(&self.name(i), "x").await;
         if read.is_err() {
             sleep(Duration::from_millis(100)).await;
@@ -443,8 +458,9 @@ impl Scene {
         self.write(i).await
     }
 
-    /// The member must wait for a quorum, say so, and count as alive.
-    async fn waits(&mut self, i: usize) -> Act {
+    /// Checks that slot `i` is still waiting for a quorum after 30 s: live, not ready, and giving
+    /// the reason in its metrics.
+    async fn expect_waiting_for_quorum(&mut self, i: usize) -> Act {
         for _ in 0..30 {
             sleep(Duration::from_secs(1)).await;
             self.restart_for_repairs().await;
@@ -459,23 +475,25 @@ impl Scene {
         Ok(())
     }
 
-    /// Starts a member, unless it runs. It must end with this message.
-    async fn refuses(&mut self, i: usize, text: &str) -> Act {
+    /// Starts slot `i` if it isn't running, and checks that it exits with an error containing
+    /// `text`.
+    async fn expect_refusal(&mut self, i: usize, text: &str) -> Act {
         self.world.start(i).await;
-        let end = self.end_of(i, LIMIT).await;
+        let end = self.wait_for_exit(i, LIMIT).await;
         self.world.kill(i).await;
         let has_text = matches!(&end, Phase::Ended(End::Rejected(why) | End::Failed(why))
             if why.contains(text));
         must(has_text, format!("the member does not end with {text:?}: {end:?}"))
     }
 
-    /// The member must stop and keep its data, also if its later starts hear nobody. Then an
-    /// operator gives its history up.
-    async fn is_forked(&mut self, i: usize) -> Act {
-        self.refuses(i, "two histories").await?;
+    /// Checks that slot `i` reports a forked history and keeps its data, even when it is later
+    /// restarted without any peer in reach. Then wipes it, as an operator who gives up that history
+    /// would.
+    async fn expect_fork_then_wipe(&mut self, i: usize) -> Act {
+        self.expect_refusal(i, "two histories").await?;
         self.cut(i, &[(i + 1) % 3, (i + 2) % 3]);
         for _ in 0..2 {
-            self.refuses(i, "two histories").await?;
+            self.expect_refusal(i, "two histories").await?;
         }
         must(self.record(i).counts == [0; 4], "the only copy was repaired")?;
         self.world.network.heal_all();
@@ -485,15 +503,16 @@ impl Scene {
     }
 }
 
-/// Another cluster lists a member's URL by mistake, and calls it while its own has no leader.
+/// A misconfigured second cluster lists the URL of `m1`, and contacts the freshly wiped `m1` while
+/// its real cluster has no leader. `m1` must still end up in its own cluster.
 pub(super) fn foreign_caller(options: &Options) -> Held {
     let mut plan = calm(3, 43);
     plan.rare.foreign_cluster = true;
     play(plan, options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.settle().await;
         for _ in 0..30 {
-            must(scene.put("m3", "k").await, "a healthy cluster takes puts")?;
+            must(scene.put("m3", "k").await, "a put fails in a healthy cluster")?;
         }
         let world = scene.world.clone();
         for i in world.foreign_members() {
@@ -512,19 +531,20 @@ pub(super) fn foreign_caller(options: &Options) -> Held {
     })
 }
 
-/// An operator replaces a wiped member, which then starts behind a partition. Whenever the
-/// partition heals, the member must keep the id from `member add`, so that it can be promoted.
+/// An operator replaces a wiped member, and the replacement starts behind a partition. However long
+/// that lasts, the member must keep the id from `member add`, or the operator's promotion would
+/// fail.
 pub(super) fn manual_replacement(options: &Options) -> Held {
     play(calm(3, 48), options, async |scene| {
-        let [a, b, c] = scene.begin().await?;
+        let [a, b, c] = scene.start_and_write().await?;
         let (leader, url) = (scene.name(a), scene.world.peer_url(&scene.name(b)));
         let mut id = scene.id(&scene.name(b)).await;
         for seconds in 0..16 {
             scene.world.wipe(b).await;
             scene.world.prepare_to_join(b, scene.world.cluster_flag(&scene.names));
-            // This start records that the member has lost its data.
+            // This failed start records in the directory that the member has lost its data.
             scene.world.set_auto_repair(b, false);
-            scene.refuses(b, "has already been bootstrapped").await?;
+            scene.expect_refusal(b, "has already been bootstrapped").await?;
             scene.world.set_auto_repair(b, true);
 
             scene.settle().await;
@@ -542,17 +562,18 @@ pub(super) fn manual_replacement(options: &Options) -> Held {
             let promoted = scene.admin.member_promote(&leader, id).await;
             must(promoted.is_ok(), format!("after a partition of {seconds} s: {promoted:?}"))?;
         }
-        scene.returns(b).await
+        scene.expect_recovery(b).await
     })
 }
 
-/// Two blank members with `--join` are a majority of their flags, and must wait for the third. They
-/// join when they are added, also with the directory of a removed member and in spite of kills.
+/// Two empty members with `--join` form a majority of their `--initial-cluster`, but must not
+/// bootstrap. They must join once they are added, even from the directory of a removed member, and
+/// even if they are killed while joining.
 pub(super) fn join(options: &Options) -> Held {
     play(calm(3, 47), options, async |scene| {
         let later = scene.names.split_off(1);
         scene.world.prepare_bootstrap(0, scene.world.cluster_flag(&scene.names));
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.write(0).await?;
         scene.names.extend(later);
         scene.world.kill(0).await;
@@ -560,7 +581,7 @@ pub(super) fn join(options: &Options) -> Held {
             scene.world.set_join(i);
             scene.world.start(i).await;
         }
-        scene.waits(1).await?;
+        scene.expect_waiting_for_quorum(1).await?;
         scene.world.start(0).await;
         sleep(LIMIT).await;
         must(scene.world.phase(1) != Phase::Serving, "a member has joined without being added")?;
@@ -572,13 +593,13 @@ pub(super) fn join(options: &Options) -> Held {
         };
         add(scene, "m2").await?;
         add(scene, "m3").await?;
-        scene.returns(2).await?;
+        scene.expect_recovery(2).await?;
         must(scene.record(2).counts == [0; 4], "a join counts as a repair")?;
 
         for round in 0..12 {
             let old = scene.id("m3").await;
             if round % 2 == 0 {
-                // The directory does not learn of its removal.
+                // Kill it first, so that its directory doesn't record the removal.
                 scene.world.kill(2).await;
             }
             scene.settle().await;
@@ -589,7 +610,7 @@ pub(super) fn join(options: &Options) -> Held {
             scene.world.start(2).await;
             sleep(Duration::from_millis(4 * round)).await;
             scene.world.kill(2).await;
-            scene.returns(2).await?;
+            scene.expect_recovery(2).await?;
         }
         Ok(())
     })

@@ -1,5 +1,5 @@
-//! A member hangs, and still exchanges heartbeats. It must not stop the others, and the probes
-//! must tell whether the cluster can write.
+//! A member's disk or state machine hangs while it keeps exchanging heartbeats. It must not block
+//! the others, and the health endpoints must reflect whether the cluster can commit writes.
 
 use std::time::Duration;
 
@@ -11,13 +11,14 @@ use crate::runtime::trace::lock;
 
 const HANG: Duration = Duration::from_secs(60);
 
-/// A snapshot never arrives, while the others write three times their quota and compact it.
+/// A member with a stalled disk can't finish receiving its snapshot, while the others write three
+/// times their quota and compact as they go. The pending snapshot must not make them hit the quota.
 pub(super) fn hanging_receiver(options: &Options) -> Held {
     let mut plan = calm(3, 31);
     plan.tuning = Tuning { snapshot_count: 10, catchup: 5, quota: 4 << 20, ..plan.tuning };
     play(plan, options, async |scene| {
         scene.unrecorded = true;
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.settle().await;
         let sick = scene.leader().await?;
         hang_disk(scene, &sick);
@@ -40,11 +41,11 @@ pub(super) fn hanging_receiver(options: &Options) -> Held {
     })
 }
 
-/// A leader that applies nothing gives way, but only to a member that does better.
+/// A leader whose applies hang must hand over leadership, but only if some follower is healthy.
 pub(super) fn hanging_machine(options: &Options) -> Held {
     play(calm(3, 32), options, async |scene| {
         scene.unrecorded = true;
-        scene.raise().await?;
+        scene.start_all().await?;
         for healthy_count in [0, 1] {
             let leader = scene.leader().await?;
             let followers = scene.names.iter().filter(|name| **name != leader);
@@ -53,7 +54,7 @@ pub(super) fn hanging_machine(options: &Options) -> Held {
                 lock(&slot.machine).computing = (HANG, HANG);
             }
             let before = scene.admin.status(&leader).await.map_or(0, |it| it.raft_term);
-            // A worker applies each change of roles, but none is needed to propose it.
+            // A role change is always applied on a worker, but needs no worker to be proposed.
             let role = mainstay_proto::etcdserverpb::AuthRoleAddRequest {
                 name: format!("role{healthy_count}"),
             };
@@ -75,10 +76,11 @@ pub(super) fn hanging_machine(options: &Options) -> Held {
     })
 }
 
-/// The disks of the followers hang, one after the other.
+/// The followers' disks hang one after the other. After the first, only that member is unready;
+/// after the second, all are.
 pub(super) fn hanging_majority(options: &Options) -> Held {
     play(calm(3, 33), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let (leader, all) = (scene.leader().await?, scene.names.clone());
         sleep(HANG).await;
         check_probes(scene, &[]).await?;
@@ -99,7 +101,7 @@ fn hang_disk(scene: &Scene, name: &str) {
     lock(machine).disk.stalled_until = scene.world.time.elapsed() + HANG;
 }
 
-/// Checks that all members are alive, and that exactly these are not ready.
+/// Checks that every member is live, and that exactly those in `unready` fail the readiness probes.
 async fn check_probes(scene: &Scene, unready: &[String]) -> Act {
     for name in &scene.names {
         let ready = if unready.contains(name) { 503 } else { 200 };

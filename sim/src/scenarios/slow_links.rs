@@ -1,5 +1,5 @@
-//! Members whose links are slow. A large write must cause no election, and a snapshot must survive
-//! broken connections.
+//! Low-bandwidth links between members. A large write must not trigger an election, and a snapshot
+//! transfer must resume after a connection reset.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::runtime::network::Bandwidth;
 use crate::runtime::time::sleep;
 use crate::world::Phase;
 
-/// Limits the link from one member to another, and returns a function that counts its bytes.
+/// Limits the directed link to `rate` bytes per second. Returns a closure that reports the
+/// bytes sent over it.
 pub(super) fn limit(
     scene: &Scene,
     from: &str,
@@ -23,11 +24,12 @@ pub(super) fn limit(
     move || world.network.sent(from, to)
 }
 
-/// Each write needs several election timeouts to reach the followers. It must be sent only once.
+/// Each write takes several election timeouts to reach the followers, and must not be
+/// retransmitted.
 pub(super) fn large_write(options: &Options) -> Held {
     const BYTES: usize = 1_000_000;
     play(calm(3, 13), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let followers = scene.names.iter().filter(|name| **name != leader);
         let links: Vec<_> = followers.map(|name| limit(scene, &leader, name, 300_000)).collect();
@@ -47,14 +49,14 @@ pub(super) fn large_write(options: &Options) -> Held {
     })
 }
 
-/// The snapshot takes twelve minutes, and its connection breaks every two. The entries that are
-/// written meanwhile leave the leader's memory.
+/// The snapshot takes twelve minutes, and its connection is reset every two. That is long enough
+/// for the entries written meanwhile to be evicted from the leader's memory.
 pub(super) fn interrupted_snapshot(options: &Options) -> Held {
     const BYTES: usize = 7_000_000;
     let mut plan: Plan = calm(3, 13);
     plan.tuning = Tuning { snapshot_count: 10, catchup: 5, batch_interval: 20, ..plan.tuning };
     play(plan, options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let away =
             scene.names.iter().find(|name| **name != leader).cloned().expect("three members");

@@ -1,6 +1,6 @@
-//! A follower needs a snapshot over a slow link while others write. The transfer takes longer than
-//! the log is usually kept. The leader must keep the new entries for the follower, or the follower
-//! would need another snapshot for ever.
+//! A follower receives a snapshot over a slow link while writes continue, and the transfer outlasts
+//! the normal log retention. The leader must retain the newer entries for it, or the follower would
+//! need one snapshot after another and never catch up.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub(super) fn run(options: &Options) -> Held {
     plan.tuning = Tuning { snapshot_count: 10, catchup: 5, batch_interval: 20, ..plan.tuning };
     plan.network.window = 16 << 10;
     play(plan, options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let away =
             scene.names.iter().find(|name| **name != leader).cloned().expect("three members");

@@ -1,5 +1,5 @@
-//! A follower is away for so long that the log entries it needs are gone, and history was compacted
-//! meanwhile. It catches up through a snapshot under load, and ends up equal to the others.
+//! While a follower is down, the leader trims the log entries that it needs and compacts the key
+//! history. The follower must catch up from a snapshot under load, and converge with the others.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub(super) fn run(options: &Options) -> Held {
     let mut plan: Plan = calm(3, 7);
     plan.tuning = Tuning { snapshot_count: 10, catchup: 5, batch_interval: 20, ..plan.tuning };
     play(plan, options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let away =
             scene.names.iter().find(|name| **name != leader).cloned().expect("three members");

@@ -20,7 +20,7 @@ pub(super) fn run(options: &Options) -> Held {
     let mut plan = calm(3, 7);
     plan.rare.old_release = true;
     play(plan, options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         for (name, release) in [("m1", NEW), ("m2", NEW), ("m1", OLD), ("m1", NEW)] {
             restart(scene, name, release).await?;
         }
@@ -41,7 +41,7 @@ pub(super) fn run(options: &Options) -> Held {
         scene.world.kill(i).await;
         scene.world.install(i, OLD);
         scene.world.start(i).await;
-        let end = scene.end_of(i, LIMIT).await;
+        let end = scene.wait_for_exit(i, LIMIT).await;
         let is_clear = matches!(&end, Phase::Ended(End::Rejected(why) | End::Failed(why))
             if why.contains("supports only level 1"));
         must(is_clear, format!("the old release after the upgrade: {end:?}"))?;

@@ -1,6 +1,7 @@
-//! Leaders stop in order, while a client like kube-apiserver opens watches that require a leader at
-//! the other members. The short election must not reject any of them. A member that has been
-//! without a leader for long must reject them at once, and end the open streams that require one.
+//! Leaders shut down gracefully while a client opens require-leader watches on a follower, as
+//! kube-apiserver does. The brief election must not cause any of them to be rejected. A member that
+//! has had no leader for a long time, however, must reject them immediately and close the
+//! require-leader streams that are already open.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 37), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let mut elections_seen = 0;
         for _ in 0..6 {
             scene.settle().await;
@@ -62,7 +63,7 @@ pub(super) fn run(options: &Options) -> Held {
         must(opened == rejection, format!("a watch without a quorum: {opened:?}"))?;
         let end = within(LIMIT, renewals.into_inner().message()).await;
         let has_ended = matches!(&end, Some(Err(it)) if it.message() == "etcdserver: no leader");
-        must(has_ended, format!("an idle stream of renewals came to {end:?}"))?;
+        must(has_ended, format!("an idle stream of renewals resulted in {end:?}"))?;
         for name in ["m2", "m3"] {
             scene.world.start(scene.at(name)).await;
         }
@@ -70,7 +71,7 @@ pub(super) fn run(options: &Options) -> Held {
     })
 }
 
-/// Opens a stream that requires a leader, and drops it.
+/// Opens a require-leader watch stream, and drops it.
 async fn open(client: &mut Endpoint, member: &str) -> Result<(), String> {
     let (_send, requests) = Requests::<pb::WatchRequest>::new();
     let request = super::requiring_leader(requests);

@@ -1,5 +1,5 @@
-//! An object store that is slow, fails, and reports failures for writes that it has done or will
-//! still do. Also temporary files in a directory that can be full.
+//! A simulated object store that is slow and unreliable: a request that reports an error may have
+//! taken effect, or may still do so later. Also, scratch files whose directory can be full.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,14 +21,14 @@ pub(super) struct SimBucket(pub Arc<Mutex<Content>>);
 
 #[derive(Clone)]
 pub(super) struct Content {
-    /// Each with the true time at which it was stored.
+    /// Each object's content, and the true time in milliseconds at which it was stored.
     pub objects: BTreeMap<String, (Bytes, u64)>,
     /// The chance of each kind of fault, in millionths.
     pub faults: u32,
-    /// Whether requests take no time.
+    /// Requests complete immediately and never fail.
     is_frozen: bool,
     rng: Rng,
-    /// A machine whose clock is right.
+    /// A runtime with a correct clock, for the objects' timestamps.
     clock: Runtime,
 }
 
@@ -38,20 +38,21 @@ impl SimBucket {
         Self(Arc::new(Mutex::new(content)))
     }
 
-    /// Returns a copy that responds at once and never fails. So a status and a restore see the same
-    /// objects.
+    /// Returns a snapshot of the bucket that responds immediately and never fails, so that a status
+    /// check and a restore see the same objects.
     pub(crate) fn frozen(&self) -> Self {
         Self(Arc::new(Mutex::new(Content { is_frozen: true, ..lock(&self.0).clone() })))
     }
 
-    /// Returns the names in a folder, in order, with the times at which they were stored.
+    /// Lists the objects whose name starts with `folder`, sorted by name, with their timestamps.
     pub(crate) fn stored(&self, folder: &str) -> Vec<(String, u64)> {
         let objects = &lock(&self.0).objects;
         let found = objects.iter().filter(|(name, _)| name.starts_with(folder));
         found.map(|(name, (_, stored_ms))| (name.clone(), *stored_ms)).collect()
     }
 
-    /// Sends a request. It takes effect even if its sender dies meanwhile.
+    /// Runs `effect` with simulated latency and faults. It runs in its own task, so that it still
+    /// happens if the caller is killed in the meantime.
     async fn request<T: Send + 'static>(
         &self,
         effect: impl FnOnce(&mut Content) -> T + Send + 'static,
@@ -75,7 +76,7 @@ impl SimBucket {
         if times_out {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        let result = done.await.expect("nobody ends the task");
+        let result = done.await.expect("the task is never aborted");
         sleep(delay / 2).await;
         if loses_response { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(result) }
     }
@@ -121,12 +122,12 @@ impl Bucket for SimBucket {
     }
 }
 
-/// Returns a directory for temporary files that always has room.
+/// Returns a scratch directory that is never full.
 pub(super) fn scratch() -> Scratch {
     scratch_unless(Arc::default())
 }
 
-/// Returns a directory in which all writes fail while it is full.
+/// Returns a scratch directory in which all writes fail while `is_full` is set.
 pub(super) fn scratch_unless(is_full: Arc<AtomicBool>) -> Scratch {
     Arc::new(move || Ok(Spool::new(File { bytes: Mutex::default(), is_full: is_full.clone() })))
 }

@@ -1,4 +1,4 @@
-//! Removes, changes and forges objects.
+//! Deletes, corrupts and forges archive objects.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::scenarios::{Act, Scene};
 
-/// What the scenario has done to an archive, and to its cluster.
+/// What the scenario has done to an archive and its cluster, and thus which failures are excused.
 #[derive(Default)]
 pub(super) struct Harm {
     pub is_restored: bool,
@@ -21,16 +21,16 @@ pub(super) struct Harm {
     /// Whether an archiver may refuse to continue.
     pub allows_rejection: bool,
     pub lost: Option<Lost>,
-    /// The objects that were damaged for good. Somebody may have acknowledged their loss.
+    /// Objects damaged in the live bucket. Their loss may already have been acknowledged.
     damaged: Vec<String>,
     /// A damaged object that no restore needs. The operator must delete it.
     stray: Option<String>,
 }
 
-/// A loss that every status must report, until there is a new waiver.
+/// A loss that the status must keep reporting until a newer waiver acknowledges it.
 #[derive(Clone)]
 pub(super) struct Lost {
-    /// The removed object, which a late write can bring back.
+    /// The deleted object, which a delayed write may recreate. `None` if the bucket was emptied.
     name: Option<String>,
     waiver: Option<String>,
 }
@@ -47,7 +47,7 @@ fn newest_waiver(bucket: &SimBucket) -> Option<String> {
 }
 
 impl Run {
-    /// Damages the archive for good, or empties its bucket.
+    /// Damages one object in the live bucket or, in every fourth `case`, empties the bucket.
     pub(super) async fn damage_archive(&mut self, scene: &Scene, case: u64) -> Act {
         self.harm.is_damaged = true;
         if case % 4 != 1 {
@@ -59,8 +59,8 @@ impl Run {
             self.harm.lost = lost;
             return Ok(());
         }
-        // NB: A late write could put a segment back, which would look like the beginning of an
-        // archive.
+        // Let delayed writes finish first. One that landed in the emptied bucket would look like
+        // the start of an archive.
         let faults = std::mem::take(&mut lock(&self.bucket.0).faults);
         sleep(Duration::from_secs(if faults > 0 { 100 } else { 2 })).await;
         self.write(10).await?;
@@ -81,13 +81,13 @@ impl Run {
         Ok(())
     }
 
-    /// Deletes a damaged object that no restore needs. Returns whether there was one.
+    /// Deletes `Harm::stray`, as the operator would. Returns `true` if there was one.
     pub(super) fn remove_strays(&mut self) -> bool {
         self.harm.stray.take().map(|name| lock(&self.bucket.0).objects.remove(&name)).is_some()
     }
 
-    /// Damages one object, often one of the newest. Returns its name with what was done, and the
-    /// loss if it must show.
+    /// Damages one object, usually one of the newest. Returns a description that starts with the
+    /// object's name, and the loss if the status is required to report it.
     pub(super) fn damage(&mut self, bucket: &SimBucket) -> (String, Option<Lost>) {
         let folders = ["log", "log", "log", "bases", "parts", "parts", "identity", "waivers"];
         let (mut folder, rng) = (*self.rng.pick(&folders), &mut self.rng);
@@ -112,7 +112,8 @@ impl Run {
                 "is truncated"
             }
             2 if length > 16 => {
-                // The effect of a change in age's header depends on its random content.
+                // If encrypted, flip only within the last 16 bytes: the effect of a flip in the age
+                // header depends on its random content, which would make the run irreproducible.
                 bytes[length - 1 - position % if key_file.is_some() { 16 } else { length }] ^= 1;
                 "has a flipped bit"
             }
@@ -139,8 +140,8 @@ impl Run {
     }
 }
 
-/// Tells whether an object holds history that is not waived, and whether later segments show that
-/// it has existed.
+/// Returns `true` if deleting `name` must be detected: it holds history that no waiver covers, and
+/// later segments prove that it existed.
 fn is_needed(bucket: &SimBucket, name: &str) -> bool {
     let expiry = bucket.stored("waivers").into_iter().rfind(|it| !it.0.contains('.'));
     let (log, waiver) = (bucket.stored("log"), expiry.unwrap_or_default().0);
@@ -159,9 +160,10 @@ fn is_needed(bucket: &SimBucket, name: &str) -> bool {
     }
 }
 
-/// Changes the values in an encrypted segment, and repairs its checksum. The result is plain, or
-/// encrypted for another key, or encrypted for the right public key with the old tags. This forger
-/// knows the plaintext, but it makes no tags.
+/// Alters the values in an encrypted segment and fixes up its checksum. Depending on `kind`, the
+/// result is unencrypted (0), encrypted for another key (1), or encrypted for the right public key.
+/// This models an attacker who knows the plaintext but can't compute authentication tags, and so
+/// reuses the old ones.
 fn forge(stored: &[u8], key_file: &str, kind: usize) -> Option<Vec<u8>> {
     let identity = |file: &str| file.lines().last()?.parse::<Identity>().ok();
     let plain = age::decrypt(&identity(key_file)?, stored).ok()?;

@@ -1,18 +1,18 @@
-//! Compares older restore points with what the cluster held. A reader may reject a restore point,
-//! but never change one.
+//! Compares older restore points with the cluster's recorded states. A restore may fail, but must
+//! never return a state that the cluster didn't have.
 
 use mainstay_archive::{Archive, Error, Inventory, RestorePoint};
 
 use super::status::TOLERANCE_MS;
-use super::{Run, SimBucket, broken, scratch};
+use super::{Run, SimBucket, scratch, violation};
 use crate::invariants::Violation;
 use crate::scenarios::{Act, must};
 
-/// The number of random revisions, and of random times, that are restored at the end.
+/// How many random revisions, and how many random times, are restored at the end.
 const RESTORE_POINTS: usize = 10;
 
 impl Run {
-    /// Returns a summary if the archive is right.
+    /// Runs the final checks on the archive, and returns a one-line summary.
     pub(super) async fn judge(&mut self) -> Result<String, Violation> {
         let bucket = self.bucket.frozen();
         let (archive, inventory) = self.survey(&bucket).await?;
@@ -24,7 +24,7 @@ impl Run {
         )?;
         let worker = self.source.client.runtime().worker("verification");
         let verified = archive.verify(Some(&self.source.client), &scratch(), &worker).await;
-        let revision = verified.map_err(broken)?.revision;
+        let revision = verified.map_err(violation)?.revision;
         must(revision == self.source.revision(), format!("the archive ends at {revision}"))?;
         self.restore_revisions(&archive, &inventory, RESTORE_POINTS).await?;
         let mut exact = 0;
@@ -36,7 +36,7 @@ impl Run {
             let problems = archive.problems();
             must(problems.is_empty(), format!("unusable objects: {problems:?}"))?;
             must(
-                archive.inventory(false).await.map_err(broken)?.windows == *windows,
+                archive.inventory(false).await.map_err(violation)?.windows == *windows,
                 "the listings promise other restore points",
             )?;
             self.restore_after_damage(&bucket.frozen()).await?;
@@ -51,13 +51,13 @@ impl Run {
     }
 
     async fn survey(&self, bucket: &SimBucket) -> Result<(Archive, Inventory), Violation> {
-        let archive = self.open(bucket).await.map_err(broken)?;
-        let inventory = archive.inventory(true).await.map_err(broken)?;
+        let archive = self.open(bucket).await.map_err(violation)?;
+        let inventory = archive.inventory(true).await.map_err(violation)?;
         Ok((archive, inventory))
     }
 
-    /// Each revision that the inventory promises must be restorable, and each restored one must be
-    /// right.
+    /// Restores `count` random revisions. Those that the inventory lists must be restorable, and
+    /// every restore that succeeds must be correct.
     async fn restore_revisions(
         &mut self,
         archive: &Archive,
@@ -86,8 +86,9 @@ impl Run {
         Ok(())
     }
 
-    /// The state has no later write, and all writes that are more than a second older. Returns
-    /// whether the archive knows the time.
+    /// Restores to `time_ms`, and checks that the result has no later write and lacks none that is
+    /// more than a second older (allowing for `skew_ms`). Returns `false` if the archive can't
+    /// restore that time.
     pub(super) async fn restore_time(
         &self,
         bucket: &SimBucket,
@@ -98,11 +99,11 @@ impl Run {
         let state = match state.await {
             Err(Error::RestorePoint(_)) => return Ok(false),
             Err(_) if self.harm.is_damaged => return Ok(false),
-            state => state.map_err(broken)?,
+            state => state.map_err(violation)?,
         };
         let (first_ms, last_ms) =
             (time_ms - TOLERANCE_MS - self.skew_ms.0, time_ms + self.skew_ms.1);
-        let keys = state.keys(|_| true).map_err(broken)?;
+        let keys = state.keys(|_| true).map_err(violation)?;
         let mut notes =
             self.source.notes.iter().filter(|it| it.since_ms <= last_ms && it.until_ms >= first_ms);
         let is_right = notes.any(|it| it.revision == state.revision && it.keys == keys);
@@ -110,11 +111,11 @@ impl Run {
             .map(|()| true)
     }
 
-    /// The report names only the damaged object, and the restore points that it still promises are
-    /// right.
+    /// Damages one object. The report must blame only that object, and the restore points that it
+    /// still lists must be correct.
     async fn restore_after_damage(&mut self, bucket: &SimBucket) -> Act {
         let (what, _) = self.damage(bucket);
-        // What a waiver has covered is missed without it.
+        // Losing a waiver makes the report list the objects that it covered as missing.
         if what.starts_with("waivers") {
             return Ok(());
         }

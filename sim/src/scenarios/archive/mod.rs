@@ -1,19 +1,19 @@
-//! Archivers follow a cluster while they are killed again and again, the bucket fails, and members
-//! lose their power.
+//! Archivers follow a cluster while they are repeatedly killed, the bucket fails, and members lose
+//! power.
 //!
-//! The seed decides the [`Theme`], which adds further faults. It also decides the number of
-//! archivers, and whether there are compactions, a retention and encryption. A run has a few
-//! *phases* with faults, and the archive must recover after each one.
+//! The seed selects a [`Theme`] of additional faults, the number of archivers, and whether
+//! compaction, retention and encryption are on. A run has `PHASES` fault phases, and the archive
+//! must recover after each.
 //!
-//! - `source` is the only client. It notes each state of the cluster, and it restores the cluster
-//!   from older backups.
-//! - `status` has the invariant, which is checked throughout: if the status is good, a restore is
-//!   right.
-//! - `damage` removes, changes and forges objects.
-//! - `judge` checks the older restore points at the end.
+//! - `source` is the only writer. It records every state of the cluster, and can restore the
+//!   cluster from an older backup.
+//! - `status` holds the main invariant, checked throughout: if `archive status` is green, a restore
+//!   is correct.
+//! - `damage` deletes, corrupts and forges objects.
+//! - `judge` checks older restore points at the end.
 //!
-//! NB: The bytes and the length of an encrypted object are not the seed's choice. So nothing here
-//! may depend on them.
+//! Encryption uses randomness from outside the simulation, so nothing here may depend on the bytes
+//! or the length of an encrypted object, or the run would not be reproducible.
 
 mod bucket;
 mod damage;
@@ -48,20 +48,20 @@ use crate::world::endpoint::CLIENT_PORT;
 
 const PHASES: u64 = 3;
 
-/// The number of times that an archiver is killed in one phase.
+/// Archiver kills per phase.
 const KILLS: u32 = 12;
 
-/// How long an archive may take to become well after the faults.
+/// How long the archive may take to recover once a phase's faults have stopped.
 const RECOVERY_MAX_MS: u64 = 300_000;
 
-/// The errors of a clock that no reader can tell from a slow bucket, and the obvious ones.
+/// Clock errors below `--max-lag`, which a reader can't tell from a slow bucket, and obvious ones.
 const SMALL_JUMPS_MS: [i64; 3] = [2000, 8000, 25_000];
 const LARGE_JUMPS_MS: [i64; 3] = [3_600_000, 86_400_000, 365 * 86_400_000];
 
 /// The faults of a run, besides kills, power losses and a failing bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Theme {
-    /// No others.
+    /// No additional faults.
     Kills,
     /// The cluster is restored from an older backup, and keeps its id.
     Restores,
@@ -69,9 +69,9 @@ pub enum Theme {
     Clocks,
     /// The archivers' temporary directories are full, and users and roles change.
     FullDirectories,
-    /// Objects are removed, changed and forged.
+    /// Objects are deleted, corrupted and forged.
     Damage,
-    /// Each phase has a random choice of all these.
+    /// Each phase has a random subset of the above.
     Mixed,
 }
 
@@ -94,11 +94,12 @@ impl Theme {
 struct Run {
     rng: Rng,
     theme: Theme,
-    /// Counts the seeds of a theme. It decides the settings, so that a few seeds have them all.
+    /// The seed's index among the seeds of its theme. Settings are derived from it rather than
+    /// drawn, so that a few consecutive seeds cover them all.
     variant: u64,
     source: Source,
     bucket: SimBucket,
-    /// What was done to this bucket, and to the cluster since the bucket began.
+    /// The harm done to this bucket, and to the cluster since the bucket was created.
     harm: Harm,
     /// The text of the key file, if the archive is encrypted.
     key_file: Option<String>,
@@ -107,7 +108,8 @@ struct Run {
     hosts: Vec<Host>,
     /// Whether the archivers' temporary directories are full.
     is_full: Arc<AtomicBool>,
-    /// The largest of the small errors by which a clock was ahead, and by which one was behind.
+    /// The largest small clock errors so far, as `(ahead, behind)`. They widen the checks'
+    /// tolerance.
     skew_ms: (u64, u64),
     tally: Tally,
 }
@@ -119,14 +121,14 @@ struct Host {
     archiver: Option<JoinHandle<Result<(), Error>>>,
 }
 
-/// Plays one seed. Returns the verdicts of `archive status` during the faults.
+/// Runs one seed. Returns how many times `archive status` was green and red during the faults.
 pub fn run(seed: u64, options: &Options) -> Result<Tally, Box<Failure>> {
     let options = Options { scenario: Some(format!("archive --seed {seed}")), ..options.clone() };
     let (sender, result) = std::sync::mpsc::channel();
     let plan = calm(if seed % 7 == 5 { 3 } else { 1 }, seed);
     let report = play(plan, &options, async move |scene| {
         scene.unrecorded = true;
-        scene.raise().await?;
+        scene.start_all().await?;
         let mut run = Run::new(scene, seed).await?;
         run.begin_archive(scene).await?;
         run.recover(scene, false).await?;
@@ -134,10 +136,10 @@ pub fn run(seed: u64, options: &Options) -> Result<Tally, Box<Failure>> {
             run.inject_faults(scene, phase).await?;
             run.recover(scene, phase + 1 == PHASES).await?;
         }
-        run.restart_awkwardly(scene).await?;
+        run.restart_at_edge_cases(scene).await?;
         run.hand_over().await?;
         let summary = run.judge().await?;
-        sender.send((run.theme, run.tally, summary)).map_err(broken)
+        sender.send((run.theme, run.tally, summary)).map_err(violation)
     })?;
     let (theme, tally, summary) = result.recv().expect("a run that holds has a result");
     println!("archive, seed {seed}, {theme:?}: {tally}; {summary}; trace {:016x}", report.hash.0);
@@ -151,7 +153,7 @@ fn client(scene: &Scene, name: &str, machine: Arc<Mutex<Machine>>) -> Client {
         .expect("the endpoints are valid")
 }
 
-fn broken(error: impl std::fmt::Display) -> Violation {
+fn violation(error: impl std::fmt::Display) -> Violation {
     Violation::new("scenario", error.to_string())
 }
 
@@ -174,7 +176,10 @@ impl Run {
             bucket: SimBucket::new(Rng::new(seed, "bucket"), source.client.runtime().clone()),
             source,
             harm: Harm::default(),
-            keys: key_file.as_deref().map_or(Ok(Keys::default()), Keys::parse).map_err(broken)?,
+            keys: key_file
+                .as_deref()
+                .map_or(Ok(Keys::default()), Keys::parse)
+                .map_err(violation)?,
             key_file,
             options: archiver::Options {
                 interval: Duration::from_millis(800),
@@ -193,7 +198,7 @@ impl Run {
         })
     }
 
-    /// Returns the true time.
+    /// Returns the true wall-clock time, unaffected by the archivers' clock jumps.
     fn now_ms(&self) -> u64 {
         self.source.now_ms()
     }
@@ -208,7 +213,7 @@ impl Run {
         Archiver::new(client, Arc::new(bucket), self.keys.clone(), scratch, options)
     }
 
-    /// Starts the archivers that do not run.
+    /// Starts an archiver on each host that has none.
     fn start_archivers(&mut self, scene: &Scene) {
         for at in 0..self.hosts.len() {
             if self.hosts[at].archiver.is_none() {
@@ -238,23 +243,23 @@ impl Run {
         Ok(())
     }
 
-    /// Returns the number of archivers that have ended by themselves.
+    /// Returns the number of archivers that have exited on their own.
     fn ended(&self) -> usize {
         self.hosts.iter().flat_map(|host| &host.archiver).filter(|it| it.is_finished()).count()
     }
 
-    /// Runs `archive init` for a new URL, and moves the archivers there.
+    /// Runs `archive init` on a new, empty bucket, and restarts the archivers on it.
     async fn begin_archive(&mut self, scene: &Scene) -> Act {
         self.kill_all().await?;
         let rng = Rng::new(self.rng.next_u64(), "bucket");
         self.bucket = SimBucket::new(rng, self.source.client.runtime().clone());
         self.harm = Harm::default();
-        self.archiver(self.source.client.clone(), true).init().await.map_err(broken)?;
+        self.archiver(self.source.client.clone(), true).init().await.map_err(violation)?;
         self.start_archivers(scene);
         Ok(())
     }
 
-    /// Changes the cluster a few times, with pauses.
+    /// Makes `count` random changes to the cluster, with random pauses.
     async fn write(&mut self, count: u64) -> Act {
         for _ in 0..count {
             self.source.write().await?;
@@ -272,7 +277,8 @@ impl Run {
         if restores {
             self.restore_source(scene, (self.variant + phase) % 3).await?;
         }
-        // Changed users make the status bad, so they would hide a base that is only overdue.
+        // User changes also turn the status red, which would mask an overdue base, so some phases
+        // have none.
         self.source.changes_users =
             if is_mixed { self.rng.chance(500_000) } else { fills && phase > 0 };
         self.is_full.store(fills && (is_mixed || phase != 1), Ordering::Relaxed);
@@ -282,8 +288,8 @@ impl Run {
                 self.damage_archive(scene, self.variant * PHASES + phase).await?;
             }
             if self.jump_clocks(jumps) {
-                // An archiver that finds the cluster idle dates the next revisions only by the new
-                // clock.
+                // Stay idle for a moment, so that the archiver has only the new clock to date the
+                // next revisions by.
                 sleep(Duration::from_secs(2)).await;
                 let time_ms = self.now_ms() + 2000;
                 self.source.put("jumped").await?;
@@ -296,7 +302,8 @@ impl Run {
                 && problems.contains("has a gap")
                 && !damages
             {
-                // Otherwise, the invariant would not be checked for the rest of the phase.
+                // Acknowledge the gap, or the status would stay red and the invariant would go
+                // unchecked for the rest of the phase.
                 self.acknowledge().await;
             }
             let at = self.rng.index(self.hosts.len());
@@ -306,7 +313,8 @@ impl Run {
             self.write(count).await?;
             self.start_archivers(scene);
             if count > 1 {
-                // The first segments of an archiver know the least.
+                // Sample right after the restart, when the archiver knows the least about the
+                // cluster.
                 for _ in 0..3 {
                     sleep(Duration::from_millis(150)).await;
                     self.sample(false).await?;
@@ -321,13 +329,13 @@ impl Run {
         Ok(())
     }
 
-    /// Sometimes sets the clock of one archiver or of all. They are often right afterwards. Returns
-    /// whether it has.
+    /// With probability 1/4, sets the clock offset of one archiver or all of them, often back to
+    /// zero. Returns `true` if it did.
     fn jump_clocks(&mut self, may_jump: bool) -> bool {
         if !may_jump || !self.rng.chance(250_000) {
             return false;
         }
-        // Small errors widen the tolerance of all checks, so only some runs have them.
+        // Small errors widen the tolerance of all checks, so we limit them to half of the variants.
         let is_small = self.variant % 4 >= 2 && self.rng.chance(500_000);
         let size = *self.rng.pick(if is_small { &SMALL_JUMPS_MS } else { &LARGE_JUMPS_MS });
         let offset_ms = size * self.rng.pick(&[-1, 0, 0, 1, 1]);
@@ -344,9 +352,9 @@ impl Run {
         true
     }
 
-    /// Ends all faults, and acts as the runbook says. The status must become good, a verification
-    /// must succeed, and recent times must be restorable. With `awaits_expiry`, the bases from
-    /// before must also expire.
+    /// Stops all faults and follows the operator's runbook, until the status is green, a
+    /// verification has succeeded, and a recent time is restorable. With `awaits_expiry` in a
+    /// `Clocks` run, the older bases must also have expired.
     async fn recover(&mut self, scene: &Scene, awaits_expiry: bool) -> Act {
         lock(&self.bucket.0).faults = 0;
         self.is_full.store(false, Ordering::Relaxed);
@@ -391,20 +399,21 @@ impl Run {
         Ok(())
     }
 
-    /// Accepts lost history, if a fault can explain it. Otherwise, a false alarm stays, and fails
-    /// the run.
+    /// Acknowledges lost history, but only if a fault can explain the loss. A false alarm is left
+    /// in place, so that it fails the run.
     async fn acknowledge(&mut self) {
         if (self.harm.is_damaged || self.harm.is_restored || self.source.compacts)
             && let Ok(archive) = self.open(&self.bucket).await
         {
-            // It fails until the archiver has made a base.
+            // This fails until the archiver has written a base; the caller tries again.
             let _ = archive.acknowledge(Depth::Latest, &scratch()).await;
         }
     }
 
-    /// Starts the archivers where chance rarely does: the archive's last hash is of the compact
-    /// revision itself, and the cluster has an old lease that no archiver has seen.
-    async fn restart_awkwardly(&mut self, scene: &Scene) -> Act {
+    /// Restarts the archivers in a state that random faults rarely reach: the archive's last hash
+    /// is at exactly the compact revision, and the cluster has an old lease that no archiver has
+    /// seen.
+    async fn restart_at_edge_cases(&mut self, scene: &Scene) -> Act {
         if self.source.compacts {
             self.source.compact(self.source.revision()).await?;
             sleep(Duration::from_secs(2)).await;
@@ -425,7 +434,7 @@ impl Run {
         Ok(())
     }
 
-    /// The first archiver must take over from the others, whichever of them writes.
+    /// Kills all archivers but the first, which must take over from whichever one was writing.
     async fn hand_over(&mut self) -> Act {
         for at in 1..self.hosts.len() {
             self.kill(at).await?;

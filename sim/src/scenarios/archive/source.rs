@@ -1,4 +1,4 @@
-//! The archived cluster, its only client, and the notes about every state that it had.
+//! The cluster being archived, its only writer, and a record of every state that it has been in.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,7 +18,7 @@ use mainstay_store::machine::bootstrap_entries;
 use mainstay_store::wal::WalOptions;
 use mainstay_types::FormatLevel;
 
-use super::{Run, broken, client, scratch};
+use super::{Run, client, scratch, violation};
 use crate::invariants::Violation;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
@@ -26,16 +26,16 @@ use crate::scenarios::{Act, Scene, must};
 
 const LIMIT: Option<Duration> = Some(Duration::from_secs(10));
 
-/// Each lease lives for this many seconds plus its id, so that the checks know its TTL.
+/// A lease's TTL is `TTL_MIN + id` seconds, so the checks can derive it from the id.
 pub(super) const TTL_MIN: i64 = 10_000;
 
-/// Each value begins with this, so that a forger finds it.
+/// The prefix of the values that we write, which `damage::forge` searches for.
 pub(super) const MARK: &str = "genuine";
 
-/// A state of the cluster.
+/// One recorded state of the cluster.
 #[derive(Clone, Default)]
 pub(super) struct Note {
-    /// The cluster had this state at most between these true times.
+    /// The state began no earlier than `since_ms` and ended no later than `until_ms`, in true time.
     pub since_ms: u64,
     pub until_ms: u64,
     pub revision: i64,
@@ -43,7 +43,7 @@ pub(super) struct Note {
     /// The result of HashKV, and its compact revision.
     pub hash: (u32, i64),
     pub leases: BTreeSet<i64>,
-    /// An entry for each user, each role, and each role of a user.
+    /// One string per user, per role, and per role granted to a user.
     pub accounts: BTreeSet<String>,
 }
 
@@ -51,9 +51,8 @@ pub(super) struct Source {
     pub client: Client,
     pub compacts: bool,
     pub changes_users: bool,
-    /// In the order of time. After a restore, revisions repeat.
+    /// In chronological order. Revisions can repeat after a restore.
     pub notes: Vec<Note>,
-    /// The present state.
     now: Note,
     rng: Rng,
 }
@@ -78,15 +77,19 @@ impl Source {
         self.now.revision
     }
 
-    /// Notes the state after a change that was sent at this time, and has just had its response.
+    /// Records the cluster's state after a change that was sent at `since_ms` and has just been
+    /// acknowledged.
     async fn note(&mut self, since_ms: u64) -> Act {
         let now_ms = self.now_ms();
         self.notes.last_mut().into_iter().for_each(|last| last.until_ms = now_ms);
         let all =
             pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-        let all = self.client.range(all, LIMIT).await.map_err(broken)?;
-        let hash =
-            self.client.hash_kv(pb::HashKvRequest { revision: 0 }, LIMIT).await.map_err(broken)?;
+        let all = self.client.range(all, LIMIT).await.map_err(violation)?;
+        let hash = self
+            .client
+            .hash_kv(pb::HashKvRequest { revision: 0 }, LIMIT)
+            .await
+            .map_err(violation)?;
         let now = &mut self.now;
         (now.since_ms, now.until_ms) = (since_ms, u64::MAX);
         (now.revision, now.keys) = (all.header.unwrap_or_default().revision, all.kvs);
@@ -95,7 +98,7 @@ impl Source {
         Ok(())
     }
 
-    /// Changes something.
+    /// Makes one random change.
     pub(crate) async fn write(&mut self) -> Act {
         let (sent_ms, first) = (self.now_ms(), self.rng.below(20));
         let key = |number: u64| format!("k{number:02}");
@@ -106,7 +109,7 @@ impl Source {
                 self.client
                     .lease_revoke(pb::LeaseRevokeRequest { id }, LIMIT)
                     .await
-                    .map_err(broken)?;
+                    .map_err(violation)?;
             }
             2 if self.compacts => {
                 let revision = self.revision() - self.rng.pick(&[0, 5, 40]);
@@ -128,7 +131,7 @@ impl Source {
                     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
                 });
                 let request = pb::TxnRequest { success: puts.collect(), ..Default::default() };
-                self.client.txn(request, LIMIT).await.map_err(broken)?;
+                self.client.txn(request, LIMIT).await.map_err(violation)?;
             }
         }
         self.note(sent_ms).await
@@ -139,34 +142,34 @@ impl Source {
             (self.now_ms(), i64::try_from(self.rng.below(1 << 30)).expect("it fits") + 1);
         self.now.leases.insert(id);
         let request = pb::LeaseGrantRequest { id, ttl: TTL_MIN + id };
-        self.client.lease_grant(request, LIMIT).await.map_err(broken)?;
+        self.client.lease_grant(request, LIMIT).await.map_err(violation)?;
         self.note(sent_ms).await
     }
 
-    /// Puts a value that is the same each time.
+    /// Puts the constant value `MARK`.
     pub(crate) async fn put(&mut self, key: &str) -> Act {
         let (sent_ms, key) = (self.now_ms(), key.to_owned().into());
         let request = pb::PutRequest { key, value: MARK.into(), ..Default::default() };
-        self.client.put(request, LIMIT).await.map_err(broken)?;
+        self.client.put(request, LIMIT).await.map_err(violation)?;
         self.note(sent_ms).await
     }
 
     async fn delete(&mut self, key: String, end: String) -> Act {
         let (sent_ms, key, range_end) = (self.now_ms(), key.into(), end.into());
         let request = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
-        self.client.delete_range(request, LIMIT).await.map_err(broken)?;
+        self.client.delete_range(request, LIMIT).await.map_err(violation)?;
         self.note(sent_ms).await
     }
 
     pub(crate) async fn compact(&mut self, revision: i64) -> Act {
         let sent_ms = self.now_ms();
         let request = pb::CompactionRequest { revision: revision.max(2), physical: false };
-        // The revision may be compacted already.
+        // This fails if the revision is already compacted.
         let _ = self.client.compact(request, LIMIT).await;
         self.note(sent_ms).await
     }
 
-    /// Adds a role or a user, gives a user a role, or deletes a user.
+    /// Adds a role or a user, grants a role, or deletes a user.
     async fn change_users(&mut self) -> Act {
         let (sent_ms, client, accounts) = (self.now_ms(), &self.client, &mut self.now.accounts);
         let last =
@@ -192,7 +195,7 @@ impl Source {
             }
             _ => return self.add_role().await,
         };
-        done.map_err(broken)?;
+        done.map_err(violation)?;
         self.note(sent_ms).await
     }
 
@@ -200,12 +203,12 @@ impl Source {
         let sent_ms = self.now_ms();
         let name = format!("r{sent_ms}");
         self.now.accounts.insert(format!("role {name}"));
-        self.client.role_add(pb::AuthRoleAddRequest { name }, LIMIT).await.map_err(broken)?;
+        self.client.role_add(pb::AuthRoleAddRequest { name }, LIMIT).await.map_err(violation)?;
         self.note(sent_ms).await
     }
 
-    /// Writes three keys of its own, and then what every history has: a monitor puts and deletes
-    /// one key.
+    /// Writes three keys that are unique to this history, then puts and deletes a canary key as a
+    /// monitoring tool would. Two histories that diverge this way end in identical events.
     async fn diverge(&mut self) -> Act {
         for number in 0..3 {
             self.put(&format!("order{}-{number}", self.notes.len())).await?;
@@ -215,34 +218,36 @@ impl Source {
     }
 
     async fn raft_index(&self) -> Result<u64, Violation> {
-        Ok(self.client.status(pb::StatusRequest {}, LIMIT).await.map_err(broken)?.raft_index)
+        Ok(self.client.status(pb::StatusRequest {}, LIMIT).await.map_err(violation)?.raft_index)
     }
 
-    /// Makes the Raft log longer than this, without a new revision.
+    /// Advances the Raft index past `index` with no-op deletes, which create no revision.
     async fn pass_index(&self, index: u64) -> Act {
         for _ in self.raft_index().await?..index + 10 {
             let request = pb::DeleteRangeRequest { key: "none".into(), ..Default::default() };
-            self.client.delete_range(request, LIMIT).await.map_err(broken)?;
+            self.client.delete_range(request, LIMIT).await.map_err(violation)?;
         }
         Ok(())
     }
 
     async fn save(&self) -> Result<(Image, Note), Violation> {
-        let file = scratch()().map_err(broken)?;
-        let mut snapshot = self.client.snapshot(Duration::from_secs(10)).await.map_err(broken)?;
-        while let Some(piece) = snapshot.next().await.map_err(broken)? {
-            file.len().and_then(|end| file.write_at(&piece.blob, end)).map_err(broken)?;
+        let file = scratch()().map_err(violation)?;
+        let mut snapshot =
+            self.client.snapshot(Duration::from_secs(10)).await.map_err(violation)?;
+        while let Some(piece) = snapshot.next().await.map_err(violation)? {
+            file.len().and_then(|end| file.write_at(&piece.blob, end)).map_err(violation)?;
         }
-        Ok((Image::open(Box::new(file), "the backup").map_err(broken)?, self.now.clone()))
+        Ok((Image::open(Box::new(file), "the backup").map_err(violation)?, self.now.clone()))
     }
 
-    /// Restores all members with their old flags, so the cluster keeps its id.
+    /// Restores all members from a backup with their original flags, so the cluster id stays the
+    /// same.
     async fn restore(&mut self, scene: &mut Scene, (image, note): (Image, Note)) -> Act {
         let (sent_ms, world) = (self.now_ms(), scene.world.clone());
         let members: Vec<_> =
             scene.names.iter().map(|name| (name.clone(), vec![world.peer_url(name)])).collect();
         let token = world.token();
-        let (cluster_id, _, entries) = bootstrap_entries(&members, &token).map_err(broken)?;
+        let (cluster_id, _, entries) = bootstrap_entries(&members, &token).map_err(violation)?;
         for (name, urls) in &members {
             world.wipe(scene.at(name)).await;
             let host = &world.slots[scene.at(name)].disk;
@@ -259,14 +264,14 @@ impl Source {
                 );
                 Ok::<_, BootError>(restored.expect("the backup is sound").storage)
             };
-            let held = datadir::take(&disk, &paths).map_err(broken)?;
+            let held = datadir::take(&disk, &paths).map_err(violation)?;
             let random = || self.rng.next_u64();
             datadir::restore(&disk, &paths, &member, WalOptions::default(), random, |_| (), fill)
-                .map_err(broken)?;
+                .map_err(violation)?;
             drop(held);
             world.kill(scene.at(name)).await;
         }
-        scene.raise().await?;
+        scene.start_all().await?;
         self.reconnect(scene);
         self.now = note;
         self.note(sent_ms).await
@@ -274,9 +279,10 @@ impl Source {
 }
 
 impl Run {
-    /// Restores the cluster from an older backup. It then makes the same revisions again with other
-    /// content, and the last ones are identical. In case 2, it has the same keys, and other roles
-    /// with the same version.
+    /// Restores the cluster from an older backup, and checks that the archivers don't splice the
+    /// two histories together. In cases 0 and 1, the cluster reuses the lost revisions for
+    /// different writes, except that the last ones are identical. In case 2, the keys are the same,
+    /// but the roles differ at the same auth revision.
     pub(super) async fn restore_source(&mut self, scene: &mut Scene, case: u64) -> Act {
         let (backup, has_other_keys) = (self.source.save().await?, case != 2);
         let saved = self.source.revision();
@@ -284,14 +290,14 @@ impl Run {
             true => self.source.diverge().await?,
             false => self.source.add_role().await?,
         }
-        // After a minute, the archive has a hash of the lost revisions, and a base with the lost
-        // role.
+        // After a minute, the archive holds a hash of the revisions that we're about to lose, and a
+        // base with the lost role.
         sleep(Duration::from_secs(if case > 0 { 65 } else { 3 })).await;
         if !has_other_keys || self.rng.chance(500_000) {
             self.kill_all().await?;
         }
-        let archive = self.open(&self.bucket.frozen()).await.map_err(broken)?;
-        let inventory = archive.inventory(false).await.map_err(broken)?;
+        let archive = self.open(&self.bucket.frozen()).await.map_err(violation)?;
+        let inventory = archive.inventory(false).await.map_err(violation)?;
         let last = inventory.windows.last().filter(|_| inventory.has_latest);
         let (archived, index) =
             (last.map_or(0, |it| it.revisions.1), self.source.raft_index().await?);
@@ -315,12 +321,13 @@ impl Run {
         }
         sleep(Duration::from_secs(2)).await;
         self.start_archivers(scene);
-        // Without the archive's last revision, nothing can tell the two histories apart. Then a new
-        // run begins.
+        // If the archive's last revision has been compacted away (or wasn't lost), the archiver
+        // can't tell the histories apart, and may start a new window instead of stopping.
         let must_end = archived > saved.max(compacted) && !self.harm.is_damaged;
         for second in 0.. {
             if !has_other_keys {
-                // An idle archiver stores its claims about the users only every ten seconds.
+                // Keep writing, because an idle archiver only records the state of the users every
+                // 10 s.
                 self.source.put("later").await?;
             }
             sleep(Duration::from_secs(1)).await;

@@ -1,8 +1,9 @@
-//! The invariant: whenever `archive status` exits with 0, a restore equals a state that the cluster
-//! really had, no older than the status claims. Only the notes and the true time decide that.
+//! The main invariant: whenever `archive status` exits with 0, a restore yields a state that the
+//! cluster really had, and that is no older than the status claims. We check this only against the
+//! recorded [`Note`]s and the true time, never against the archive's own data.
 //!
-//! Times may be off by a second. A clock that is wrong by less than the allowed lag adds its error,
-//! because a reader cannot tell it from a slow bucket. Even then, no claim may be later than the
+//! Times may be off by `TOLERANCE_MS`. A clock error smaller than `--max-lag` adds to that, because
+//! a reader can't tell it from a slow bucket. Even then, the status may not claim a time after the
 //! last segment was stored.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ use mainstay_store::etcdfile::{Image, hash_kv, rows};
 use prost::Message;
 
 use super::source::{Note, TTL_MIN};
-use super::{Run, SimBucket, broken, scratch};
+use super::{Run, SimBucket, scratch, violation};
 use crate::invariants::Violation;
 use crate::scenarios::{Act, must};
 
@@ -25,17 +26,17 @@ const LAG_MAX: Duration = Duration::from_secs(30);
 
 pub(super) const TOLERANCE_MS: u64 = 1000;
 
-/// A restore may lack a lease without keys that is younger than this.
+/// A lease that has no keys and is younger than this may be missing from a restore.
 const LEASE_DELAY_MS: u64 = 10_000;
 
 /// Counts the verdicts of `archive status`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
-    /// It found no problem in the archive, so the invariant was checked.
+    /// The archive looked healthy, so the invariant was checked.
     pub green: u32,
-    /// It found none either when it also asked the cluster.
+    /// It also looked healthy when compared with the live cluster.
     pub green_with_cluster: u32,
-    /// It found a problem in the archive.
+    /// The status reported a problem in the archive.
     pub red: u32,
 }
 
@@ -49,18 +50,18 @@ impl fmt::Display for Tally {
     }
 }
 
-/// The result of `archive status` with the cluster.
+/// The result of `archive status`, including its comparison with the live cluster.
 pub(super) enum Verdict {
     Green {
         verified_ms: u64,
     },
-    /// The problems.
+    /// The problems that it reported.
     Red(String),
 }
 
 /// The content of the backup that a restore writes.
 pub(super) struct Restored<'a> {
-    /// The states of the cluster that have the same revision, keys and hash. There is at least one.
+    /// The recorded states with the same revision, keys and hash. Never empty.
     pub notes: Vec<&'a Note>,
     ttls: BTreeMap<i64, i64>,
     accounts: BTreeSet<String>,
@@ -72,8 +73,8 @@ fn promised(holds: bool, what: impl fmt::Display) -> Act {
 }
 
 impl Run {
-    /// Checks the invariant for the archive as it is now, and with `damages` also for damaged
-    /// copies.
+    /// Checks the invariant on a snapshot of the bucket and, with `damages`, on three damaged
+    /// copies of it.
     pub(super) async fn sample(&mut self, damages: bool) -> Result<Verdict, Violation> {
         let (bucket, lost) = (self.bucket.frozen(), self.harm.lost.clone());
         let time_ms = self.now_ms() - self.rng.below(40_000);
@@ -108,7 +109,8 @@ impl Run {
         Ok(Verdict::Red(format!("with the cluster: {:?}", report.problems)))
     }
 
-    /// Runs `archive status` on a frozen bucket, and holds it to its promise.
+    /// Runs `archive status` on a frozen bucket. The outer `Err` is a violation of the invariant;
+    /// the inner one holds the problems of a red status.
     async fn status(
         &mut self,
         bucket: &SimBucket,
@@ -136,7 +138,8 @@ impl Run {
     async fn check_promise(&self, bucket: &SimBucket, report: &Report) -> Act {
         let (now_ms, notes) = (self.now_ms(), &self.source.notes);
         let Report { restorable_ms, users_ms, .. } = *report;
-        // NB: A restore is another process, which knows nothing that the status has found.
+        // Open the archive afresh: a real restore is a separate process, and can't benefit from
+        // anything that the status check has cached.
         let state =
             async { self.open(bucket).await?.state(RestorePoint::Latest, &scratch()).await };
         let state = match state.await {
@@ -188,7 +191,7 @@ impl Run {
         promised(restorable_ms <= due_ms + slack_ms + self.skew_ms.1, "a base is overdue")
     }
 
-    /// No clock may make an expiry delete what the retention keeps.
+    /// Checks that expiry has deleted nothing within the retention period, whatever the clocks did.
     fn check_expiry(&self, bucket: &SimBucket) -> Act {
         let last = bucket.stored("waivers").into_iter().rfind(|it| !it.0.contains('.'));
         let Some((waiver, waived_ms)) = last.filter(|_| !self.harm.is_damaged) else {
@@ -201,14 +204,14 @@ impl Run {
         must(is_kept, "a restore point has expired too early")
     }
 
-    /// Writes a state as a backup. The cluster must have had its keys and its hash, and each lease
-    /// with keys must exist.
+    /// Writes `state` as a backup and reads it back. Its keys and hash must match a recorded state,
+    /// and every lease that a key refers to must exist.
     pub(super) fn compare(&self, state: &State) -> Result<Restored<'_>, Violation> {
-        let (revision, file) = (state.revision, scratch()().map_err(broken)?);
-        let keys = state.keys(|_| true).map_err(broken)?;
-        let guessed = state.write_backup(&file).map_err(broken)?.guessed_ttls;
-        let image = Image::open(Box::new(file), "the backup").map_err(broken)?;
-        let found = hash_kv(&image, 0).map_err(broken)?;
+        let (revision, file) = (state.revision, scratch()().map_err(violation)?);
+        let keys = state.keys(|_| true).map_err(violation)?;
+        let guessed = state.write_backup(&file).map_err(violation)?.guessed_ttls;
+        let image = Image::open(Box::new(file), "the backup").map_err(violation)?;
+        let found = hash_kv(&image, 0).map_err(violation)?;
         let mut notes: Vec<&Note> = self
             .source
             .notes
@@ -219,7 +222,8 @@ impl Run {
             !notes.is_empty(),
             format!("revision {revision} has keys that the cluster never had"),
         )?;
-        // The hash depends on the compact revision, which the archiver sees a little later.
+        // The hash depends on the compact revision, which the archiver learns of with a delay, so
+        // we only compare hashes with the same compact revision.
         let is_comparable =
             |it: &Note| !self.source.compacts || it.hash.1 == found.compact_revision;
         notes.retain(|it| it.hash.0 == found.hash || !is_comparable(it));
@@ -246,7 +250,7 @@ impl Run {
 }
 
 fn table<M: Message + Default>(image: &Image, name: &[u8]) -> Result<Vec<M>, Violation> {
-    let mut walk = image.walk().map_err(broken)?;
-    let rows = walk.bucket(name).map_err(broken)?;
-    rows.map(|row| M::decode(row.map_err(broken)?.1).map_err(broken)).collect()
+    let mut walk = image.walk().map_err(violation)?;
+    let rows = walk.bucket(name).map_err(violation)?;
+    rows.map(|row| M::decode(row.map_err(violation)?.1).map_err(violation)).collect()
 }

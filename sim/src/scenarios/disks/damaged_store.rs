@@ -1,5 +1,5 @@
-//! A bit of a value flips in a store. The member rejects reads of this value, and leaves for its
-//! rebuild only when the cluster can spare it.
+//! A bit flips in a stored value. The member must fail reads of that value, and may only go down to
+//! rebuild its store when the cluster keeps a quorum without it.
 
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::runtime::disk::Persistence;
 use crate::runtime::time::sleep;
 use crate::scenarios::{Act, Held, Scene, calm, must, padding, play};
 
-/// One store is damaged while another member is down.
+/// One store is damaged while another member is down. The rebuild must wait for that member.
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 12), options, async |scene| {
         damage(scene, 1).await?;
@@ -20,13 +20,13 @@ pub(crate) fn run(options: &Options) -> Held {
         serves_the_rest(scene, 1).await?;
         scene.names.push("m3".to_owned());
         scene.world.start(2).await;
-        scene.end_of(0, Duration::from_secs(30)).await;
+        scene.wait_for_exit(0, Duration::from_secs(30)).await;
         scene.all_serve(Duration::from_secs(30)).await?;
         must(scene.record(0).counts == [1, 0, 0, 0], "the store was not rebuilt once")
     })
 }
 
-/// The same row is damaged in all stores, so no directory may be replaced.
+/// The same row is damaged in every store, so there is no good copy and no member may rebuild.
 pub(crate) fn everywhere(options: &Options) -> Held {
     play(calm(3, 12), options, async |scene| {
         damage(scene, 3).await?;
@@ -34,30 +34,30 @@ pub(crate) fn everywhere(options: &Options) -> Held {
         for i in 0..3 {
             scene.world.power_loss(i, Persistence::Nothing).await;
         }
-        scene.raise().await?;
+        scene.start_all().await?;
         serves_the_rest(scene, 3).await?;
-        // The final checks need intact stores.
+        // The final checks need intact stores, so start over with an empty cluster.
         for i in 0..3 {
             scene.world.wipe(i).await;
         }
         scene.unrecorded = true;
-        scene.raise().await
+        scene.start_all().await
     })
 }
 
-/// The length of the value's padding.
-const RUN: usize = 200;
+const PADDING_BYTES: usize = 200;
 
 /// Stops the cluster, and damages the stores of the first `count` members.
 async fn damage(scene: &mut Scene, count: usize) -> Act {
-    scene.raise().await?;
+    scene.start_all().await?;
     let leader = scene.leader().await?;
     must(scene.put(&leader, "sound").await, "a put fails in a cluster without faults")?;
-    let written = scene.put_padded(&leader, "corrupt", RUN).await;
+    let written = scene.put_padded(&leader, "corrupt", PADDING_BYTES).await;
     must(written.is_ok(), format!("a put fails in a cluster without faults: {written:?}"))?;
-    // A starting member checks the newest row. It checks other rows when they are read.
+    // Startup verifies the newest row, and the others only when they are read. Add a newer row, so
+    // that the damage goes unnoticed at startup.
     must(scene.put(&leader, "newest").await, "a put fails in a cluster without faults")?;
-    // Waits until the value is in the store, so that the log does not apply it again.
+    // Wait for the flush, or replaying the log would rewrite the value.
     sleep(Duration::from_secs(3)).await;
 
     for i in 0..3 {
@@ -66,9 +66,10 @@ async fn damage(scene: &mut Scene, count: usize) -> Act {
     (0..count).try_for_each(|i| must(flip(scene, i)? > 0, "the value is not in the store's file"))
 }
 
-/// The first `count` members must record their damage, and go on.
+/// Checks that the first `count` members fail reads of the damaged value and record the damage, but
+/// keep accepting writes.
 async fn serves_the_rest(scene: &mut Scene, count: usize) -> Act {
-    scene.raise().await?;
+    scene.start_all().await?;
     sleep(Duration::from_secs(20)).await;
     for (i, name) in scene.names.clone().iter().enumerate().take(count) {
         let read = scene.admin.all_keys(name, 0).await;
@@ -81,12 +82,12 @@ async fn serves_the_rest(scene: &mut Scene, count: usize) -> Act {
     Ok(())
 }
 
-/// Flips a bit in each copy of the padded value. Returns the number of copies.
+/// Flips a bit in every copy of the padded value in `data.mdb`. Returns the number of copies.
 fn flip(scene: &Scene, i: usize) -> Result<usize, Violation> {
     let fails = |error: std::io::Error| Violation::new("scenario", format!("the store: {error}"));
     let stores = scene.world.slots[i].disk.root().join("data/member/store");
-    // It was the second put.
-    let (padding, mut copies) = (padding(2, RUN), 0);
+    // The padded value was the scenario's second put.
+    let (padding, mut copies) = (padding(2, PADDING_BYTES), 0);
     for dir in std::fs::read_dir(stores).map_err(fails)? {
         let path = dir.map_err(fails)?.path().join("data.mdb");
         if !path.exists() {
@@ -96,11 +97,11 @@ fn flip(scene: &Scene, i: usize) -> Result<usize, Violation> {
         let bytes = std::fs::read(&path).map_err(fails)?;
         let mut at = 0;
         while let Some(found) =
-            bytes[at..].windows(RUN).position(|window| window == padding.as_bytes())
+            bytes[at..].windows(PADDING_BYTES).position(|window| window == padding.as_bytes())
         {
             file.write_all_at(&[bytes[at + found] ^ 1], (at + found) as u64).map_err(fails)?;
             copies += 1;
-            at += found + RUN;
+            at += found + PADDING_BYTES;
         }
     }
     Ok(copies)

@@ -1,5 +1,5 @@
-//! A voter with `--auto-repair=false` loses its disk. The others reject it under its old id,
-//! because it has forgotten its votes. A replacement makes the cluster complete again.
+//! A voter with `--auto-repair=false` loses its disk. It must be rejected under its old id, because
+//! it has forgotten its votes. The operator then replaces it.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(crate) fn run_leader(options: &Options) -> Held {
 }
 
 async fn lose(scene: &mut Scene, of_leader: bool) -> Act {
-    scene.raise().await?;
+    scene.start_all().await?;
     let leader = scene.leader().await?;
     let victim = scene
         .names
@@ -69,7 +69,7 @@ async fn lose(scene: &mut Scene, of_leader: bool) -> Act {
     scene.world.start(i).await;
     scene.all_serve(Duration::from_secs(60)).await?;
 
-    // The cluster is complete, so another member may fail now.
+    // Prove that the replacement counts towards the quorum by killing another member.
     scene.world.kill(scene.at(&others[1])).await;
     scene.put_until_done(&victim, "after", Duration::from_secs(20)).await?;
     scene.world.start(scene.at(&others[1])).await;

@@ -1,4 +1,4 @@
-//! Acknowledged writes survive any power loss.
+//! Acknowledged writes must survive any power cut.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use crate::world::Phase;
 const MODELS: [Persistence; 4] =
     [Persistence::Nothing, Persistence::Prefix, Persistence::Subset, Persistence::Torn];
 
-/// One member acknowledges a put, and loses its power in the same instant.
+/// A single member loses power immediately after acknowledging a put.
 pub(crate) fn single_member(options: &Options) -> Held {
     play(calm(1, 4), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         for round in 0..12 {
             scene.leader().await?;
             for _ in 0..=round % 4 {
@@ -26,17 +26,17 @@ pub(crate) fn single_member(options: &Options) -> Held {
     })
 }
 
-/// All members lose their power with half-written logs. All of them start again, and no
-/// acknowledged write is lost.
+/// All members lose power in the middle of a log write. They must all restart without a repair, and
+/// lose no acknowledged write.
 pub(crate) fn torn_tail(options: &Options) -> Held {
     play(calm(3, 5), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         for round in 0..10 {
             let leader = scene.leader().await?;
             for _ in 0..5 {
                 scene.put(&leader, "k").await;
             }
-            // The next write spans several sectors, and no member completes its sync.
+            // The next write spans several sectors, and every member loses power during its fsync.
             (0..3).for_each(|i| scene.world.lose_power_in_log_sync(i, 1));
             let put = scene.put_padded(&leader, "k", 1000 * (round + 1)).await;
             must(put.is_err(), "a put is acknowledged although no member has synced it")?;
@@ -47,10 +47,10 @@ pub(crate) fn torn_tail(options: &Options) -> Held {
     })
 }
 
-/// A single member loses its power in each of its next disk calls in turn.
+/// A single member under load loses power at its n-th next disk call, for n from 1 to 40.
 pub(crate) fn every_call(options: &Options) -> Held {
     play(calm(1, 6), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         for n in 1..=40 {
             let model = MODELS[usize::try_from(n).unwrap_or(0) % MODELS.len()];
             scene.leader().await?;
@@ -62,8 +62,7 @@ pub(crate) fn every_call(options: &Options) -> Held {
                 }
                 scene.put("m1", "k").await;
             }
-            // Cleans up after the dead process, applies the persistence model, and starts the
-            // member again.
+            // `supervise` reaps the dead process, applies the persistence model and restarts it.
             scene.world.supervise(i).await;
             scene.world.start(i).await;
             scene.all_serve(Duration::from_secs(30)).await?;

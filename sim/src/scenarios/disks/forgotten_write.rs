@@ -1,6 +1,6 @@
-//! A disk loses a write of the log but reports success, and the machine dies before it writes
-//! anything more. So nothing on the disk shows that an entry is missing. The leader notices it. The
-//! member rejoins.
+//! A follower's disk silently drops a log write, and the power fails before anything else is
+//! written, so nothing on the disk shows that an acknowledged entry is missing. The leader's next
+//! message exposes the loss, and the member must rejoin.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub(crate) fn run(options: &Options) -> Held {
 }
 
 async fn forget(scene: &mut Scene) -> Act {
-    scene.raise().await?;
+    scene.start_all().await?;
     let leader = scene.leader().await?;
     let mut others = scene.names.clone().into_iter().filter(|name| *name != leader);
     let (victim, third) = (others.next().expect("of three"), others.next().expect("of three"));
@@ -23,13 +23,13 @@ async fn forget(scene: &mut Scene) -> Act {
     must(scene.put(&leader, "kept").await, "a put fails in a cluster without faults")?;
     sleep(Duration::from_secs(1)).await;
 
-    // Now both other members must acknowledge each put that succeeds.
+    // With the third member down, every commit needs the victim's acknowledgement.
     scene.world.stop(third, Duration::from_secs(30)).await;
     let disk = scene.world.slots[i].disk.clone();
     let before = disk.counters().damages;
     disk.damage_write(WriteDamage::Lost, 0);
-    // Dies in the sync that follows the lost write and its own sync. The member acknowledges after
-    // the latter.
+    // Let the lost write and its fsync complete, so that the member acknowledges the entry, and cut
+    // the power at the following fsync.
     scene.world.die_in_call(i, 4, Some(Persistence::Nothing));
     must(scene.put(&leader, "forgotten").await, "a put fails in a cluster without faults")?;
     let mut died = None;
@@ -47,7 +47,7 @@ async fn forget(scene: &mut Scene) -> Act {
     must(disk.counters().damages > before, "the write was not lost")?;
     scene.world.start(third).await;
 
-    let phase = scene.end_of(i, Duration::from_secs(10)).await;
+    let phase = scene.wait_for_exit(i, Duration::from_secs(10)).await;
     let Phase::Ended(End::Repair(why)) = &phase else {
         return must(
             false,

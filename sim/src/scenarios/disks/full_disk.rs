@@ -1,5 +1,5 @@
-//! A disk becomes full, at once or slowly. The cluster continues or reports the reason, and nothing
-//! is lost.
+//! A disk fills up, suddenly or gradually. The cluster must either keep accepting writes or reject
+//! them with `NO_SPACE`, and must lose nothing.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::world::Phase;
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 8), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         for _ in 0..20 {
             must(scene.put(&leader, "k").await, "a put fails in a cluster without faults")?;
@@ -25,8 +25,7 @@ pub(crate) fn run(options: &Options) -> Held {
         scene.world.slots[i].disk.set_full(true);
         let other =
             scene.names.iter().find(|name| **name != leader).cloned().expect("three members");
-        // The other two members are a quorum, so they continue without the member whose disk is
-        // full.
+        // The other two members form a quorum, so they must carry on without the old leader.
         scene.put_until_done(&other, "k", Duration::from_secs(30)).await?;
         for _ in 0..100 {
             scene.put(&other, "k").await;
@@ -39,17 +38,16 @@ pub(crate) fn run(options: &Options) -> Held {
     })
 }
 
-/// The error by which etcd's clients recognise a lack of space.
+/// The error that etcd clients recognise as "out of space".
 pub(crate) const NO_SPACE: &str = "ResourceExhausted: etcdserver: mvcc: database space exceeded";
 
-/// How much space a disk gets: the server's reserve, and a little more.
-const ROOM: u64 = 100 << 20;
+/// Slightly more than the free space that the server keeps in reserve.
+const FREE_BYTES: u64 = 100 << 20;
 
-/// The length of the values that fill a disk.
-const VALUE: usize = 64 << 10;
+const VALUE_BYTES: usize = 64 << 10;
 
 impl Scene {
-    /// Tells whether a member knows of an alarm.
+    /// Returns `true` if the member's status reports a NOSPACE alarm.
     pub(crate) async fn alarmed(&mut self, name: &str) -> bool {
         let status = self.admin.status(name).await;
         status.is_ok_and(|status| status.errors.iter().any(|error| error.contains("NOSPACE")))
@@ -72,22 +70,22 @@ impl Scene {
     }
 }
 
-/// The disk of a single member fills. The member rejects writes before one fails, and still accepts
-/// requests that free space. Once there is space, it accepts writes again, without a restart or an
-/// operator.
+/// A single member's disk fills gradually. It must start rejecting puts before any disk write
+/// fails, and must still accept deletes. Once there is space again, it must accept puts without a
+/// restart or an operator.
 pub(crate) fn filling(options: &Options) -> Held {
     play(calm(1, 9), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let only = scene.names[0].clone();
         let i = scene.at(&only);
         let disk = scene.world.slots[i].disk.clone();
         for key in 0..5 {
-            scene.put_padded(&only, &format!("k{key}"), VALUE).await.expect("a calm member");
+            scene.put_padded(&only, &format!("k{key}"), VALUE_BYTES).await.expect("a calm member");
         }
-        disk.set_room(Some(ROOM));
+        disk.set_room(Some(FREE_BYTES));
         let mut rejected = None;
         for n in 0..2000 {
-            if let Err(text) = scene.put_padded(&only, &format!("k{}", n % 50), VALUE).await {
+            if let Err(text) = scene.put_padded(&only, &format!("k{}", n % 50), VALUE_BYTES).await {
                 rejected = Some(text);
                 break;
             }
@@ -100,7 +98,7 @@ pub(crate) fn filling(options: &Options) -> Held {
         )?;
         must(disk.counters().full == 0, "a write to the disk has failed")?;
         sleep(Duration::from_secs(5)).await;
-        must(scene.alarmed(&only).await, "the alarm is on")?;
+        must(scene.alarmed(&only).await, "the full disk raises no alarm")?;
         for key in 0..5 {
             scene.delete(&only, &format!("k{key}")).await?;
         }
@@ -110,7 +108,7 @@ pub(crate) fn filling(options: &Options) -> Held {
             format!("a put without free space was not rejected: {rejected:?}"),
         )?;
         must(scene.world.phase(i) == Phase::Serving, "the member has stopped")?;
-        // The same holds after a restart.
+        // Puts must still be rejected after a restart.
         must(
             scene.world.stop(i, Duration::from_secs(20)).await.0,
             "the member does not stop when asked",
@@ -125,24 +123,24 @@ pub(crate) fn filling(options: &Options) -> Held {
         )?;
         disk.set_room(None);
         scene.put_until_done(&only, "k", Duration::from_secs(5)).await?;
-        must(!scene.alarmed(&only).await, "the alarm is off")?;
+        must(!scene.alarmed(&only).await, "the alarm was not cleared")?;
         must(disk.counters().full == 0, "a write to the disk has failed")
     })
 }
 
-/// The store itself fills the disk. A compaction then frees pages in its file, but no space on the
-/// disk. The member must accept writes again, because it can reuse these pages.
+/// The store itself fills the disk. A compaction then frees pages inside `data.mdb` without
+/// shrinking the file. The member must accept writes again, because LMDB can reuse those pages.
 pub(crate) fn free_pages(options: &Options) -> Held {
     let mut plan = calm(1, 11);
     (plan.disk_size, plan.tuning.segment) = (Some(64 << 20), 4 << 20);
     play(plan, options, async |scene| {
         scene.unrecorded = true;
-        scene.raise().await?;
+        scene.start_all().await?;
         let only = scene.names[0].clone();
         let disk = scene.world.slots[scene.at(&only)].disk.clone();
         let (mut rng, mut revision) = (Rng::new(0, "values"), 0);
         disk.set_room(Some(90 << 20));
-        while let Ok(put) = scene.admin.put(&only, "k", &rng.text(VALUE)).await {
+        while let Ok(put) = scene.admin.put(&only, "k", &rng.text(VALUE_BYTES)).await {
             revision = put.header.map_or(0, |header| header.revision);
             must(revision < 2000, "the disk does not fill")?;
             sleep(Duration::from_millis(20)).await;
@@ -151,9 +149,9 @@ pub(crate) fn free_pages(options: &Options) -> Held {
         must(scene.alarmed(&only).await, "the full disk raises no alarm")?;
         must(scene.admin.compact(&only, revision).await.is_ok(), "the compaction is rejected")?;
         scene.put_until_done(&only, "k", Duration::from_secs(10)).await?;
-        // The member uses the pages, and rejects writes again before one fails.
+        // Once the free pages are used up, puts must again be rejected before a disk write fails.
         let mut puts = 0;
-        while puts < 2000 && scene.admin.put(&only, "k", &rng.text(VALUE)).await.is_ok() {
+        while puts < 2000 && scene.admin.put(&only, "k", &rng.text(VALUE_BYTES)).await.is_ok() {
             puts += 1;
             sleep(Duration::from_millis(20)).await;
         }
@@ -164,12 +162,12 @@ pub(crate) fn free_pages(options: &Options) -> Held {
     })
 }
 
-/// One disk of three fills. The other two members are a quorum, so no write is rejected. When one
-/// of them stops, the member with the full disk is needed, and raises the alarm until it is not
-/// needed any more.
+/// One of three disks is nearly full. Writes must succeed as long as the other two members form a
+/// quorum. While one of those is down, the quorum depends on the full member, so the NOSPACE alarm
+/// must be raised, and then cleared when it returns.
 pub(crate) fn filling_one_of_three(options: &Options) -> Held {
     play(calm(3, 10), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let followers: Vec<String> =
             scene.names.iter().filter(|name| **name != leader).cloned().collect();
@@ -207,7 +205,7 @@ pub(crate) fn filling_one_of_three(options: &Options) -> Held {
         scene.world.start(at_other).await;
         scene.all_serve(Duration::from_secs(60)).await?;
         scene.put_until_done(&leader, "k", Duration::from_secs(20)).await?;
-        must(!scene.alarmed(&leader).await, "the alarm is off")?;
+        must(!scene.alarmed(&leader).await, "the alarm was not cleared")?;
         scene.world.slots[at_short].disk.set_room(None);
         Ok(())
     })

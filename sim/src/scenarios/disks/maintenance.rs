@@ -1,8 +1,9 @@
-//! Nobody looks after a cluster: there is no `compact`, no `defrag` and no `alarm disarm`. Only
-//! automatic compaction is on.
+//! An unattended cluster: auto-compaction is on, but no operator ever runs `compact`, `defrag` or
+//! `alarm disarm`.
 //!
-//! A client writes all the time. Every morning, a runaway client fills the quota. The cluster must
-//! take the alarm back by itself, shrink its files, and accept every write for the rest of the day.
+//! One client writes steadily, and every morning a runaway client exhausts the quota. The cluster
+//! must clear the NOSPACE alarm on its own, shrink its files, and accept every write for the rest
+//! of the day.
 
 use std::time::Duration;
 
@@ -16,13 +17,12 @@ use crate::scenarios::{Act, Held, Scene, calm, must, play};
 
 const QUOTA_BYTES: u64 = 48 << 20;
 
-/// The history that the members keep, in minutes. A revision is gone after at most twice this time.
+/// The auto-compaction retention in minutes. A revision is compacted after at most twice this time.
 const RETENTION: u64 = 5;
 
-/// The regular client writes this often.
 const PUTS_PER_MINUTE: u64 = 12;
 
-/// Three members, until their files are small again.
+/// Three members for one hour, which is enough for the files to shrink again.
 pub(crate) fn morning(options: &Options) -> Held {
     run(options, 3, 1, 60)
 }
@@ -35,7 +35,7 @@ pub(crate) fn week(options: &Options) -> Held {
 fn run(options: &Options, members: u32, days: u32, minutes: u64) -> Held {
     let mut plan = calm(members, 12);
     plan.tuning = Tuning {
-        // With slow heartbeats, a simulated day costs less real time.
+        // Slow heartbeats make a simulated day cheaper in real time.
         heartbeat: 1_000,
         election: 5_000,
         segment: 4 << 20,
@@ -46,7 +46,7 @@ fn run(options: &Options, members: u32, days: u32, minutes: u64) -> Held {
     plan.fault_duration = Duration::from_secs(60 * minutes) * days;
     play(plan, options, async move |scene| {
         scene.unrecorded = true;
-        scene.raise().await?;
+        scene.start_all().await?;
         for day in 1..=days {
             scene.day(day, minutes).await?;
         }

@@ -1,7 +1,7 @@
-//! A value changes in one member's store, and the checksum of its row is right. The member itself
-//! cannot notice that. The other members do, and the alarm names the right member, even if that
-//! member leads. After a rebuild, the member has the same data as the others, and no alarm,
-//! although it crashes once in between.
+//! A value in one member's store changes, but its row checksum is valid, so the member can't detect
+//! this alone. Comparing hashes across members must raise a CORRUPT alarm for the right member,
+//! even if it is the leader. A rebuild, interrupted by one crash, must then restore the data and
+//! clear the alarm.
 
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
@@ -17,18 +17,18 @@ use crate::runtime::time::sleep;
 use crate::scenarios::{Act, Held, Scene, calm, must, play};
 use crate::world::{COMPARING_SEED, End, Phase};
 
-/// One of two followers has the wrong value, and repairs itself.
+/// A follower has the wrong value, and repairs itself.
 pub(crate) fn of_follower(options: &Options) -> Held {
     play(calm(3, COMPARING_SEED), options, async |scene| compare(scene, false).await)
 }
 
-/// The leader has the wrong value. Its repairs are off, so an operator asks for the rebuild.
+/// The leader has the wrong value and `--auto-repair=false`, so the operator requests the rebuild.
 pub(crate) fn of_leader(options: &Options) -> Held {
     play(calm(3, COMPARING_SEED), options, async |scene| compare(scene, true).await)
 }
 
 async fn compare(scene: &mut Scene, leads: bool) -> Act {
-    scene.raise().await?;
+    scene.start_all().await?;
     let leader = scene.leader().await?;
     let victim = scene.names.iter().find(|name| **name != leader).cloned();
     let victim = victim.expect("there are three members");
@@ -36,7 +36,7 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
         must(scene.put(&leader, key).await, "a put fails in a cluster without faults")?;
     }
     let (i, id) = (scene.at(&victim), scene.id(&victim).await);
-    // Waits until the values are in the store, so that the log does not apply them again.
+    // Wait for the flush, or replaying the log would rewrite the values.
     sleep(Duration::from_secs(3)).await;
 
     scene.world.stop(i, Duration::from_secs(30)).await;
@@ -53,8 +53,11 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
     let corrupt = pb::AlarmMember { member_id: id, alarm: pb::AlarmType::Corrupt.into() };
     must(named == [corrupt], format!("the alarms name {named:?} instead of {id}"))?;
     if !leads {
-        let end = scene.end_of(i, Duration::from_secs(5)).await;
-        must(matches!(end, Phase::Ended(End::Repair(_))), format!("it does not leave: {end:?}"))?;
+        let end = scene.wait_for_exit(i, Duration::from_secs(5)).await;
+        must(
+            matches!(end, Phase::Ended(End::Repair(_))),
+            format!("the member does not exit for its repair: {end:?}"),
+        )?;
         scene.world.kill(i).await;
         return rebuild(scene, &victim, &leader).await;
     }
@@ -73,12 +76,13 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
     rebuild(scene, &victim, &leader).await
 }
 
-/// Starts a member that must rebuild its store, and lets it crash once.
+/// Starts `victim`, crashes it at the `store_rebuilt` point, and checks that it recovers and that
+/// the alarm is cleared.
 async fn rebuild(scene: &mut Scene, victim: &str, leader: &str) -> Act {
     let i = scene.at(victim);
     scene.world.start(i).await;
     scene.world.die_at_point(i, "store_rebuilt", 0, None);
-    let end = scene.end_of(i, Duration::from_secs(30)).await;
+    let end = scene.wait_for_exit(i, Duration::from_secs(30)).await;
     must(end == Phase::Ended(End::Crashed), format!("no crash after the copy: {end:?}"))?;
     scene.world.supervise(i).await;
     scene.all_serve(Duration::from_secs(30)).await?;
@@ -86,7 +90,7 @@ async fn rebuild(scene: &mut Scene, victim: &str, leader: &str) -> Act {
     scene.put_until_done(victim, "after", Duration::from_secs(10)).await.map(drop)
 }
 
-/// Waits until the list of alarms is as wanted, and returns it.
+/// Polls the alarm list for about 20 s until it satisfies `wanted`, and returns it.
 async fn wait_for_alarms(
     scene: &mut Scene,
     member: &str,
@@ -107,8 +111,8 @@ async fn wait_for_alarms(
     Err(Violation::new("scenario", format!("the alarms stay as they are: {last:?}")))
 }
 
-/// Changes a value in the store of a stopped member. The disk of a stopped machine accepts no
-/// writes from LMDB, so this changes a copy, and then writes the bytes that differ.
+/// Alters a value in a stopped member's store. The simulated disk rejects LMDB's writes while no
+/// process is running, so we edit a copy elsewhere and write its bytes back over `data.mdb`.
 fn corrupt(scene: &Scene, i: usize) -> Act {
     let fails =
         |error: &dyn std::fmt::Display| Violation::new("scenario", format!("the store: {error}"));

@@ -1,11 +1,12 @@
-//! Followers remove themselves. The leader never tells them that this entry is committed.
+//! Each follower is asked to remove itself. The request must succeed, even though the leader stops
+//! replicating to the follower before telling it that the removal has committed.
 
 use crate::run::Options;
 use crate::scenarios::{Held, calm, must, play};
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 14), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         for follower in scene.names.clone().into_iter().filter(|name| *name != leader) {
             scene.settle().await;

@@ -1,5 +1,5 @@
-//! A member is removed while it is away. It misses the entry about its removal, and the other
-//! members tell it.
+//! A member is removed while it is paused, so it never receives the entry that removes it. It must
+//! learn of the removal from its peers, and exit.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::world::{End, Phase};
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 11), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let victim =
             scene.names.iter().find(|name| **name != leader).cloned().expect("three members");
@@ -23,15 +23,15 @@ pub(crate) fn run(options: &Options) -> Held {
         must(removed.is_ok(), format!("the member was not removed: {removed:?}"))?;
         sleep(Duration::from_secs(2)).await;
         scene.world.resume(i);
-        let end = scene.end_of(i, Duration::from_secs(10)).await;
+        let end = scene.wait_for_exit(i, Duration::from_secs(10)).await;
         must(
             end == Phase::Ended(End::Removed),
             format!("a removed member did not end as removed: {end:?}"),
         )?;
-        // Its own log may not contain the removal. After another start, the others tell it again.
+        // Its own log may lack the removal, so after a restart the peers have to tell it again.
         scene.world.supervise(i).await;
         scene.world.start(i).await;
-        let end = scene.end_of(i, Duration::from_secs(10)).await;
+        let end = scene.wait_for_exit(i, Duration::from_secs(10)).await;
         let rejected = matches!(&end, Phase::Ended(End::Rejected(text))
             if text.contains("permanently removed"));
         must(

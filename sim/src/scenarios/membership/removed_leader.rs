@@ -1,6 +1,6 @@
-//! The leader of two members removes itself. As soon as it reports success, it is destroyed, while
-//! its last messages to the other member are still on their way. The other member must not wait for
-//! its vote.
+//! The leader of a two-member cluster removes itself, and is destroyed as soon as it reports
+//! success, with its last messages still in flight. The remaining member must take over without
+//! waiting for the removed member's vote.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::world::{End, Phase};
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(2, 12), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let other = scene.names.iter().find(|name| **name != leader).cloned().expect("two members");
         let id = scene.id(&leader).await;
@@ -30,21 +30,21 @@ pub(crate) fn run(options: &Options) -> Held {
     })
 }
 
-/// The other member crashes before it learns that the removal is committed, and returns after the
-/// leader has ended. One more start of the leader must tell it.
+/// The follower crashes before learning that the removal has committed, and returns after the
+/// leader has exited. Starting the removed leader once more must unblock it.
 pub(crate) fn restarts(options: &Options) -> Held {
     miss_the_commit(options, false)
 }
 
-/// The other member crashes in the same way, but returns after four seconds. The leader must wait
-/// for it, and then end.
+/// The follower crashes at the same point, but returns after four seconds. The leader must wait for
+/// it before exiting.
 pub(crate) fn waits(options: &Options) -> Held {
     miss_the_commit(options, true)
 }
 
 fn miss_the_commit(options: &Options, returns_soon: bool) -> Held {
     play(calm(2, 12), options, async move |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         scene.settle().await;
         let (leader, limit) = (scene.leader().await?, Duration::from_secs(20));
         let (i, id) = (scene.at(&leader), scene.id(&leader).await);
@@ -61,12 +61,12 @@ fn miss_the_commit(options: &Options, returns_soon: bool) -> Held {
                 world.start(1 - i).await;
             }
         };
-        // The call may time out, because its response also waits for the other member.
+        // The call may time out, because its response also waits for the follower.
         if let (Err(error), ()) = tokio::join!(scene.admin.member_remove(&leader, id), crash) {
             let is_timeout = error == "no response in time" || error.contains("request timed out");
             must(is_timeout, format!("the removal has failed: {error}"))?;
         }
-        let end = scene.end_of(i, limit).await;
+        let end = scene.wait_for_exit(i, limit).await;
         must(end == Phase::Ended(End::Removed), format!("the leader was not removed: {end:?}"))?;
         world.kill(i).await;
         if returns_soon {
@@ -76,7 +76,7 @@ fn miss_the_commit(options: &Options, returns_soon: bool) -> Held {
         scene.settle().await;
         must(world.phase(1 - i) != Phase::Serving, "the other member knows of the removal")?;
         world.start(i).await;
-        let end = scene.end_of(i, limit).await;
+        let end = scene.wait_for_exit(i, limit).await;
         let is_out = matches!(&end, Phase::Ended(End::Rejected(why)) if why.contains("removed"));
         must(is_out, format!("the removed member does not stay out: {end:?}"))?;
         scene.put_until_done(&other, "k", limit).await.map(drop)

@@ -1,6 +1,6 @@
-//! An operator adds a member, never starts it, removes it, and adds another one at the same URL.
-//! One of the members missed the last two steps. The new member asks it first, and must not take
-//! the id of the removed member.
+//! An operator adds a member, never starts it, removes it, and adds another at the same URL. One
+//! partitioned member misses the last two steps, and is the first that the new member asks for the
+//! member list. The new member must not adopt the removed member's id.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::scenarios::{Held, calm, must, play};
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 13), options, async |scene| {
-        scene.raise().await?;
+        scene.start_all().await?;
         let leader = scene.leader().await?;
         let late = scene.names.iter().find(|name| **name != leader).cloned();
         let late = late.expect("three members");
@@ -28,12 +28,12 @@ pub(crate) fn run(options: &Options) -> Held {
             network.cut(host(&late), host(other));
         }
         let removed = scene.admin.member_remove(&leader, id).await;
-        must(removed.is_ok(), format!("removing it: {removed:?}"))?;
+        must(removed.is_ok(), format!("the learner was not removed: {removed:?}"))?;
         let added = scene.admin.member_add(&leader, &url, true).await;
         let id = added.as_ref().ok().and_then(|reply| reply.member.as_ref()).map_or(0, |m| m.id);
         must(id != 0, format!("a learner was not added again: {added:?}"))?;
 
-        // The member that lags comes first, because the new member asks the others in this order.
+        // The new member asks its peers in this order, so put the stale one first.
         let mut names = scene.names.clone();
         names.sort_by_key(|name| *name != late);
         names.push("m4".to_owned());
@@ -47,7 +47,7 @@ pub(crate) fn run(options: &Options) -> Held {
         let is = scene.id("m4").await;
         must(is == id, format!("the new member has the id {is:x}, and was added as {id:x}"))?;
         scene.world.network.heal_all();
-        // A learner accepts no puts, so the final liveness checks are not for it.
+        // Exclude the learner from the final liveness check, because it accepts no puts.
         scene.names.pop();
         Ok(())
     })
