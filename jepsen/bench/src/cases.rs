@@ -111,7 +111,7 @@ impl Bench {
         if !self.wants(&case) {
             return Ok(());
         }
-        let corpus = self.corpus()?;
+        let Some(corpus) = self.corpus_for(&case)? else { return Ok(()) };
         let newest = Vec::from_iter(corpus.objects.iter().filter_map(|it| it.last().copied()));
         let objects = || {
             let copy = |n: usize| {

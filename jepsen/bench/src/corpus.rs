@@ -1,7 +1,6 @@
 //! The writes of a Kubernetes cluster, and any number of different copies of them.
 //!
-//! `jepsen/bench/corpus/record.sh` records the writes of a real control plane. Without such a file,
-//! they come from [`kubernetes_objects`].
+//! `jepsen/bench/corpus/record.sh` records the writes of a real control plane.
 //!
 //! Plain copies would compress far better than the objects of a large cluster. So each copy has its
 //! own IDs, digests and timestamps, and its own words in the names of namespaces and pods. Within a
@@ -13,7 +12,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf, Bytes};
-use kubernetes_objects::mix;
 
 /// A key and its new value. A deletion has none.
 pub(crate) type Write = (Bytes, Option<Bytes>);
@@ -22,8 +20,6 @@ pub(crate) type Write = (Bytes, Option<Bytes>);
 const ID_BYTES_MIN: usize = 16;
 
 pub(crate) struct Corpus {
-    /// Where the writes come from.
-    pub name: &'static str,
     /// All writes, in their order.
     pub writes: Vec<Write>,
     /// The objects that exist at the end. Each is the places of its versions in `writes`.
@@ -40,21 +36,13 @@ enum Part {
 }
 
 impl Corpus {
-    /// Reads a recording, or generates the writes.
-    pub(crate) fn new(file: Option<&Path>) -> Result<Self> {
-        if let Some(file) = file {
-            let read = || parse(std::fs::read(file)?.into());
-            let writes = read().with_context(|| format!("{} is no corpus", file.display()))?;
-            return Ok(Self::of("recorded objects", writes));
-        }
-        let mut cluster = kubernetes_objects::Cluster::new(1);
-        let mut writes: Vec<_> = std::iter::from_fn(|| cluster.grow(200, 200)).collect();
-        writes.extend((0..25_000).map(|_| cluster.write()));
-        let writes = writes.into_iter().map(|it| (it.key.into(), it.value.map(Bytes::from)));
-        Ok(Self::of("generated objects", writes.collect()))
+    /// Reads the `events.bin` of a recording.
+    pub(crate) fn read(file: &Path) -> Result<Self> {
+        let read = || parse(std::fs::read(file)?.into());
+        Ok(Self::new(read().with_context(|| format!("{} is not a recording", file.display()))?))
     }
 
-    fn of(name: &'static str, writes: Vec<Write>) -> Self {
+    fn new(writes: Vec<Write>) -> Self {
         let mut versions = HashMap::<_, Vec<_>>::new();
         for (place, (key, value)) in writes.iter().enumerate() {
             match value {
@@ -69,7 +57,7 @@ impl Corpus {
         let words: HashSet<_> = words.filter(|word| word.len() > 3).collect();
         let values = writes.iter().map(|(_, value)| value.as_deref().unwrap_or_default());
         let parts = values.map(|value| parts(value, &words)).collect();
-        Self { name, writes, objects, parts }
+        Self { writes, objects, parts }
     }
 
     /// Returns a write as it is in one copy. `time` selects the timestamps.
@@ -108,6 +96,14 @@ impl Part {
             *byte = alphabet[(state % alphabet.len() as u64) as usize];
         }
     }
+}
+
+/// Hashes a number with one step of SplitMix64.
+pub(crate) fn mix(number: u64) -> u64 {
+    let mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ mixed >> 31
 }
 
 /// Returns bytes that cannot be compressed.
@@ -168,7 +164,7 @@ mod tests {
         let bytes = Bytes::from_static(b"\x01\0\0\0a\x02\0\0\0bc\x01\0\0\0a\xff\xff\xff\xff");
         let writes = parse(bytes.clone()).expect("it is complete");
         assert_eq!(writes, [("a".into(), Some("bc".into())), ("a".into(), None)]);
-        assert!(Corpus::of("", writes).objects.is_empty());
+        assert!(Corpus::new(writes).objects.is_empty());
         assert!([0, 3, 10].iter().all(|end| parse(bytes.slice(..end)).is_err()));
     }
 
@@ -176,7 +172,7 @@ mod tests {
     fn copies_differ_in_names_ids_and_times_but_are_consistent() {
         let value = b"shop kind shop 0c5f1a2b-77aa-4c1d-9e00-5d2f \x08\x81\x82\x83\x84\x06\x10";
         let write = ("/registry/pods/shop/web".into(), Some(value[..].into()));
-        let corpus = Corpus::of("", vec![write]);
+        let corpus = Corpus::new(vec![write]);
         assert_eq!(corpus.copy(0, 7, 0).0, "/registry/pods/7-shop/web");
         let fields = |copy, time| -> Vec<Vec<u8>> {
             let value = corpus.copy(0, copy, time).1.expect("a put");

@@ -28,6 +28,7 @@ impl Bench {
         if !self.wants(LARGE_CASE) {
             return Ok(());
         }
+        let Some(corpus) = self.corpus_for(LARGE_CASE)? else { return Ok(()) };
         let (megabytes, memory) =
             (self.options.large_megabytes, self.options.large_memory_megabytes);
         // etcd needs about this much for the objects, their history and its log.
@@ -47,7 +48,7 @@ impl Bench {
                 return Ok(());
             }
         };
-        let (corpus, own, mut both) = (self.corpus()?, directory.join(LARGE_CASE), Vec::new());
+        let (own, mut both) = (directory.join(LARGE_CASE), Vec::new());
         let servers = [
             (self.options.server.clone(), launchers),
             (self.options.reference.clone(), Default::default()),
@@ -66,7 +67,7 @@ impl Bench {
         }
         for ((what, ours), (_, theirs)) in both[0].iter().zip(&both[1]) {
             self.fact(Fact {
-                what: format!("{megabytes} MB of {}: {what}", corpus.name),
+                what: format!("{megabytes} MB of recorded objects: {what}"),
                 values: [*ours, *theirs],
             });
         }

@@ -9,7 +9,6 @@
 //! NB: The client runs on the same cores. With two cores, the rate shows what server *and* client
 //! achieve together. The server's CPU time per operation also holds for other machines.
 
-mod cas_txn;
 mod cases;
 mod corpus;
 mod disks;
@@ -17,7 +16,6 @@ mod large;
 mod links;
 mod load;
 mod neighbours;
-mod nodes;
 mod pauses;
 mod production;
 mod relay;
@@ -42,7 +40,6 @@ use large::LARGE_CASE;
 use links::LINK_CASE;
 use load::Done;
 use neighbours::NEIGHBOUR_CASE;
-use nodes::NODE_CASE;
 use pauses::PAUSE_CASE;
 use production::PRODUCTION_CASE;
 use repairs::{REPAIR_CASE, SCRUB_CASE};
@@ -86,13 +83,7 @@ struct Options {
     /// Megabytes in the store for the pauses beside a backup and a defragmentation.
     #[arg(long, default_value_t = 1_000)]
     pause_megabytes: u64,
-    /// The most megabytes of objects for the Kubernetes nodes.
-    #[arg(long, default_value_t = 1_000)]
-    node_megabytes: u64,
-    /// Give both servers this number of Kubernetes nodes, instead of searching their limits.
-    #[arg(long)]
-    nodes: Option<u64>,
-    /// The kinds of disks for the volume cases. The Kubernetes nodes use the first.
+    /// The kinds of disks for the volume cases.
     #[arg(long, value_delimiter = ',', default_value = "3000,500,slow-syncs")]
     profiles: Vec<Profile>,
     /// The numbers of keys on a volume.
@@ -113,10 +104,10 @@ struct Options {
     /// The values on a volume.
     #[arg(long, default_value = "random")]
     values: Values,
-    /// The events.bin of jepsen/bench/corpus/record.sh. Without it, Kubernetes objects are
-    /// generated.
-    #[arg(long)]
-    corpus: Option<PathBuf>,
+    /// The recording made by jepsen/bench/corpus/record.sh. If the file is missing, the cases with
+    /// Kubernetes objects are skipped.
+    #[arg(long, default_value = "target/corpus/events.bin")]
+    corpus: PathBuf,
     /// Megabytes of objects in the large store, and of random values in the repaired one.
     #[arg(long, default_value_t = 1_000)]
     large_megabytes: u64,
@@ -193,7 +184,6 @@ async fn run(mut options: Options) -> Result<bool> {
         options.neighbour_keys = options.neighbour_keys.min(100_000);
         options.disk_seconds = options.disk_seconds.min(5);
         options.pause_megabytes = options.pause_megabytes.min(100);
-        options.node_megabytes = options.node_megabytes.min(100);
         options.large_megabytes = options.large_megabytes.min(100);
         options.volume_seconds = options.volume_seconds.min(2);
         options.volume_keys = vec![options.volume_keys[0].min(20_000)];
@@ -247,7 +237,6 @@ impl Bench {
             SPACE_CASE,
             LARGE_CASE,
             PAUSE_CASE,
-            NODE_CASE,
             LINK_CASE,
             REPAIR_CASE,
             SCRUB_CASE,
@@ -274,7 +263,6 @@ impl Bench {
         if self.wants(PAUSE_CASE) {
             self.pauses(directory).await?;
         }
-        self.nodes(directory).await?;
         self.links(directory).await?;
         self.repairs(directory).await?;
         self.scrub(directory).await?;
@@ -334,11 +322,20 @@ impl Bench {
         self.report("| store | ours | etcd | × |\n|---|--:|--:|--:|", fact.row());
     }
 
-    /// Returns the Kubernetes objects, which the first call loads.
-    fn corpus(&mut self) -> Result<Arc<Corpus>> {
-        let load = || Corpus::new(self.options.corpus.as_deref()).map(Arc::new);
-        let corpus = self.corpus.take().map_or_else(load, Ok)?;
-        Ok(self.corpus.insert(corpus).clone())
+    /// Returns the recorded Kubernetes objects, loading them on first use. If there is no
+    /// recording, notes that `case` was skipped and returns `None`.
+    fn corpus_for(&mut self, case: &str) -> Result<Option<Arc<Corpus>>> {
+        let file = &self.options.corpus;
+        if self.corpus.is_none() && file.exists() {
+            self.corpus = Some(Arc::new(Corpus::read(file)?));
+        }
+        if self.corpus.is_none() {
+            self.notes.push(format!(
+                "SKIPPED: {case}, because {} is missing; jepsen/bench/corpus/record.sh records it",
+                file.display()
+            ));
+        }
+        Ok(self.corpus.clone())
     }
 
     fn heading(&self) {

@@ -37,7 +37,7 @@ const REPEAT: Duration = Duration::from_millis(20);
 const IN_FLIGHT_MAX: usize = 2000;
 
 /// The priorities of the two clients. A lower number is preferred, and the servers have 0.
-pub(super) const SMALL_NICE: i32 = -20;
+const SMALL_NICE: i32 = -20;
 const NEIGHBOUR_NICE: i32 = 10;
 
 /// The heavy loads.
@@ -185,7 +185,7 @@ impl Bench {
 }
 
 /// Sets the priority of every thread of this program. Without the permission, nothing changes.
-pub(super) fn each_thread(nice: i32) -> Result<()> {
+fn each_thread(nice: i32) -> Result<()> {
     for thread in std::fs::read_dir("/proc/self/task")? {
         let id = thread?.file_name().to_string_lossy().parse()?;
         set_priority(id, nice);

@@ -6,10 +6,9 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use kubernetes_objects::mix;
 use mainstay_proto::etcdserverpb as pb;
 
-use super::corpus::{Write, random_bytes};
+use super::corpus::{Write, mix, random_bytes};
 use super::subject::{Subject, put, until_steady};
 use super::{Bench, NAMES};
 
@@ -25,9 +24,10 @@ const SIZES: [usize; 9] = [16, 100, 500, 1_000, 2_100, 4_200, 17_000, 100_000, 1
 impl Bench {
     pub(super) async fn space(&mut self, directory: &Path) -> Result<()> {
         let case = format!("{SPACE_CASE} for objects");
-        if self.wants(&case) {
-            let corpus = self.corpus()?;
-            self.sizes(corpus.name, &corpus.writes, directory).await?;
+        if self.wants(&case)
+            && let Some(corpus) = self.corpus_for(&case)?
+        {
+            self.sizes("recorded objects", &corpus.writes, directory).await?;
         }
         let bytes = if self.options.quick { 4_000_000 } else { 40_000_000 };
         for size in SIZES {

@@ -12,9 +12,9 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::cluster_client::ClusterClient;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use mainstay_proto::etcdserverpb::request_op::Request;
 use tokio::task::JoinSet;
 
-use super::cas_txn::write_op;
 use super::corpus::{Write, random_bytes};
 
 /// One server, or a cluster of them, that is being measured.
@@ -225,6 +225,15 @@ impl Subject {
         }
         Ok(open.join_all().await.into_iter().collect::<Result<_, _>>()?)
     }
+}
+
+/// Builds a put, or a delete if `value` is `None`.
+fn write_op(key: Bytes, value: Option<Bytes>) -> pb::RequestOp {
+    let request = match value {
+        Some(value) => Request::RequestPut(pb::PutRequest { key, value, ..Default::default() }),
+        None => Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
+    };
+    pb::RequestOp { request: Some(request) }
 }
 
 /// The longest wait for a new member.

@@ -57,7 +57,7 @@ pub(super) enum Profile {
 }
 
 impl Profile {
-    pub(super) fn name(self) -> &'static str {
+    fn name(self) -> &'static str {
         match self {
             Self::Iops3000 => "3000 IOPS",
             Self::Iops500 => "500 IOPS",
@@ -75,7 +75,7 @@ impl Profile {
 }
 
 /// The disks of all members of a [`Subject`]. Drop them after it.
-pub(super) struct Volumes {
+struct Volumes {
     profile: Profile,
     group: Cgroup,
     disturbances: Vec<Disturbance>,
@@ -87,12 +87,7 @@ pub(super) struct Volumes {
 
 impl Volumes {
     /// Mounts a disk of this size for each member under `directory`. It has no limits yet.
-    pub(super) fn new(
-        profile: Profile,
-        directory: &Path,
-        members: usize,
-        bytes: u64,
-    ) -> Result<Self> {
+    fn new(profile: Profile, directory: &Path, members: usize, bytes: u64) -> Result<Self> {
         let group = Cgroup::for_disks()?;
         let mut it = Self { profile, group, disturbances: vec![], disks: vec![], lower: vec![] };
         for member in 0..members {
@@ -111,12 +106,12 @@ impl Volumes {
     }
 
     /// Returns the launcher for the members.
-    pub(super) fn launcher(&self) -> Vec<String> {
+    fn launcher(&self) -> Vec<String> {
         self.group.launcher()
     }
 
     /// Turns the profile's limits on or off.
-    pub(super) fn limit(&mut self, is_on: bool) -> Result<()> {
+    fn limit(&mut self, is_on: bool) -> Result<()> {
         let limits = self.profile.iops().filter(|_| is_on).map(|iops| [iops, BYTES_PER_SECOND]);
         self.disks.iter().try_for_each(|disk| self.group.limit_writes(&disk.device()?, limits))?;
         self.disturbances.clear();
@@ -128,7 +123,7 @@ impl Volumes {
 
     /// Waits until the disks are quiet. Returns the operations and bytes that they have written, as
     /// a mean of the members.
-    pub(super) async fn written(&self) -> Result<[f64; 2]> {
+    async fn written(&self) -> Result<[f64; 2]> {
         let each =
             until_steady(async || self.disks.iter().map(Disk::written).collect::<Result<Vec<_>>>())
                 .await?;
@@ -199,12 +194,12 @@ impl Bench {
     async fn volume(&mut self, case: &str, profile: Profile, keys: u64, own: &Path) -> Result<()> {
         let (mut data, mut case) = (Data { keys, objects: None }, case.to_owned());
         if self.options.values == Values::Objects {
-            let corpus = self.corpus()?;
+            let Some(corpus) = self.corpus_for(&case)? else { return Ok(()) };
             let fits = |place: &usize| {
                 corpus.writes[*place].1.as_ref().is_some_and(|it| it.len() < OBJECT_BYTES_MAX)
             };
             let objects = corpus.objects.iter().filter(|it| it.iter().all(fits)).cloned().collect();
-            case = format!("{case}, {}", corpus.name);
+            case = format!("{case}, recorded objects");
             data.objects = Some((corpus, objects));
         }
         let (data, members) = (Arc::new(data), if profile == Profile::SlowSyncs { 3 } else { 1 });
@@ -331,7 +326,7 @@ async fn updates(
             let put =
                 pb::PutRequest { key, value: value.unwrap_or_default(), ..Default::default() };
             let since = period.map_or(now, |_| now.min(due + TIMER_SLACK));
-            open.insert(wire.request(&method, &put, true), since);
+            open.insert(wire.request(&method, &put), since);
             due += period.unwrap_or_default();
         }
         let may_send = !is_over && open.len() < in_flight;

@@ -25,7 +25,6 @@ const WINDOW: u32 = 1 << 30;
 const REPORT_BYTES: u32 = 8 << 20;
 
 /// The headers of the requests to one method.
-#[derive(Clone)]
 pub(crate) struct Method(Vec<u8>);
 
 /// The state of an open stream.
@@ -87,22 +86,15 @@ impl Wire {
         Method(frame::grpc_headers(path, &self.authority, &[]))
     }
 
-    /// Adds a request, which the next turn sends. Returns the number of its stream. `is_last` is
-    /// false for a watch, whose client may send more.
-    pub(crate) fn request(
-        &mut self,
-        method: &Method,
-        message: &impl Message,
-        is_last: bool,
-    ) -> u32 {
+    /// Adds a request, which the next turn sends. Returns the number of its stream.
+    pub(crate) fn request(&mut self, method: &Method, message: &impl Message) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
         let begin = self.output.len();
         frame::write(&mut self.output, frame::HEADERS, frame::END_HEADERS, stream, &method.0);
         let length = message.encoded_len();
         assert!(length + 5 <= FRAME_BYTES_MAX, "a request of {length} bytes needs several frames");
-        let flags = if is_last { frame::END_STREAM } else { 0 };
-        frame::head(&mut self.output, length + 5, frame::DATA, flags, stream);
+        frame::head(&mut self.output, length + 5, frame::DATA, frame::END_STREAM, stream);
         self.output.push(0);
         self.output.extend((length as u32).to_be_bytes());
         message.encode(&mut self.output).expect("a vector grows");
@@ -237,44 +229,6 @@ fn messages(mut bytes: &[u8], mut on: impl FnMut(&[u8])) -> &[u8] {
         bytes = &after[length..];
     }
     bytes
-}
-
-/// The value of a protobuf field.
-pub(crate) enum Value<'a> {
-    /// A number.
-    Number(u64),
-    /// A string, bytes or a message.
-    Bytes(&'a [u8]),
-}
-
-/// Takes the next field from a protobuf message, without a copy. Returns its number and value, or
-/// `None` at the end.
-pub(crate) fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
-    let tag = number(message)?;
-    let value = match tag & 7 {
-        0 => Value::Number(number(message)?),
-        2 => {
-            let length = usize::try_from(number(message)?).ok()?;
-            let (bytes, rest) = message.split_at_checked(length)?;
-            *message = rest;
-            Value::Bytes(bytes)
-        }
-        _ => return None,
-    };
-    Some((tag >> 3, value))
-}
-
-fn number(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for place in 0..10 {
-        let (byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        value |= u64::from(byte & 127) << (7 * place);
-        if byte & 128 == 0 {
-            return Some(value);
-        }
-    }
-    None
 }
 
 /// Waits at most `limit` for the end of `work`.
