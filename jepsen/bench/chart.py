@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
-"""Draws the rate ratios in the output of scripts/bench as an SVG image. Use: chart.py <
-jepsen/BENCH.md > jepsen/bench/rates.svg"""
+"""Draws the throughput ratios from the output of scripts/bench as an SVG bar chart.
+
+Use: chart.py < jepsen/BENCH.md > jepsen/bench/rates.svg
+"""
 
 import re
 import sys

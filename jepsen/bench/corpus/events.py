@@ -1,5 +1,5 @@
-"""Turns the output of `etcdctl watch -w json` into a corpus, up to the put of the key /end. See
-record.sh for the format."""
+"""Converts the output of `etcdctl watch -w json` to events.bin (record.sh describes the format),
+stopping at the sentinel key /end."""
 
 import base64
 import json

@@ -1,5 +1,5 @@
-"""Fills a control plane with nodes and workloads, and plays the kubelets. Then a fifth of the
-Deployments gets a new image.
+"""Registers nodes, creates workloads and emulates the kubelets until all pods have started. Then it
+rolls out a new image to about a fifth of the Deployments.
 
 Use: fleet.py NODES PODS
 """
@@ -19,8 +19,8 @@ WORDS = """account audit basket billing cache catalog checkout config coupon dev
 fraud gateway geo identity image import index invoice ledger login mail media metric notify order
 partner payment price profile quota rank report review risk search session ship stock stream support
 tax ticket token trace user video wallet""".split()
-# What a user writes comes from this seed. What a machine makes up (IDs, addresses) is different in
-# each run.
+# User-written content (names, specs) comes from this fixed seed. Machine-generated content (IDs,
+# addresses) differs between runs.
 dice = random.Random(1)
 
 
@@ -119,8 +119,8 @@ def container(name, image, secret, mounts, port):
 
 
 def workload(number, replicas):
-    """Returns the objects of one application, each with its API group. The last one makes the
-    pods."""
+    """Returns one application as (API group, object) pairs. The last object is the Deployment,
+    StatefulSet or Job that creates the pods."""
     kind = {3: "StatefulSet", 6: "Job"}.get(number % 7, "Deployment")
     name, namespace, port = (
         f"{word()}-{word()}-{number}",
@@ -275,7 +275,7 @@ def register(number, images):
 
 
 def renew():
-    """Each node renews its lease every ten seconds."""
+    """Renews each node's lease every ten seconds."""
     while True:
         for name, lease in leases.items():
             end = time.time() + 10 / len(leases)
@@ -284,9 +284,9 @@ def renew():
             time.sleep(max(0, end - time.time()))
 
 
-def life(pod):
-    """Does what a kubelet does for a pod. It yields between the stages, so that the pods' writes
-    interleave."""
+def pod_lifecycle(pod):
+    """Makes a kubelet's API calls for one pod. Yields between the stages, so that the writes of
+    different pods interleave."""
     meta, spec = pod["metadata"], pod["spec"]
     path, host = f"/api/v1/namespaces/{meta['namespace']}", addresses[spec["nodeName"]]
     if meta.get("deletionTimestamp"):
@@ -295,9 +295,8 @@ def life(pod):
     ip = f"10.{random.randrange(64, 90)}.{random.randrange(256)}.{random.randrange(2, 250)}"
     ids = {it["name"]: "containerd://" + digits(64) for it in spec["containers"]}
     began = None
-    for stage in range(
-        4 if spec["restartPolicy"] == "Never" else 3
-    ):  # creating, running, ready, and for a Job completed
+    # The stages are creating, running, ready and (for a Job) completed.
+    for stage in range(4 if spec["restartPolicy"] == "Never" else 3):
         began = began if stage > 1 else now()
         unready = {
             "reason": "ContainersNotReady",
@@ -407,13 +406,13 @@ def life(pod):
 
 def kubelet():
     while True:
-        # A real pod takes seconds for each stage, and many others write meanwhile.
+        # Each stage of a real pod takes seconds, so requeue it behind other pods at random.
         _, _, pod = work.get()
         if next(pod, False):
             work.put((time.time() + random.uniform(0, 5), id(pod), pod))
 
 
-def notice():
+def watch_pods():
     known, version = set(), 0
     while True:
         for event in watch("/api/v1/pods", version):
@@ -425,7 +424,7 @@ def notice():
                 and event["type"] != "DELETED"
             ):
                 known.add(state)
-                pod = life(event["object"])
+                pod = pod_lifecycle(event["object"])
                 work.put((time.time(), id(pod), pod))
 
 
@@ -454,13 +453,14 @@ for namespace in NAMESPACES:
 for number in range(nodes):
     register(number, [it["image"] for it in mains])
 threads = [
-    threading.Thread(target=it, daemon=True) for it in (renew, notice, kubelet, kubelet, kubelet)
+    threading.Thread(target=it, daemon=True)
+    for it in (renew, watch_pods, kubelet, kubelet, kubelet)
 ]
 for thread in threads:
     thread.start()
 asked = 0
 for number, (replicas, objects) in enumerate(workloads):
-    # Several workloads are under way at any time.
+    # Let workloads overlap: start the next one once at most 250 pods are pending.
     until_started(asked - 250)
     for it in objects:
         apply(*it)

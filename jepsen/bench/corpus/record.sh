@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Records what a real Kubernetes control plane writes to its store while it starts 2,100 pods on 50
-# nodes. fleet.py plays the users and the kubelets. It takes about five minutes, and needs the
-# programs that jepsen/harness/kubernetes.sh names.
+# Records what a real Kubernetes control plane writes to etcd while it starts 2,100 pods on 50
+# nodes. fleet.py stands in for the users and the kubelets. This takes about five minutes, and needs
+# the Kubernetes programs listed in jepsen/harness/kubernetes.sh.
 #
-# Use: record.sh PROGRAMS OUT [PODS]      PROGRAMS is the folder of Mainstay's programs. The store
-#                                         is etcd.
+# Use: record.sh PROGRAMS OUT [PODS]
+# PROGRAMS is the folder with Mainstay's programs. The harness requires it, although the recording
+# runs on etcd.
 #
-# OUT/history.db is a backup with the whole history. OUT/events.bin has all events in the order of
-# their revisions: the length of the key, the key, the length of the value, and the value. Lengths
-# have 32 bits, little-endian. A deletion has the length 0xffffffff.
+# OUT/history.db is a backup with the whole history. OUT/events.bin has one record per event, in
+# revision order: key length, key, value length, value. Lengths are little-endian 32-bit integers,
+# and a value length of 0xffffffff marks a delete.
 set -uo pipefail
 out=$(realpath -m "${2:?see the head of this file}") pods=${3:-2100}
 . "$(dirname "$0")/../../harness/kubernetes.sh"
@@ -16,7 +17,7 @@ setup "$1"
 needs_kubernetes
 server=$etcd
 apiserver_flags=(--etcd-compaction-interval=0)
-# The machine is busy, which must not cost anyone the leadership.
+# Long leases keep the scheduler and the controllers from losing their leadership on a busy machine.
 scheduler_flags=(--kube-api-{qps,burst}=200
     --leader-elect-{lease-duration=120s,renew-deadline=100s})
 controllers_flags=("${scheduler_flags[@]}")

@@ -1,5 +1,5 @@
-"""Measures one round of lists. Each line has the arguments, the kind of list and its milliseconds,
-separated by tabs."""
+"""Measures one round of lists. Prints a tab-separated line per list: this script's arguments, the
+kind of list, and its latency in milliseconds."""
 
 import os
 import random
@@ -15,8 +15,8 @@ PODS = "/api/v1/namespaces/default/pods"
 
 
 def write():
-    """Keeps the store's revision ahead of the apiserver's cache of pods, as the heartbeats of nodes
-    do."""
+    """Updates a lease continuously, as node heartbeats do, so that the store's revision stays ahead
+    of the apiserver's watch cache for pods."""
     try:
         while True:
             must(
@@ -40,7 +40,7 @@ def measure(kind, count, pause, query=""):
         print(*sys.argv[1:], kind, (time.perf_counter() - began) * 1000, sep="\t")
 
 
-# The lease exists from the second round on.
+# Ignore the status, because the lease already exists after the first round.
 call("POST", LEASES, {"metadata": {"name": "busy"}})
 threading.Thread(target=write, daemon=True).start()
 must("GET", PODS)

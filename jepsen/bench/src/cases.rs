@@ -1,4 +1,4 @@
-//! The cases with requests: puts, gets and lists.
+//! The basic single-member cases: puts, gets and lists.
 
 use std::time::Duration;
 
@@ -10,11 +10,10 @@ use super::Bench;
 use super::load::closed_loop;
 use super::subject::{Subject, get, list_key, put};
 
-/// The size of an apiserver's pages.
+/// kube-apiserver's usual page size for lists.
 const PAGE_OBJECTS: usize = 500;
 
 impl Bench {
-    /// Puts, at several numbers in flight.
     pub(super) async fn puts(&mut self, both: &[Subject; 2]) -> Result<()> {
         let time = Duration::from_secs(self.options.seconds);
         for in_flight in [1, 100, 1000] {
@@ -31,10 +30,10 @@ impl Bench {
         Ok(())
     }
 
-    /// Gets of one key.
+    /// Measures serializable and linearizable single-key reads over 10,000 keys.
     pub(super) async fn gets(&mut self, both: &[Subject; 2]) -> Result<()> {
         let time = Duration::from_secs(self.options.seconds);
-        if self.is_only_of(&["puts", "list", "watch"]) {
+        if self.only_filter_mentions(&["puts", "list", "watch"]) {
             return Ok(());
         }
         for subject in both {
@@ -49,7 +48,7 @@ impl Bench {
                     async move {
                         let response =
                             kv.range(get(list_key("gets", number % 10_000), serializable)).await?;
-                        found(response.into_inner().kvs.len(), 1)
+                        expect_count(response.into_inner().kvs.len(), 1)
                     }
                 })
             })
@@ -58,7 +57,8 @@ impl Bench {
         Ok(())
     }
 
-    /// Pages and counts of many keys.
+    /// Measures the first page of a large range, and a `count_only` request for it. Both responses
+    /// include the total number of keys in the range.
     pub(super) async fn lists(&mut self, both: &[Subject; 2]) -> Result<()> {
         let (time, keys) = (Duration::from_secs(self.options.seconds), self.options.list_keys);
         let all = pb::RangeRequest {
@@ -91,8 +91,8 @@ impl Bench {
                     let (mut kv, request) = (kv.clone(), request.clone());
                     async move {
                         let response = kv.range(request).await?.into_inner();
-                        found(response.kvs.len(), shown)?;
-                        found(
+                        expect_count(response.kvs.len(), shown)?;
+                        expect_count(
                             usize::try_from(response.count).unwrap_or(0),
                             usize::try_from(keys).unwrap_or(0),
                         )
@@ -104,7 +104,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Pages of Kubernetes objects, one after the other.
+    /// Measures paging through a range of recorded Kubernetes objects.
     pub(super) async fn object_lists(&mut self, both: &[Subject; 2]) -> Result<()> {
         let (time, count) = (Duration::from_secs(self.options.seconds), self.options.list_objects);
         let case = format!("list, pages of {PAGE_OBJECTS} of {count} objects");
@@ -136,16 +136,18 @@ impl Bench {
             let (kv, pages) = (both[who].kv(), pages.clone());
             closed_loop(4, time, move |number| {
                 let (mut kv, request) = (kv.clone(), pages[number as usize % pages.len()].clone());
-                async move { found(kv.range(request).await?.into_inner().kvs.len(), PAGE_OBJECTS) }
+                async move {
+                    expect_count(kv.range(request).await?.into_inner().kvs.len(), PAGE_OBJECTS)
+                }
             })
         })
         .await
     }
 }
 
-fn found(seen: usize, expected: usize) -> Result<(), tonic::Status> {
+fn expect_count(seen: usize, expected: usize) -> Result<(), tonic::Status> {
     if seen == expected {
         return Ok(());
     }
-    Err(tonic::Status::data_loss(format!("{seen} found and not {expected}")))
+    Err(tonic::Status::data_loss(format!("expected {expected} keys, but got {seen}")))
 }

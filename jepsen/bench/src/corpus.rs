@@ -1,10 +1,10 @@
-//! The writes of a Kubernetes cluster, and any number of different copies of them.
+//! Replays the writes that `jepsen/bench/corpus/record.sh` recorded from a real Kubernetes control
+//! plane, and derives any number of distinct copies from them.
 //!
-//! `jepsen/bench/corpus/record.sh` records the writes of a real control plane.
-//!
-//! Plain copies would compress far better than the objects of a large cluster. So each copy has its
-//! own IDs, digests and timestamps, and its own words in the names of namespaces and pods. Within a
-//! copy, equal names stay equal.
+//! Identical copies would compress far better than the objects of a large cluster do. Each copy
+//! therefore gets its own UIDs, digests and timestamps, and its own replacements for the words in
+//! namespace and pod names. Replacement is consistent within a copy, so objects still refer to each
+//! other by the same names.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -13,18 +13,19 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf, Bytes};
 
-/// A key and its new value. A deletion has none.
+/// A key and its new value, or `None` for a delete.
 pub(crate) type Write = (Bytes, Option<Bytes>);
 
-/// The shortest run of hexadecimal digits and dashes that is an ID.
+/// A run of hex digits and dashes counts as a UID or digest if it is at least this long.
 const ID_BYTES_MIN: usize = 16;
 
 pub(crate) struct Corpus {
-    /// All writes, in their order.
+    /// In revision order.
     pub writes: Vec<Write>,
-    /// The objects that exist at the end. Each is the places of its versions in `writes`.
+    /// For each object that still exists at the end of the recording, the indexes of its versions
+    /// in `writes`, oldest first.
     pub objects: Vec<Vec<usize>>,
-    /// For each write, the parts of the value that differ between copies.
+    /// For each write, the byte ranges of its value that [`Self::copy`] rewrites.
     parts: Vec<Vec<(Part, Range<usize>)>>,
 }
 
@@ -44,32 +45,33 @@ impl Corpus {
 
     fn new(writes: Vec<Write>) -> Self {
         let mut versions = HashMap::<_, Vec<_>>::new();
-        for (place, (key, value)) in writes.iter().enumerate() {
+        for (index, (key, value)) in writes.iter().enumerate() {
             match value {
-                Some(_) => versions.entry(key).or_default().push(place),
+                Some(_) => versions.entry(key).or_default().push(index),
                 None => drop(versions.remove(key)),
             }
         }
         let mut objects: Vec<_> = versions.into_values().collect();
         objects.sort_unstable_by_key(|versions| versions.last().copied());
         let pods = writes.iter().filter_map(|(key, _)| key.strip_prefix(b"/registry/pods/"));
-        let words = pods.flat_map(|name| name.split(|byte| !is_letter(byte)));
+        let words = pods.flat_map(|name| name.split(|byte| !is_word_byte(byte)));
         let words: HashSet<_> = words.filter(|word| word.len() > 3).collect();
         let values = writes.iter().map(|(_, value)| value.as_deref().unwrap_or_default());
         let parts = values.map(|value| parts(value, &words)).collect();
         Self { writes, objects, parts }
     }
 
-    /// Returns a write as it is in one copy. `time` selects the timestamps.
-    pub(crate) fn copy(&self, place: usize, copy: u64, time: u64) -> Write {
-        let (key, value) = &self.writes[place];
-        // The number of the copy goes before the namespace.
+    /// Returns `writes[index]` as it appears in copy number `copy`. `time` seeds the scrambling of
+    /// its timestamps.
+    pub(crate) fn copy(&self, index: usize, copy: u64, time: u64) -> Write {
+        let (key, value) = &self.writes[index];
+        // For example, `/registry/pods/shop/web` becomes `/registry/pods/7-shop/web` in copy 7.
         let slashes = runs(key, |byte| *byte == b'/');
         let (kind, name) = key.split_at(slashes.take(3).last().map_or(0, |slash| slash.end));
         let key = [kind, format!("{copy}-").as_bytes(), name].concat();
         let value = value.as_ref().map(|value| {
             let mut value = value.to_vec();
-            for (part, range) in &self.parts[place] {
+            for (part, range) in &self.parts[index] {
                 part.replace(&mut value[range.clone()], copy, time);
             }
             value.into()
@@ -88,7 +90,8 @@ impl Part {
                 return bytes.iter_mut().zip(masks).for_each(|(byte, mask)| *byte ^= mask & 127);
             }
         };
-        // Only the beginning counts, because the byte after an ID may look like a digit.
+        // Seed from the first 12 bytes only. The protobuf byte after an ID may happen to be a hex
+        // digit and extend the run, and the same ID must still get the same replacement.
         let mut state =
             bytes.iter().take(12).fold(mix(copy), |state, byte| mix(state ^ u64::from(*byte)));
         for byte in bytes.iter_mut().filter(|byte| **byte != b'-') {
@@ -106,18 +109,18 @@ pub(crate) fn mix(number: u64) -> u64 {
     mixed ^ mixed >> 31
 }
 
-/// Returns bytes that cannot be compressed.
+/// Returns random, and therefore incompressible, bytes.
 pub(crate) fn random_bytes(count: usize) -> Bytes {
     let mut bytes = vec![0; count];
     rand::fill(&mut bytes[..]);
     bytes.into()
 }
 
-fn is_letter(byte: &u8) -> bool {
+fn is_word_byte(byte: &u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-/// Returns the longest ranges whose bytes all pass a test.
+/// Returns the maximal non-empty ranges of bytes that satisfy `test`.
 fn runs(bytes: &[u8], test: fn(&u8) -> bool) -> impl Iterator<Item = Range<usize>> {
     let mut next = 0;
     bytes.split(move |byte| !test(byte)).filter_map(move |run| {
@@ -130,10 +133,10 @@ fn runs(bytes: &[u8], test: fn(&u8) -> bool) -> impl Iterator<Item = Range<usize
 fn parts(value: &[u8], words: &HashSet<&[u8]>) -> Vec<(Part, Range<usize>)> {
     let ids = runs(value, |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
     let ids = ids.filter(|run| run.len() >= ID_BYTES_MIN).map(|run| (Part::Id, run));
-    let words =
-        runs(value, is_letter).filter(|run| run.len() > 3 && words.contains(&value[run.clone()]));
-    // A time is field 1 with the seconds in five bytes, and then field 2. The first three bytes
-    // span 24 days.
+    let words = runs(value, is_word_byte)
+        .filter(|run| run.len() > 3 && words.contains(&value[run.clone()]));
+    // A protobuf timestamp is tag 8 (field 1), the seconds as a five-byte varint, and then tag 16
+    // (field 2). We scramble the varint's three low bytes, which span about 24 days.
     let is_time =
         |it: &[u8]| matches!(it, [8, 128..=255, 128..=255, 128..=255, 128..=255, 6 | 7, 16]);
     let times = value.windows(7).enumerate().filter(|(_, it)| is_time(it));
@@ -141,11 +144,11 @@ fn parts(value: &[u8], words: &HashSet<&[u8]>) -> Vec<(Part, Range<usize>)> {
     ids.chain(words.map(|run| (Part::Word, run))).chain(times).collect()
 }
 
-/// Reads the format that `record.sh` describes.
+/// Parses `events.bin`, whose format is described in `record.sh`.
 fn parse(mut bytes: Bytes) -> Result<Vec<Write>> {
     fn field(bytes: &mut Bytes) -> Result<Option<Bytes>> {
         let length = bytes.try_get_u32_le()?;
-        ensure!(length == u32::MAX || length as usize <= bytes.len(), "it ends too early");
+        ensure!(length == u32::MAX || length as usize <= bytes.len(), "the file is truncated");
         Ok((length != u32::MAX).then(|| bytes.split_to(length as usize)))
     }
     let mut writes = Vec::new();

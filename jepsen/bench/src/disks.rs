@@ -1,10 +1,10 @@
-//! Measures a small client while one member's disk is slow or hangs.
+//! Measures client latency while one member's disk is slow or hung.
 //!
-//! Each member has a file system of its own, in an image file. `FIFREEZE` stops all writes to it
-//! until `FITHAW`. A disk that freezes again and again is slow, and one that stays frozen hangs.
-//! This needs the permission to mount.
+//! Each member gets its own file system in an image file, which requires permission to mount. The
+//! `FIFREEZE` ioctl blocks all writes to a file system until `FITHAW`: freezing it repeatedly
+//! emulates a slow disk, and leaving it frozen emulates a hung one.
 //!
-//! The small client uses a member whose disk is healthy.
+//! The probe client (see `neighbours.rs`) always connects to a member with a healthy disk.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,22 +12,21 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use harness::Disk;
 
-use super::neighbours::{Noise, beside};
+use super::neighbours::{ProbeRow, probe_during};
 use super::subject::Subject;
 use super::{Bench, NAMES};
 
-/// The common part of these cases' names, for `--only`.
+/// The substring of these cases' names that selects them with `--only`.
 pub(super) const DISK_CASE: &str = "disk";
 
-/// A write to a slow disk waits up to this long. A write to the healthy one takes less than a
-/// hundredth.
+/// How long each freeze of a slow disk lasts. A write to a healthy disk takes less than 1 % of
+/// this.
 const SLOW: Duration = Duration::from_millis(50);
 
 impl Bench {
-    /// Measures the small client while one member's disk is slow or hangs, on both servers
-    /// alternately.
     pub(super) async fn disks(&mut self, directory: &Path) -> Result<()> {
-        for (role, place) in [("a follower", 1), ("the leader", 0)] {
+        // `Subject` puts the leader at index 0.
+        for (role, victim) in [("a follower", 1), ("the leader", 0)] {
             for (what, pause) in [("is slow", SLOW), ("hangs", Duration::MAX)] {
                 let case = format!("{role} whose {DISK_CASE} {what}");
                 if !self.wants(&case) {
@@ -51,7 +50,7 @@ impl Bench {
                     }
                     let subject = Subject::cluster(binary, &own).await?;
                     subject.warm_up().await?;
-                    let log = &subject.plans[place].log;
+                    let log = &subject.plans[victim].log;
                     let disk = disks.iter().find(|disk| disk.path("").parent() == log.parent());
                     let disk = disk.context("a member has no disk of its own")?;
                     let time = Duration::from_secs(self.options.disk_seconds);
@@ -60,8 +59,9 @@ impl Bench {
                         tokio::time::sleep(time).await;
                         Ok(())
                     };
-                    let noise = beside(&subject, 1 - place, noise, time, case.clone(), who).await?;
-                    self.report(Noise::HEADING, noise.row());
+                    let result =
+                        probe_during(&subject, 1 - victim, noise, time, case.clone(), who).await?;
+                    self.report(ProbeRow::HEADING, result.row());
                     drop(subject);
                 }
             }

@@ -1,9 +1,9 @@
-//! A store with gigabytes of Kubernetes objects: the times for a start, a compaction, a backup and
-//! a new member.
+//! Times a restart, a compaction, a backup and the addition of a member on a store with gigabytes
+//! of Kubernetes objects.
 //!
-//! Each Mainstay member has a memory limit, which includes its page cache. etcd gets all the memory
-//! that it wants. The servers run one after the other, and the backup is dropped as it arrives, so
-//! the disk needs room for only one server and its new member.
+//! Each Mainstay member runs under a cgroup memory limit that includes its page cache, while etcd
+//! is unlimited. The servers run one after the other and the backup is discarded as it arrives, so
+//! the disk only needs room for one server and its new member.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,13 +15,12 @@ use mainstay_proto::etcdserverpb as pb;
 
 use super::corpus::{Corpus, Write};
 use super::subject::Subject;
-use super::{Bench, Fact, NAMES};
+use super::{Bench, CostRow, NAMES};
 
-/// The name of this case, for `--only`.
 pub(super) const LARGE_CASE: &str = "large";
 
-/// The longest wait for a start or a stop.
-const LIMIT: Duration = Duration::from_secs(900);
+/// Timeout for starting or stopping a server.
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 impl Bench {
     pub(super) async fn large(&mut self, directory: &Path) -> Result<()> {
@@ -31,7 +30,7 @@ impl Bench {
         let Some(corpus) = self.corpus_for(LARGE_CASE)? else { return Ok(()) };
         let (megabytes, memory) =
             (self.options.large_megabytes, self.options.large_memory_megabytes);
-        // etcd needs about this much for the objects, their history and its log.
+        // An estimate of etcd's disk usage for the objects, their history and its WAL.
         let (needed, free) = (megabytes * 1_600_000 + 1_000_000_000, free_bytes(directory)?);
         ensure!(
             needed <= free,
@@ -60,13 +59,13 @@ impl Bench {
                 format!("{LARGE_CASE}, {who}\n{}", subject.processes[0].log_tail())
             })?;
             eprintln!("{LARGE_CASE}, {who}: {results:.2?}");
-            results.push(("new member, s", self.newcomer(&subject, &second, who).await?));
+            results.push(("new member, s", self.time_new_member(&subject, &second, who).await?));
             both.push(results);
             drop(subject);
             std::fs::remove_dir_all(&own)?;
         }
         for ((what, ours), (_, theirs)) in both[0].iter().zip(&both[1]) {
-            self.fact(Fact {
+            self.report_cost(CostRow {
                 what: format!("{megabytes} MB of recorded objects: {what}"),
                 values: [*ours, *theirs],
             });
@@ -77,8 +76,14 @@ impl Bench {
         Ok(())
     }
 
-    /// Returns the seconds until a new member has the data, or NaN if there is no room for it.
-    async fn newcomer(&mut self, subject: &Subject, launcher: &[String], who: &str) -> Result<f64> {
+    /// Adds a learner and returns the seconds that it takes to catch up, or NaN if neither
+    /// directory has room for it.
+    async fn time_new_member(
+        &mut self,
+        subject: &Subject,
+        launcher: &[String],
+        who: &str,
+    ) -> Result<f64> {
         let needed = u64::try_from(subject.status().await?.db_size)? + 1_000_000_000;
         for place in
             [Some(&subject.directory), self.options.spare_directory.as_ref()].into_iter().flatten()
@@ -102,7 +107,8 @@ impl Bench {
     }
 }
 
-/// Fills the store, and measures everything that needs only one member.
+/// Loads `bytes` of objects and runs all single-member measurements. Returns `(label, value)`
+/// pairs.
 async fn measure(
     subject: &mut Subject,
     corpus: &Corpus,
@@ -116,11 +122,11 @@ async fn measure(
     results.push(("load, s", begun.elapsed().as_secs_f64()));
     results.push(("file, MB", subject.status().await?.db_size as f64 / 1e6));
 
-    ensure!(subject.processes[0].stop(LIMIT).await, "the server did not stop");
-    results.push(("start after a stop, ms", subject.restart(LIMIT).await?.as_secs_f64() * 1e3));
+    ensure!(subject.processes[0].stop(TIMEOUT).await, "the server did not stop");
+    results.push(("start after a stop, ms", subject.restart(TIMEOUT).await?.as_secs_f64() * 1e3));
 
-    // A tenth as many bytes of history, which the compaction removes. The server dies while it
-    // writes the last of them.
+    // Add 10 % of history for the compaction to remove. The `kill` iterator sends SIGKILL while the
+    // last transactions are still in flight, so errors after that point are expected.
     let history = |copy| (0..corpus.writes.len()).map(move |it| corpus.copy(it, copy, copy));
     let mut is_killed = false;
     let kill = std::iter::from_fn(|| {
@@ -132,7 +138,7 @@ async fn measure(
     if !is_killed {
         loaded?;
     }
-    results.push(("start after kill -9, ms", subject.restart(LIMIT).await?.as_secs_f64() * 1e3));
+    results.push(("start after kill -9, ms", subject.restart(TIMEOUT).await?.as_secs_f64() * 1e3));
 
     let begun = Instant::now();
     subject.compact().await?;
@@ -148,7 +154,7 @@ async fn measure(
     Ok(results)
 }
 
-/// Ends the writes after this many bytes of keys and values.
+/// Truncates `writes` to at most `bytes` of keys and values.
 fn up_to(bytes: u64, writes: impl Iterator<Item = Write>) -> impl Iterator<Item = Write> {
     let mut sum = 0;
     writes.take_while(move |(key, value)| {
@@ -161,5 +167,5 @@ fn free_bytes(directory: &Path) -> Result<u64> {
     let output = Command::new("df").args(["-B1", "--output=avail"]).arg(directory).output()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let number = text.split_whitespace().last().and_then(|it| it.parse().ok());
-    number.with_context(|| format!("df does not know {}", directory.display()))
+    number.with_context(|| format!("cannot get the free space of {} from df", directory.display()))
 }

@@ -1,8 +1,10 @@
-//! Puts, reads, a snapshot and a backup over a slow link and over long ones.
+//! Measures puts, reads, a snapshot transfer and a backup over low-bandwidth and high-latency
+//! links.
 //!
-//! A [`Relay`] is in front of each member's peer port. The puts go directly to the leader. For the
-//! snapshot, a learner joins a single member, and the time runs until the learner has all keys. The
-//! backup goes through a relay too, with the `mainstayctl` or `etcdctl` that is beside the server.
+//! Each member's peer port sits behind a [`Relay`], while clients connect directly. For the
+//! snapshot, a learner joins a single member, and we time how long it takes to catch up. The backup
+//! also goes through a relay, using the `mainstayctl` or `etcdctl` in the server binary's
+//! directory.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,11 +20,11 @@ use super::corpus::random_bytes;
 use super::load::closed_loop;
 use super::relay::{Link, Relay};
 use super::subject::{get, put};
-use super::{Bench, Fact, NAMES};
+use super::{Bench, CostRow, NAMES};
 
 pub(super) const LINK_CASE: &str = "links";
 
-/// Returns the links, each with its name and the megabytes in the store.
+/// Returns `(name, link, MB of data for the snapshot and the backup)` for each link.
 fn links() -> [(&'static str, Link, usize); 3] {
     [
         ("10 Mbit/s", Link::new(Some(1.25e6), Duration::ZERO), 10),
@@ -31,13 +33,13 @@ fn links() -> [(&'static str, Link, usize); 3] {
     ]
 }
 
-/// How long each load of puts runs.
+/// How long each put workload runs. Read workloads run half as long.
 const LOAD_TIME: Duration = Duration::from_secs(3);
 
-/// The longest wait for a member or a backup.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for a member to start or catch up, and for a backup.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The measurements of one server, each with its name.
+/// One server's results as `(label, value)` pairs.
 type Results = Vec<(String, f64)>;
 
 impl Bench {
@@ -45,12 +47,12 @@ impl Bench {
         if !self.wants(LINK_CASE) || (self.options.quick && self.options.only.is_none()) {
             return Ok(());
         }
-        for (place, (name, link, megabytes)) in links().iter().enumerate() {
+        for (index, (name, link, megabytes)) in links().iter().enumerate() {
             let (mut both, mut elections) = (Vec::new(), Vec::new());
             let servers =
                 [(&self.options.server, "mainstayctl"), (&self.options.reference, "etcdctl")];
             for (who, (server, tool)) in servers.into_iter().enumerate() {
-                let (own, context) = (directory.join(format!("link-{place}-{who}")), || {
+                let (own, context) = (directory.join(format!("link-{index}-{who}")), || {
                     format!("{name}, {}", NAMES[who])
                 });
                 let (mut results, terms) =
@@ -63,8 +65,8 @@ impl Bench {
                 elections.push(terms);
             }
             for ((what, ours), (_, theirs)) in both[0].iter().zip(&both[1]) {
-                let fact = Fact { what: format!("{name}: {what}"), values: [*ours, *theirs] };
-                self.fact(fact);
+                let fact = CostRow { what: format!("{name}: {what}"), values: [*ours, *theirs] };
+                self.report_cost(fact);
             }
             self.notes.push(format!(
                 "{name}: Mainstay had {} elections, and etcd had {}.",
@@ -75,7 +77,8 @@ impl Bench {
     }
 }
 
-/// Lets the peers of a member reach it over the link.
+/// Starts a relay in front of the member's peer port, and makes the member advertise the relay's
+/// address.
 fn put_behind_relay(plan: &mut Plan, link: &Link) -> Result<Relay> {
     let relay = Relay::start(plan.peer_url.trim_start_matches("http://"), link)?;
     plan.peer_url = format!("http://{}", relay.address);
@@ -91,12 +94,13 @@ async fn status(plan: &Plan) -> Result<pb::StatusResponse> {
         .into_inner())
 }
 
-/// Returns a put of bytes that cannot be compressed.
+/// Returns a put with an incompressible value.
 fn large_put(key: String, bytes: usize) -> pb::PutRequest {
     pb::PutRequest { value: random_bytes(bytes), ..put(key) }
 }
 
-/// Measures puts and reads in a cluster of three. Also returns the number of elections.
+/// Measures puts at the leader and linearizable reads at a follower of a three-member cluster. Also
+/// returns how many terms passed meanwhile, as a count of elections.
 async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, u64)> {
     let mut plans = Plan::cluster(server, directory, &[])?;
     let _relays =
@@ -104,7 +108,7 @@ async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, 
     let entries: Vec<_> = plans.iter().map(Plan::cluster_entry).collect();
     plans.iter_mut().for_each(|plan| plan.set_initial_cluster(&entries, "new"));
     let mut processes = plans.iter().map(Plan::start).collect::<Result<Vec<_>>>()?;
-    let (deadline, mut leader) = (Instant::now() + LIMIT, None);
+    let (deadline, mut leader) = (Instant::now() + TIMEOUT, None);
     for (plan, process) in plans.iter().zip(&mut processes) {
         plan.wait_until_ready(process, deadline, Duration::from_millis(50)).await?;
         let status = status(plan).await?;
@@ -112,10 +116,11 @@ async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, 
             leader = Some((plan, status.raft_term));
         }
     }
-    let (leader, term) = leader.context("no member leads")?;
-    let (kv, mut results) = (KvClient::new(leader.endpoint.connect(LIMIT).await?), Results::new());
+    let (leader, term) = leader.context("no leader")?;
+    let (kv, mut results) =
+        (KvClient::new(leader.endpoint.connect(TIMEOUT).await?), Results::new());
     let follower = plans.iter().find(|plan| plan.name != leader.name).context("no follower")?;
-    let follower = KvClient::new(follower.endpoint.connect(LIMIT).await?);
+    let follower = KvClient::new(follower.endpoint.connect(TIMEOUT).await?);
     for in_flight in [1, 100] {
         let kv = follower.clone();
         let done = closed_loop(in_flight, LOAD_TIME / 2, move |_| {
@@ -134,7 +139,7 @@ async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, 
                 let (mut kv, request) = (kv.clone(), request.clone());
                 async move { kv.put(request).await.map(drop) }
             });
-            // If a put fails, the table shows NaN, and the other measurements still take place.
+            // Report a failure as NaN, so that the remaining measurements still run.
             let done = done
                 .await
                 .inspect_err(|error| eprintln!("{}: {size} puts: {error}", server.display()));
@@ -154,7 +159,7 @@ async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, 
     Ok((results, status(leader).await?.raft_term - term))
 }
 
-/// Measures a snapshot for a new member, and a backup.
+/// Times a backup, and the snapshot transfer to a new learner.
 async fn transfers(
     server: &Path,
     tool: &str,
@@ -164,8 +169,8 @@ async fn transfers(
 ) -> Result<Results> {
     let short_log = flags(&[("snapshot-count", "10"), ("snapshot-catchup-entries", "2")]);
     let first = Plan::local("first", server, &directory.join("first"), &short_log)?;
-    let _first = first.start_and_wait(LIMIT).await?;
-    let channel = first.endpoint.connect(LIMIT).await?;
+    let _first = first.start_and_wait(TIMEOUT).await?;
+    let channel = first.endpoint.connect(TIMEOUT).await?;
     let mut kv = KvClient::new(channel.clone());
     for number in 0..megabytes {
         kv.put(large_put(format!("large{number}"), 1_000_000)).await?;
@@ -185,7 +190,7 @@ async fn transfers(
     let mut backup = tokio::process::Command::new(server.with_file_name(tool));
     backup.args(["--endpoints", &relay.address, "snapshot", "save"]).arg(directory.join("backup"));
     let began = Instant::now();
-    let output = tokio::time::timeout(LIMIT, backup.kill_on_drop(true).output())
+    let output = tokio::time::timeout(TIMEOUT, backup.kill_on_drop(true).output())
         .await?
         .with_context(|| tool.to_owned())?;
     ensure!(output.status.success(), "{tool}: {}", String::from_utf8_lossy(&output.stderr));
@@ -201,7 +206,7 @@ async fn transfers(
         status.header.is_some_and(|header| header.revision >= revision)
     };
     while !status(&second).await.is_ok_and(has_all) {
-        ensure!(began.elapsed() < LIMIT, "the new member does not catch up");
+        ensure!(began.elapsed() < TIMEOUT, "the new member did not catch up in time");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let times = [("snapshot", began.elapsed()), ("backup", backup)];

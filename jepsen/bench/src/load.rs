@@ -1,4 +1,4 @@
-//! Load: a fixed number of requests is always in flight.
+//! Closed-loop load generators, which keep a fixed number of requests in flight.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -7,42 +7,45 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-/// The result of a load.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Done {
+pub(crate) struct LoadResult {
     /// The number of successful responses, or of received events.
     pub count: u64,
-    /// How long the load ran.
     pub took: Duration,
     /// Each response's latency in microseconds, sorted.
     pub latencies: Vec<u32>,
 }
 
-impl Done {
+impl LoadResult {
     /// Responses per second.
     pub(crate) fn rate(&self) -> f64 {
         self.count as f64 / self.took.as_secs_f64().max(1e-9)
     }
 
-    /// Returns the latency that this part of the responses did not exceed, in microseconds.
-    pub(crate) fn percentile(&self, part: f64) -> u32 {
+    /// Returns the latency in microseconds at `quantile` (0.99 for p99), or 0 if there are no
+    /// samples.
+    pub(crate) fn percentile(&self, quantile: f64) -> u32 {
         let last = self.latencies.len().saturating_sub(1);
-        self.latencies.get((last as f64 * part) as usize).copied().unwrap_or(0)
+        self.latencies.get((last as f64 * quantile) as usize).copied().unwrap_or(0)
     }
 }
 
-/// Keeps `in_flight` calls going for `time`. Each call gets its own number. The first failure ends
-/// all of them.
-pub(crate) async fn closed_loop<F, C>(in_flight: usize, time: Duration, call: C) -> Result<Done>
+/// Keeps `in_flight` calls running for `time`, passing each call a unique sequence number. Returns
+/// an error if any call fails.
+pub(crate) async fn closed_loop<F, C>(
+    in_flight: usize,
+    time: Duration,
+    call: C,
+) -> Result<LoadResult>
 where
     C: Fn(u64) -> F + Clone + Send + 'static,
     F: Future<Output = Result<(), tonic::Status>> + Send,
 {
     let next = Arc::new(AtomicU64::new(0));
-    let (started, mut slots) = (Instant::now(), Vec::new());
+    let (started, mut workers) = (Instant::now(), Vec::new());
     for _ in 0..in_flight {
         let (next, call) = (next.clone(), call.clone());
-        slots.push(tokio::spawn(async move {
+        workers.push(tokio::spawn(async move {
             let mut latencies = Vec::new();
             while started.elapsed() < time {
                 let sent = Instant::now();
@@ -53,25 +56,26 @@ where
         }));
     }
     let mut latencies = Vec::new();
-    for slot in slots {
-        latencies.extend(slot.await??);
+    for worker in workers {
+        latencies.extend(worker.await??);
     }
     let took = started.elapsed();
     latencies.sort_unstable();
-    Ok(Done { count: latencies.len() as u64, took, latencies })
+    Ok(LoadResult { count: latencies.len() as u64, took, latencies })
 }
 
-/// Calls `call` with all numbers below `count`, `in_flight` at a time.
-pub(crate) async fn each<F, C>(count: u64, in_flight: usize, call: C) -> Result<()>
+/// Calls `call` once for each number in `0..count`, with up to `in_flight` calls running
+/// concurrently.
+pub(crate) async fn for_each_concurrent<F, C>(count: u64, in_flight: usize, call: C) -> Result<()>
 where
     C: Fn(u64) -> F + Clone + Send + 'static,
     F: Future<Output = Result<(), tonic::Status>> + Send,
 {
     let next = Arc::new(AtomicU64::new(0));
-    let mut slots = Vec::new();
+    let mut workers = Vec::new();
     for _ in 0..in_flight {
         let (next, call) = (next.clone(), call.clone());
-        slots.push(tokio::spawn(async move {
+        workers.push(tokio::spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= count {
@@ -81,8 +85,8 @@ where
             }
         }));
     }
-    for slot in slots {
-        slot.await??;
+    for worker in workers {
+        worker.await??;
     }
     Ok(())
 }

@@ -1,13 +1,14 @@
-//! The benchmark: it measures Mainstay and an etcd on one machine, alternately, both with fsync.
+//! Benchmarks Mainstay against etcd on one machine, both with fsync enabled.
 //!
-//! A *case* is one kind of load. It runs in several rounds. Each round measures both servers one
-//! after the other, and begins with the other one each time. So a slow minute of the machine
-//! affects both. The report has the rate over all rounds, the latencies of all responses, and the
-//! server's CPU time per operation. That time comes from `/proc/<pid>/stat`, and includes all
-//! threads and all members. Ratios above 1 are in Mainstay's favour.
+//! A *case* is one workload, and most cases run for several rounds. Each round measures the two
+//! servers one after the other, alternating which goes first, so that a slow minute on the machine
+//! affects both. The report shows the throughput over all rounds, latency percentiles over all
+//! responses, and the server's CPU time per operation (from `/proc/<pid>/stat`, summed over all
+//! threads and members). Ratios above 1 are in Mainstay's favour.
 //!
-//! NB: The client runs on the same cores. With two cores, the rate shows what server *and* client
-//! achieve together. The server's CPU time per operation also holds for other machines.
+//! NB: The client shares the cores with the servers, so on a small machine the throughput is
+//! limited by their combined CPU use. The server's CPU time per operation is the figure that
+//! carries over to other machines.
 
 mod cases;
 mod corpus;
@@ -38,7 +39,7 @@ use corpus::Corpus;
 use disks::DISK_CASE;
 use large::LARGE_CASE;
 use links::LINK_CASE;
-use load::Done;
+use load::LoadResult;
 use neighbours::NEIGHBOUR_CASE;
 use pauses::PAUSE_CASE;
 use production::PRODUCTION_CASE;
@@ -48,7 +49,7 @@ use subject::Subject;
 use volumes::{Profile, VOLUME_CASE, Values};
 use watchers::REPLICA_CASE;
 
-/// Measures Mainstay and etcd on one machine, alternately.
+/// Benchmarks Mainstay against etcd on one machine, alternating between them.
 #[derive(Parser)]
 struct Options {
     #[command(flatten)]
@@ -59,68 +60,68 @@ struct Options {
     /// The etcd to compare with.
     #[arg(long, default_value = "etcd")]
     reference: PathBuf,
-    /// Seconds for each measurement of a case.
+    /// Duration of one round of a case, in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// How often each case is measured on each server. An even number is fair.
+    /// Rounds per case and server. With an even number, each server goes first equally often.
     #[arg(long, default_value_t = 4)]
     rounds: usize,
-    /// Keys for the lists.
+    /// Number of keys in the list cases.
     #[arg(long, default_value_t = 200_000)]
     list_keys: u64,
-    /// Kubernetes objects for the lists.
+    /// Number of Kubernetes objects in the paginated list case.
     #[arg(long, default_value_t = 50_000)]
     list_objects: usize,
-    /// Keys for memory and cold start.
+    /// Number of keys in the "memory and cold start" case.
     #[arg(long, default_value_t = 1_000_000)]
     store_keys: u64,
-    /// Keys for the noisy neighbours.
+    /// Number of keys in the noisy-neighbour cases.
     #[arg(long, default_value_t = 600_000)]
     neighbour_keys: u64,
-    /// Seconds for which a member's disk is slow, or hangs.
+    /// How long a member's disk stays slow or hung in the disk cases, in seconds.
     #[arg(long, default_value_t = 60)]
     disk_seconds: u64,
-    /// Megabytes in the store for the pauses beside a backup and a defragmentation.
+    /// Store size in MB for the pause cases (writes during a backup or a defragmentation).
     #[arg(long, default_value_t = 1_000)]
     pause_megabytes: u64,
-    /// The kinds of disks for the volume cases.
+    /// Disk profiles for the volume cases.
     #[arg(long, value_delimiter = ',', default_value = "3000,500,slow-syncs")]
     profiles: Vec<Profile>,
-    /// The numbers of keys on a volume.
+    /// Key counts for the volume cases.
     #[arg(
         long, value_delimiter = ',', default_value = "200000", value_parser =
         clap::value_parser!(u64).range(1..)
     )]
     volume_keys: Vec<u64>,
-    /// Seconds for each rate on a volume.
+    /// How long the volume cases run at each rate, in seconds.
     #[arg(long, default_value_t = 20)]
     volume_seconds: u64,
-    /// Updates per second on a volume. 0 means as many as possible.
+    /// Target rates for the volume cases, in updates per second. 0 means unthrottled.
     #[arg(long, value_delimiter = ',', default_value = "200,2000,0")]
     rates: Vec<u32>,
-    /// The most updates in flight on a volume.
+    /// Maximum number of concurrent updates in the volume cases.
     #[arg(long, default_value_t = 200)]
     in_flight: usize,
-    /// The values on a volume.
+    /// What the volume cases write.
     #[arg(long, default_value = "random")]
     values: Values,
     /// The recording made by jepsen/bench/corpus/record.sh. If the file is missing, the cases with
     /// Kubernetes objects are skipped.
     #[arg(long, default_value = "target/corpus/events.bin")]
     corpus: PathBuf,
-    /// Megabytes of objects in the large store, and of random values in the repaired one.
+    /// Data size in MB for the large case (Kubernetes objects) and the repair case (random values).
     #[arg(long, default_value_t = 1_000)]
     large_megabytes: u64,
-    /// The memory limit of each Mainstay member with the large store.
+    /// Memory limit in MB for each Mainstay member in the large case.
     #[arg(long, default_value_t = 1_000)]
     large_memory_megabytes: u64,
-    /// Where the new member of the large store goes if --directory has no room for it.
+    /// Where the large case puts its new member if --directory has too little free space.
     #[arg(long)]
     spare_directory: Option<PathBuf>,
-    /// Bytes of each value in the other cases.
+    /// Value size in bytes for the cases that do not choose their own.
     #[arg(long, default_value_t = 24)]
     value_bytes: usize,
-    /// One short round with fewer keys.
+    /// Run one short round with less data.
     #[arg(long)]
     quick: bool,
     /// Only run cases whose name contains this string.
@@ -129,32 +130,33 @@ struct Options {
     /// Skip cases whose name contains one of these strings.
     #[arg(long, value_delimiter = ',')]
     skip: Vec<String>,
-    /// Where to create the data directories. This should be on the disk to measure, not in memory.
+    /// Where to create the data directories. Use the disk that you want to measure, not a tmpfs.
     #[arg(long, default_value = "target/bench")]
     directory: PathBuf,
 }
 
-/// A measurement that is not a rate. Less is better.
-struct Fact {
+/// A table row for a quantity where lower is better, such as a duration or a size.
+struct CostRow {
     what: String,
-    /// Ours, then the reference's.
+    /// In the order of [`NAMES`].
     values: [f64; 2],
 }
 
-/// One line of the table.
-struct Line {
+/// A table row with throughput, latency and CPU time for one case.
+struct RateRow {
     case: String,
-    /// Ours, then the reference's.
-    cells: [Cell; 2],
+    /// In the order of [`NAMES`].
+    cells: [ServerResult; 2],
 }
 
+/// One server's results for a case, accumulated over all rounds.
 #[derive(Default)]
-struct Cell {
-    done: Done,
+struct ServerResult {
+    done: LoadResult,
     cpu: Duration,
 }
 
-impl Cell {
+impl ServerResult {
     fn add(&mut self, round: Self) {
         self.cpu += round.cpu;
         self.done.count += round.done.count;
@@ -163,7 +165,7 @@ impl Cell {
         self.done.latencies.sort_unstable();
     }
 
-    fn cpu_each(&self) -> f64 {
+    fn cpu_micros_per_op(&self) -> f64 {
         self.cpu.as_secs_f64() * 1e6 / self.done.count.max(1) as f64
     }
 }
@@ -174,7 +176,8 @@ fn main() -> ExitCode {
     harness::exit_code(harness::block_on(run(options)))
 }
 
-/// Runs the benchmark. Returns true unless something failed.
+/// Runs the selected cases and prints the report, even if a case fails. Never returns `Ok(false)`:
+/// the `bool` is only there for [`harness::exit_code`].
 async fn run(mut options: Options) -> Result<bool> {
     if options.quick {
         (options.seconds, options.rounds) = (1, 1);
@@ -192,26 +195,25 @@ async fn run(mut options: Options) -> Result<bool> {
     std::fs::create_dir_all(&options.directory)?;
     let directory = tempfile::tempdir_in(&options.directory)?;
     let mut bench = Bench { corpus: None, rows: Vec::new(), notes: Vec::new(), options };
-    bench.heading();
-    // The end of the cases also ends their servers.
+    bench.print_header();
+    // On an interrupt, dropping the `all` future kills the servers that it has started.
     let outcome = tokio::select! {
         biased;
         () = harness::interrupted() => Err(anyhow::anyhow!("interrupted")),
         outcome = bench.all(directory.path()) => outcome,
     };
-    bench.table();
+    bench.print_report();
     outcome?;
     Ok(true)
 }
 
-/// The name of the cases about a store with many keys, for `--only`.
+/// The name that `--only` and `--skip` match for the case in `store.rs`.
 const STORE_CASE: &str = "memory and cold start";
 
 struct Bench {
     options: Options,
-
     corpus: Option<Arc<Corpus>>,
-    /// The results, each with the heading of its table.
+    /// Result rows as `(table heading, row)`. Rows with the same heading are printed as one table.
     rows: Vec<(&'static str, String)>,
     notes: Vec<String>,
 }
@@ -241,7 +243,7 @@ impl Bench {
             REPAIR_CASE,
             SCRUB_CASE,
         ];
-        if !self.is_only_of(&others) {
+        if !self.only_filter_mentions(&others) {
             let ours =
                 Subject::single(&self.options.server, &directory.join("single-server")).await?;
             let theirs =
@@ -271,14 +273,15 @@ impl Bench {
         Ok(())
     }
 
-    /// Returns whether any selected case has one of these words in its name. So no server starts
-    /// without need.
-    fn is_only_of(&self, words: &[&str]) -> bool {
+    /// Returns `true` if the `--only` filter contains one of `words`. Callers use this to avoid
+    /// starting or filling servers when the filter clearly selects other cases.
+    fn only_filter_mentions(&self, words: &[&str]) -> bool {
         let only = self.options.only.as_deref();
         only.is_some_and(|only| words.iter().any(|word| only.contains(word)))
     }
 
-    /// Measures one case on both servers, alternately.
+    /// Measures one case on both servers in alternating order. `load` receives the index of the
+    /// server in `both`.
     async fn measure<F>(
         &mut self,
         case: String,
@@ -286,40 +289,40 @@ impl Bench {
         load: impl Fn(usize) -> F,
     ) -> Result<()>
     where
-        F: Future<Output = Result<Done>>,
+        F: Future<Output = Result<LoadResult>>,
     {
         if !self.wants(&case) {
             return Ok(());
         }
-        let mut cells = [Cell::default(), Cell::default()];
-        // The first round is a warm-up. Without it, the server that goes first would pay for
-        // the start-up work of both, and for that of the client.
+        let mut cells = [ServerResult::default(), ServerResult::default()];
+        // Round 0 is an unrecorded warm-up. Without it, the server that goes first would be slowed
+        // down by the startup work of both servers and of the client.
         for round in 0..=self.options.rounds {
             for turn in 0..2 {
                 let who = (round + turn) % 2;
                 let before = both[who].cpu();
                 let done = load(who).await.with_context(|| format!("{case}, {}", NAMES[who]))?;
                 if round > 0 {
-                    cells[who].add(Cell { done, cpu: both[who].cpu() - before });
+                    cells[who].add(ServerResult { done, cpu: both[who].cpu() - before });
                 }
-                // Waits, because the first server may still have data to write. That must not slow
-                // down the second one.
+                // Let this server finish its background writes, so that they don't slow down the
+                // next measurement.
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
         }
 
-        self.report(Line::HEADING, Line { case, cells }.row());
+        self.report(RateRow::HEADING, RateRow { case, cells }.row());
         Ok(())
     }
 
-    /// Prints a result, and keeps it for its table.
+    /// Prints `row` as progress output, and keeps it for the final report.
     fn report(&mut self, heading: &'static str, row: String) {
         println!("{row}");
         self.rows.push((heading, row));
     }
 
-    fn fact(&mut self, fact: Fact) {
-        self.report("| store | ours | etcd | × |\n|---|--:|--:|--:|", fact.row());
+    fn report_cost(&mut self, cost: CostRow) {
+        self.report("| store | ours | etcd | × |\n|---|--:|--:|--:|", cost.row());
     }
 
     /// Returns the recorded Kubernetes objects, loading them on first use. If there is no
@@ -338,7 +341,7 @@ impl Bench {
         Ok(self.corpus.clone())
     }
 
-    fn heading(&self) {
+    fn print_header(&self) {
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         println!("server:    {}", self.options.server.display());
         println!("reference: {}", self.options.reference.display());
@@ -350,7 +353,7 @@ impl Bench {
         );
     }
 
-    fn table(&self) {
+    fn print_report(&self) {
         let mut rest: Vec<_> = self.rows.iter().collect();
         while let Some(&(heading, _)) = rest.first() {
             println!("\n{heading}");
@@ -366,22 +369,23 @@ impl Bench {
     }
 }
 
+/// The order of the servers in every two-element array: `--server` first, then `--reference`.
 const NAMES: [&str; 2] = ["Mainstay", "etcd"];
 
-/// Returns how busy the machine is, including other programs.
+/// Returns the 1, 5 and 15 minute load averages, which reveal other activity on the machine.
 fn load_average() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace().take(3).collect::<Vec<_>>().join(", ")
 }
 
-impl Fact {
+impl CostRow {
     fn row(&self) -> String {
         let [ours, theirs] = self.values;
         format!("| {} | {ours:.1} | {theirs:.1} | **{:.2}** |", self.what, theirs / ours)
     }
 }
 
-impl Line {
+impl RateRow {
     const HEADING: &'static str = "| case | rate ours | etcd | × | p50 µs ours | etcd | p99 µs \
                                    ours | etcd | server µs/op ours | etcd | × \
                                    |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
@@ -398,9 +402,9 @@ impl Line {
             theirs.done.percentile(0.5),
             ours.done.percentile(0.99),
             theirs.done.percentile(0.99),
-            ours.cpu_each(),
-            theirs.cpu_each(),
-            theirs.cpu_each() / ours.cpu_each()
+            ours.cpu_micros_per_op(),
+            theirs.cpu_micros_per_op(),
+            theirs.cpu_micros_per_op() / ours.cpu_micros_per_op()
         )
     }
 }

@@ -1,12 +1,13 @@
-//! Measures a small client while another client, the neighbour, causes a heavy load.
+//! Noisy-neighbour cases: the latency of a light *probe* client while another client, the
+//! neighbour, puts heavy load on the server.
 //!
-//! The small client sends a put or a get every five milliseconds, whether or not the earlier ones
-//! have completed. If it waited for them, a server that stops for a second would be measured only
-//! once in this second. After an error, the client repeats the request, and the response counts
-//! from the first attempt.
+//! The probe is open-loop: it sends a put or a get every 5 ms, whether or not earlier requests have
+//! completed. A closed loop would record a one-second stall as a single slow sample (coordinated
+//! omission). Failed requests are retried, and their latency counts from the first attempt.
 //!
-//! In production, clients run on other machines. So the kernel prefers the small client to the
-//! servers, and the servers to the neighbour's client, if it permits that.
+//! In production, clients run on other machines and don't compete with the server for CPU. To
+//! approximate that, we set nice values (where permitted) so that the probe takes priority over the
+//! servers, and the servers over the neighbour.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,33 +21,31 @@ use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use tokio::sync::Semaphore;
 use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::load::each;
+use super::load::for_each_concurrent;
 use super::subject::{Subject, get, list_key, put};
 use super::{Bench, NAMES};
 
-/// The common part of these cases' names, for `--only`.
+/// The substring of these cases' names that selects them with `--only`.
 pub(super) const NEIGHBOUR_CASE: &str = "neighbour";
 
-/// The small client sends a request every time this has passed.
+/// Interval between probe requests, which alternate between puts and gets.
 const PERIOD: Duration = Duration::from_millis(5);
 
-/// How long the small client waits after an error.
-const REPEAT: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The small client's maximum number of requests at a time. Further ones wait, and this counts too.
+/// Limit on the probe's concurrent requests. Time spent waiting for a permit counts as latency.
 const IN_FLIGHT_MAX: usize = 2000;
 
-/// The priorities of the two clients. A lower number is preferred, and the servers have 0.
-const SMALL_NICE: i32 = -20;
+/// Nice values of the two clients. The servers run at 0.
+const PROBE_NICE: i32 = -20;
 const NEIGHBOUR_NICE: i32 = 10;
 
-/// The heavy loads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Neighbour {
     None,
-    /// A program that has nothing to do with the server. A virtual machine whose CPUs are all busy
-    /// may lose each of them for some milliseconds at a time. This case shows how much of the other
-    /// latencies comes from that.
+    /// Spins on all CPUs without contacting the server. A fully loaded VM can be descheduled for
+    /// milliseconds at a time, and this case shows how much of the latency in the other cases is
+    /// due to that.
     BusyCpus,
     Lists(usize),
     Transaction,
@@ -60,9 +59,9 @@ enum Neighbour {
 }
 
 impl Neighbour {
-    /// The order matters, because a deletion and a compaction leave less data for the next ones.
-    /// The leases come last, because etcd ends only a thousand of them in a second, and would
-    /// disturb the next case.
+    /// The cases share one store, so the order matters. The deletion and the compaction remove data
+    /// that earlier cases need. The leases come last because etcd expires only 1,000 per second,
+    /// and its backlog would disturb any later case.
     const ALL: [Self; 12] = [
         Self::None,
         Self::BusyCpus,
@@ -98,50 +97,52 @@ impl Neighbour {
     }
 }
 
-/// The latencies of the small client, in microseconds and sorted.
+/// The probe's latencies in microseconds, sorted, and its number of failed attempts.
 #[derive(Default)]
-struct Waits {
+struct Latencies {
     puts: Vec<u64>,
     gets: Vec<u64>,
     errors: usize,
 }
 
-/// The part of a table line that belongs to one server.
-pub(super) struct Noise {
+/// One server's result for one case.
+pub(super) struct ProbeRow {
     case: String,
     server: &'static str,
-    waits: Waits,
+    latencies: Latencies,
     elections: u64,
 }
 
-impl Noise {
+impl ProbeRow {
     pub(super) const HEADING: &'static str = "| beside | server | put p50 ms | p99 | worst | get \
                                               p50 ms | p99 | worst | errors | elections \
                                               |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|";
 
     pub(super) fn row(&self) -> String {
-        let summary = |waits: &[u64]| {
-            let at =
-                |part: usize| waits.get((waits.len() * part / 1000).min(waits.len().max(1) - 1));
-            [500, 990, 1000].map(|part| {
-                at(part).map_or("–".to_owned(), |micros| format!("{:.2}", *micros as f64 / 1e3))
+        let summary = |latencies: &[u64]| {
+            let at = |per_mille: usize| {
+                latencies.get((latencies.len() * per_mille / 1000).min(latencies.len().max(1) - 1))
+            };
+            [500, 990, 1000].map(|per_mille| {
+                at(per_mille)
+                    .map_or("–".to_owned(), |micros| format!("{:.2}", *micros as f64 / 1e3))
             })
         };
-        let (puts, gets) = (summary(&self.waits.puts), summary(&self.waits.gets));
+        let (puts, gets) = (summary(&self.latencies.puts), summary(&self.latencies.gets));
         format!(
             "| {} | {} | {} | {} | {} | {} |",
             self.case,
             self.server,
             puts.join(" | "),
             gets.join(" | "),
-            self.waits.errors,
+            self.latencies.errors,
             self.elections,
         )
     }
 }
 
 impl Bench {
-    /// Measures the small client beside each neighbour, on both servers alternately.
+    /// Runs the probe next to each neighbour, first on Mainstay and then on etcd.
     pub(super) async fn neighbours(&mut self, directory: &Path) -> Result<()> {
         let keys = self.options.neighbour_keys;
         for members in ["1 member", "3 members"] {
@@ -160,8 +161,8 @@ impl Bench {
                 subject.fill("list", keys, put).await?;
                 both.push(subject);
             }
-            // The servers have started, so they do not inherit this.
-            each_thread(NEIGHBOUR_NICE)?;
+            // Lower our priority only now, because the servers would otherwise inherit it.
+            renice_all_threads(NEIGHBOUR_NICE)?;
             for neighbour in Neighbour::ALL {
                 let case = name(neighbour);
                 if !self.wants(&case) {
@@ -170,22 +171,22 @@ impl Bench {
                 for (subject, server) in both.iter().zip(NAMES) {
                     let seconds = Duration::from_secs(self.options.seconds.max(3));
                     let load = make_noise(subject, neighbour, seconds);
-                    let noise = beside(subject, 0, load, seconds, case.clone(), server);
-                    let noise = noise.await.with_context(|| format!("{case}, {server}"))?;
-                    self.report(Noise::HEADING, noise.row());
-                    // Waits, because the first server may still have work to do. That must not slow
-                    // down the second one.
+                    let probe = probe_during(subject, 0, load, seconds, case.clone(), server);
+                    let result = probe.await.with_context(|| format!("{case}, {server}"))?;
+                    self.report(ProbeRow::HEADING, result.row());
+                    // Let this server finish its background work, so that it doesn't slow down the
+                    // next measurement.
                     tokio::time::sleep(Duration::from_secs(2)).await;
                 }
             }
-            each_thread(0)?;
+            renice_all_threads(0)?;
         }
         Ok(())
     }
 }
 
-/// Sets the priority of every thread of this program. Without the permission, nothing changes.
-fn each_thread(nice: i32) -> Result<()> {
+/// Sets the nice value of every thread in this process. Missing permission is silently ignored.
+fn renice_all_threads(nice: i32) -> Result<()> {
     for thread in std::fs::read_dir("/proc/self/task")? {
         let id = thread?.file_name().to_string_lossy().parse()?;
         set_priority(id, nice);
@@ -193,32 +194,33 @@ fn each_thread(nice: i32) -> Result<()> {
     Ok(())
 }
 
-/// Measures the small client at one member while `noise` happens, for at least `time`.
-pub(super) async fn beside(
+/// Runs the probe against `subject.plans[member]` until `noise` has completed and at least `time`
+/// has passed.
+pub(super) async fn probe_during(
     subject: &Subject,
     member: usize,
     noise: impl Future<Output = Result<()>>,
     time: Duration,
     case: String,
     server: &'static str,
-) -> Result<Noise> {
+) -> Result<ProbeRow> {
     let term = term(subject, member).await?;
     let endpoint = subject.plans[member].endpoint.clone();
     let (stop, stopped) = tokio::sync::watch::channel(false);
-    let small = std::thread::spawn(move || small_client(&endpoint, &stopped));
-    // Gets some responses before the load begins, so that the connection is already in use.
+    let probe = std::thread::spawn(move || run_probe(&endpoint, &stopped));
+    // Warm up the probe's connection before the noise starts.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let begun = Instant::now();
     if let Err(error) = noise.await {
-        // The small client shows what that meant for others.
+        // A server may reject the neighbour's load. The probe's results are still meaningful.
         println!("{server} rejected the neighbour of this case: {error:#}");
     }
     tokio::time::sleep(time.saturating_sub(begun.elapsed())).await;
     let _ = stop.send(true);
-    let waits = tokio::task::spawn_blocking(move || small.join()).await?;
-    let waits = waits.map_err(|_| anyhow::anyhow!("the small client panicked"))??;
+    let latencies = tokio::task::spawn_blocking(move || probe.join()).await?;
+    let latencies = latencies.map_err(|_| anyhow::anyhow!("the probe panicked"))??;
     let elections = self::term(subject, member).await?.saturating_sub(term);
-    Ok(Noise { case, server, waits, elections })
+    Ok(ProbeRow { case, server, latencies, elections })
 }
 
 async fn term(subject: &Subject, member: usize) -> Result<u64> {
@@ -227,18 +229,19 @@ async fn term(subject: &Subject, member: usize) -> Result<u64> {
     Ok(status.into_inner().raft_term)
 }
 
-/// Puts and gets until told to stop.
-fn small_client(
+/// Sends puts and gets until `stopped` is set. Runs on its own thread and runtime, so that it has
+/// its own priority and never queues behind the neighbour's tasks.
+fn run_probe(
     endpoint: &Endpoint,
     stopped: &tokio::sync::watch::Receiver<bool>,
-) -> Result<Waits> {
-    set_priority(0, SMALL_NICE);
+) -> Result<Latencies> {
+    set_priority(0, PROBE_NICE);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let channel = endpoint.connect(Duration::from_secs(5)).await?;
-        let small = Small {
+        let probe = Probe {
             kv: pb::kv_client::KvClient::new(channel),
-            free: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             stopped: stopped.clone(),
         };
         let (mut puts, mut gets) = (Vec::new(), Vec::new());
@@ -248,39 +251,39 @@ fn small_client(
                 break;
             }
             ticks.tick().await;
-            puts.push(tokio::spawn(small.clone().ask(true, number % 100)));
+            puts.push(tokio::spawn(probe.clone().send(true, number % 100)));
             ticks.tick().await;
-            gets.push(tokio::spawn(small.clone().ask(false, number % 100)));
+            gets.push(tokio::spawn(probe.clone().send(false, number % 100)));
         }
-        let mut waits = Waits::default();
-        for (asked, sorted) in [(puts, &mut waits.puts), (gets, &mut waits.gets)] {
-            for response in asked {
+        let mut latencies = Latencies::default();
+        for (tasks, sorted) in [(puts, &mut latencies.puts), (gets, &mut latencies.gets)] {
+            for response in tasks {
                 let (micros, errors) = response.await?;
                 sorted.push(micros);
-                waits.errors += errors;
+                latencies.errors += errors;
             }
             sorted.sort_unstable();
         }
-        Ok(waits)
+        Ok(latencies)
     })
 }
 
 #[derive(Clone)]
-struct Small {
+struct Probe {
     kv: pb::kv_client::KvClient<Channel>,
-    free: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     stopped: tokio::sync::watch::Receiver<bool>,
 }
 
-impl Small {
-    /// Sends one request. Returns how long its response took, in microseconds, and how many errors
-    /// came before.
-    async fn ask(mut self, writes: bool, number: u64) -> (u64, usize) {
+impl Probe {
+    /// Sends one put or get, retrying until it succeeds or the probe is stopped. Returns the total
+    /// latency in microseconds and the number of failed attempts.
+    async fn send(mut self, is_put: bool, number: u64) -> (u64, usize) {
         let (sent, key) = (Instant::now(), list_key("small", number));
-        let _place = self.free.acquire().await;
+        let _permit = self.permits.acquire().await;
         let mut errors = 0;
         loop {
-            let is_completed = if writes {
+            let is_completed = if is_put {
                 self.kv.put(put(key.clone())).await.is_ok()
             } else {
                 self.kv.range(get(key.clone(), false)).await.is_ok()
@@ -289,7 +292,7 @@ impl Small {
             if is_completed || *self.stopped.borrow() {
                 return (u64::try_from(sent.elapsed().as_micros()).unwrap_or(u64::MAX), errors);
             }
-            tokio::time::sleep(REPEAT).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -298,7 +301,7 @@ async fn connect(subject: &Subject) -> Result<Channel> {
     subject.plans[0].endpoint.connect(Duration::from_secs(5)).await
 }
 
-/// Returns the range of all keys in the store.
+/// Returns a range over all keys that [`Bench::neighbours`] filled the store with.
 fn everything() -> pb::RangeRequest {
     let (key, range_end) = ("/registry/list/".into(), "/registry/list0".into());
     pb::RangeRequest { key, range_end, ..Default::default() }
@@ -341,8 +344,7 @@ async fn make_noise(subject: &Subject, neighbour: Neighbour, time: Duration) -> 
             let mut ops = vec![pb::RequestOp { request: Some(sorted) }; 8];
             ops.push(pb::RequestOp { request: Some(write) });
             let txn = pb::TxnRequest { success: ops, ..Default::default() };
-            // The server may reject or cancel this request. Only the small client's latency
-            // matters.
+            // The server may reject or cancel this request; only the probe's latency matters.
             let _ = client(connect(subject).await?).txn(txn).await;
         }
         Neighbour::Deletion => {
@@ -366,7 +368,8 @@ async fn make_noise(subject: &Subject, neighbour: Neighbour, time: Duration) -> 
     Ok(())
 }
 
-/// Registers watchers on one stream, reads nothing while they have events, and closes the stream.
+/// Creates `count` watchers on one stream, generates events for them, and closes the stream without
+/// reading any.
 async fn closed_watchers(subject: &Subject, count: i64) -> Result<()> {
     let (requests, receiver) = tokio::sync::mpsc::unbounded_channel();
     for _ in 0..count {
@@ -385,10 +388,10 @@ async fn closed_watchers(subject: &Subject, count: i64) -> Result<()> {
     Ok(())
 }
 
-/// Grants leases of two seconds, and waits until they have ended.
+/// Grants `count` leases with a TTL of 2 s, and waits 4 s for them to expire.
 async fn leases(subject: &Subject, count: u64) -> Result<()> {
     let client = pb::lease_client::LeaseClient::new(connect(subject).await?);
-    each(count, 200, move |_| {
+    for_each_concurrent(count, 200, move |_| {
         let mut client = client.clone();
         async move { client.lease_grant(pb::LeaseGrantRequest { ttl: 2, id: 0 }).await.map(drop) }
     })
@@ -397,8 +400,8 @@ async fn leases(subject: &Subject, count: u64) -> Result<()> {
     Ok(())
 }
 
-/// Opens watch streams on all keys, reads nothing from them, and makes writes that they would
-/// report.
+/// Opens watch streams on `/registry/` (50 per connection) and never reads them, while writing 10
+/// KB values under that prefix for `time`.
 async fn unread(subject: &Subject, streams: usize, time: Duration) -> Result<()> {
     let mut open = Vec::new();
     for _ in 0..streams / 50 {

@@ -1,11 +1,11 @@
-//! The longest pause of a put while somebody takes a backup or defragments a large store, under
+//! Measures the longest write stall during a backup or a defragmentation of a large store, under
 //! full write load.
 //!
-//! A *pause* is the time between two successful responses to one writer, which sends its next put
-//! at once. So a rejected put does not end a pause. In each round, the same load also runs beside
-//! nothing, for as long as the work took. This baseline shows the pauses that the load and the disk
-//! cause by themselves. It would be too low if it were shorter, because a disk is slow for a moment
-//! every few seconds.
+//! A *pause* is the time between two successful responses to one closed-loop writer, so a rejected
+//! put does not end a pause. Each round also runs the same load with no maintenance, as a baseline
+//! for the pauses that the load and the disk cause by themselves. The baseline runs at least as
+//! long as the slowest operation did: a disk stalls briefly every few seconds, and a shorter run
+//! could miss that.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,17 +18,17 @@ use tokio::sync::watch;
 use super::subject::{Subject, list_key, put};
 use super::{Bench, NAMES};
 
-/// The common part of these cases' names, for `--only`.
+/// The substring of these cases' names that selects them with `--only`.
 pub(super) const PAUSE_CASE: &str = "pause";
 
-/// The number of puts in flight.
+/// Each writer has one put in flight.
 const WRITERS: u64 = 100;
-/// The keys of the load. It writes them again and again.
+/// The writers cycle through this many keys.
 const LOAD_KEYS: u64 = 100_000;
 /// The size of the values that fill the store.
 const FILL_BYTES: usize = 1_000;
 
-/// The work beside the load.
+/// The maintenance operation that runs during the write load.
 #[derive(Clone, Copy)]
 enum Work {
     Snapshot,
@@ -37,7 +37,7 @@ enum Work {
 }
 
 impl Work {
-    /// The baseline comes last, because it takes as long as the others.
+    /// `Nothing` must come last, because its duration is taken from the operations before it.
     const ALL: [Self; 3] = [Self::Snapshot, Self::Defragment, Self::Nothing];
 
     fn name(self) -> &'static str {
@@ -65,7 +65,7 @@ impl Work {
     }
 }
 
-/// A line of the table.
+/// The results for one operation on one server, accumulated over all rounds.
 pub(super) struct Pauses {
     work: Work,
     server: &'static str,
@@ -112,9 +112,9 @@ impl Bench {
             both.push(subject);
         }
         for subject in &both {
-            // The first load after so many writes pauses for up to 0.2 s, whatever happens beside
-            // it.
-            beside(subject, Work::Nothing, WARM_UP).await?;
+            // The first load after the bulk fill stalls for up to 0.2 s even without maintenance,
+            // so we discard it.
+            write_during(subject, Work::Nothing, WARM_UP).await?;
         }
         let mut lines = Vec::new();
         for server in NAMES {
@@ -134,14 +134,15 @@ impl Bench {
                 let mut time = Duration::from_secs(self.options.seconds.max(3));
                 for line in &mut lines[who * Work::ALL.len()..][..Work::ALL.len()] {
                     let what = || format!("{} of {}", line.work.name(), line.server);
-                    let seen = beside(&both[who], line.work, time).await.with_context(what)?;
-                    line.responses += seen.responses;
-                    line.errors += seen.errors;
-                    line.took += seen.took;
-                    time = time.max(seen.took);
-                    line.longest.push(seen.longest);
+                    let stats =
+                        write_during(&both[who], line.work, time).await.with_context(what)?;
+                    line.responses += stats.responses;
+                    line.errors += stats.errors;
+                    line.took += stats.took;
+                    time = time.max(stats.took);
+                    line.longest.push(stats.longest);
                     println!("{}", line.row());
-                    // Waits, because the server may still have work to do.
+                    // Let the server finish its background work.
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             }
@@ -151,48 +152,49 @@ impl Bench {
     }
 }
 
-/// The time of load between filling the stores and the first measurement.
+/// Duration of the unrecorded load between filling the stores and the first measurement.
 const WARM_UP: Duration = Duration::from_secs(10);
 
-/// Makes a put with a large value, so that few keys fill the store.
+/// Builds a put with a large value, so that fewer keys are needed to fill the store.
 fn large_put(key: String) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: vec![b'v'; FILL_BYTES].into(), ..Default::default() }
 }
 
-/// What the writers saw.
-struct Seen {
+/// The combined results of all writers in one run.
+struct WriterStats {
     responses: usize,
     errors: usize,
     took: Duration,
     longest: Duration,
 }
 
-/// Runs the load while the work is done.
-async fn beside(subject: &Subject, work: Work, time: Duration) -> Result<Seen> {
+/// Runs `work` under write load. `time` is the duration of [`Work::Nothing`].
+async fn write_during(subject: &Subject, work: Work, time: Duration) -> Result<WriterStats> {
     let (stop, stopped) = watch::channel(false);
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| tokio::spawn(write(subject.kv(), writer, stopped.clone())))
         .collect();
     let begun = Instant::now();
-    // The load is at its full rate before the work begins, and it continues a little after the end.
+    // Let the load ramp up first. It also continues for 500 ms afterwards, to catch a stall at the
+    // end of the operation.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let done = work.run(subject, time).await;
     let took = begun.elapsed();
     tokio::time::sleep(Duration::from_millis(500)).await;
     stop.send_replace(true);
-    let mut seen = Seen { responses: 0, errors: 0, took, longest: Duration::ZERO };
+    let mut stats = WriterStats { responses: 0, errors: 0, took, longest: Duration::ZERO };
     for writer in writers {
         let (responses, errors, longest) = writer.await?;
-        seen.responses += responses;
-        seen.errors += errors;
-        seen.longest = seen.longest.max(longest);
+        stats.responses += responses;
+        stats.errors += errors;
+        stats.longest = stats.longest.max(longest);
     }
     done?;
-    ensure!(seen.responses > 0, "no put was acknowledged");
-    Ok(seen)
+    ensure!(stats.responses > 0, "no put was acknowledged");
+    Ok(stats)
 }
 
-/// Puts until told to stop. Returns the numbers of responses and errors, and the longest pause.
+/// Sends puts until `stopped` is set. Returns `(successes, errors, longest pause)`.
 async fn write(
     mut kv: pb::kv_client::KvClient<harness::Channel>,
     writer: u64,

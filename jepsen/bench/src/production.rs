@@ -1,7 +1,8 @@
-//! The cluster that people run: three members, and etcd's Go client on all of them.
+//! The production-like cases: three members, with etcd's Go client balancing over all of them.
 //!
-//! Each round starts new clusters, and each load has a warm-up. The server that starts first and is
-//! measured first alternates. So neither one always meets the start-up work of the other.
+//! Each round starts fresh clusters, and each workload has a warm-up. The rounds alternate which
+//! server is started and measured first, so that neither is always the one disturbed by the other's
+//! startup.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -15,9 +16,9 @@ use harness::{Authority, Plan, flags, free_ports};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::subject::{Subject, quota};
-use super::{Bench, Cell, Line, NAMES};
+use super::{Bench, NAMES, RateRow, ServerResult};
 
-/// The common part of these cases' names, for `--only`.
+/// The substring of these cases' names that selects them with `--only`.
 pub(super) const PRODUCTION_CASE: &str = "Go client";
 
 /// The workloads of `jepsen/e2e/load`, each with its number of requests in flight.
@@ -41,7 +42,7 @@ impl Bench {
             let mut lines = Vec::from(LOADS.map(|load @ (workload, in_flight)| {
                 let case =
                     format!("{workload}, {in_flight} in flight, {PRODUCTION_CASE}, {security}");
-                (load, Line { case, cells: Default::default() })
+                (load, RateRow { case, cells: Default::default() })
             }));
             lines.retain(|(_, line)| self.wants(&line.case));
             if lines.is_empty() {
@@ -63,7 +64,7 @@ impl Bench {
                     }
                 }
             }
-            lines.iter().for_each(|(_, line)| self.report(Line::HEADING, line.row()));
+            lines.iter().for_each(|(_, line)| self.report(RateRow::HEADING, line.row()));
         }
         if self.rows.len() > reported {
             self.floors(directory)?;
@@ -71,13 +72,15 @@ impl Bench {
         Ok(())
     }
 
-    /// Runs the program `jepsen-load`, which is beside this one.
+    /// Runs one workload with `jepsen-load`, the Go program that `scripts/bench` builds next to
+    /// this binary. It prints `begin` and `end` around the measured period, and one latency per
+    /// line.
     async fn go_load(
         &self,
         cluster: &Subject,
         tls: Option<&Authority>,
         (workload, in_flight): (&str, usize),
-    ) -> Result<Cell> {
+    ) -> Result<ServerResult> {
         let program = std::env::current_exe()?.with_file_name("jepsen-load");
         let mut command = tokio::process::Command::new(program);
         command.args(flags(&[
@@ -92,9 +95,9 @@ impl Bench {
         }
         command.args(cluster.plans.iter().map(|plan| &plan.endpoint.address));
         let client = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
-        let mut client = client.context("jepsen-load does not start; scripts/bench builds it")?;
+        let mut client = client.context("cannot start jepsen-load; scripts/bench builds it")?;
         let mut output = BufReader::new(client.stdout.take().expect("it is piped")).lines();
-        let (mut cell, mut began) = (Cell::default(), (Instant::now(), Duration::ZERO));
+        let (mut cell, mut began) = (ServerResult::default(), (Instant::now(), Duration::ZERO));
         while let Some(line) = output.next_line().await? {
             match line.as_str() {
                 "begin" => began = (Instant::now(), cluster.cpu()),
@@ -102,12 +105,13 @@ impl Bench {
                 latency => cell.done.latencies.push(latency.parse()?),
             }
         }
-        ensure!(client.wait().await?.success(), "jepsen-load has failed");
+        ensure!(client.wait().await?.success(), "jepsen-load failed");
         cell.done.count = cell.done.latencies.len() as u64;
         Ok(cell)
     }
 
-    /// Reports the time of the syncs and round trips that a lone request cannot avoid.
+    /// Reports a lower bound for the latency of a single request: the fsyncs and TCP round trips
+    /// that it cannot avoid, as timed on this machine.
     fn floors(&mut self, directory: &Path) -> Result<()> {
         let (sync, round_trip) = (sync_micros(directory)?, round_trip_micros()?);
         // Two thirds of the puts arrive at a follower, which forwards them.
@@ -126,7 +130,8 @@ impl Bench {
     }
 }
 
-/// Starts three members, whose client ports serve only gRPC. With TLS, that makes etcd faster.
+/// Starts three members with `--listen-client-http-urls`, so that their client ports serve only
+/// gRPC. With TLS, etcd is faster in that configuration.
 async fn start(server: &Path, directory: &Path, tls: Option<&Authority>) -> Result<Subject> {
     let mut plans = Plan::cluster(server, directory, &quota())?;
     for plan in &mut plans {
@@ -146,7 +151,7 @@ async fn start(server: &Path, directory: &Path, tls: Option<&Authority>) -> Resu
     Ok(cluster)
 }
 
-/// Returns the median time of some work.
+/// Runs `work` 2,000 times, and returns its median duration in microseconds.
 fn median_micros(mut work: impl FnMut() -> std::io::Result<()>) -> Result<f64> {
     let mut times = Vec::new();
     for _ in 0..2_000 {

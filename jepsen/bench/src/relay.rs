@@ -1,4 +1,4 @@
-//! A TCP relay that makes a link slow or long.
+//! A TCP proxy that limits bandwidth and adds latency.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,25 +11,24 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-/// A link. All connections and both directions share its rate, so it does not matter which member
-/// dials. Clones share it too.
+/// An emulated network link. Its bandwidth is shared by all clones, all connections and both
+/// directions, so it does not matter which member opens a connection.
 #[derive(Clone)]
 pub(crate) struct Link {
-    /// The bytes per second, if they are limited.
+    /// Bytes per second, or `None` for unlimited.
     rate: Option<f64>,
     round_trip: Duration,
-    /// When the link will have sent all bytes that it has taken.
+    /// When the link will have finished transmitting everything queued so far.
     free_at: Arc<Mutex<Instant>>,
 }
 
 impl Link {
-    /// Makes an idle link.
     pub(crate) fn new(rate: Option<f64>, round_trip: Duration) -> Self {
         Self { rate, round_trip, free_at: Arc::new(Mutex::new(Instant::now())) }
     }
 }
 
-/// A port that leads to another one over a link. Dropping it closes its connections.
+/// A listener that forwards connections over a [`Link`]. Dropping it closes them.
 pub(crate) struct Relay {
     /// `host:port` of the relay.
     pub address: String,
@@ -46,8 +45,8 @@ impl Relay {
     /// Starts a relay to `target`, which is `host:port`.
     pub(crate) fn start(target: &str, link: &Link) -> Result<Self> {
         let (link, is_slow) = (link.clone(), link.rate.is_some());
-        // On a slow link, the senders must feel the limit. Otherwise, the relay's buffers would
-        // take everything.
+        // Keep the receive buffers small on a rate-limited link. Large ones would absorb the data,
+        // and the sender would never see backpressure.
         let socket = move || {
             let socket = TcpSocket::new_v4()?;
             if is_slow {
@@ -71,7 +70,7 @@ impl Relay {
                         .into_iter()
                         .try_for_each(|end| TcpStream::set_nodelay(end, true))?;
                     let (near, far) = (near.into_split(), far.into_split());
-                    tokio::try_join!(carry(near.0, far.1, &link), carry(far.0, near.1, &link))
+                    tokio::try_join!(forward(near.0, far.1, &link), forward(far.0, near.1, &link))
                 });
             }
         });
@@ -79,8 +78,9 @@ impl Relay {
     }
 }
 
-/// Carries one direction of a connection.
-async fn carry(
+/// Forwards one direction of a connection, delaying each chunk by its transmission time plus half
+/// the round trip.
+async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     link: &Link,
@@ -92,13 +92,13 @@ async fn carry(
             let mut left_at = Instant::now();
             if let Some(rate) = link.rate {
                 left_at = {
-                    let mut free_at = link.free_at.lock().expect("nobody panics with the lock");
+                    let mut free_at = link.free_at.lock().expect("the lock is not poisoned");
                     *free_at = left_at.max(*free_at) + Duration::from_secs_f64(count as f64 / rate);
                     *free_at
                 };
             }
             let _ = entered.send((left_at + link.round_trip / 2, buffer[..count].to_vec()));
-            // The timers are not exact, so the next read comes a little early.
+            // Wake up 3 ms early, so that a late timer doesn't leave the link idle.
             if link.rate.is_some() {
                 sleep_until(left_at - Duration::from_millis(3)).await;
             }

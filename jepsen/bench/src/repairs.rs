@@ -1,4 +1,5 @@
-//! Measures how long a repair takes, and what a scrub costs. etcd has neither. This needs root.
+//! Measures how long a repair takes, and how much a scrub adds to write latency. These cases need
+//! root, and run only Mainstay because etcd has neither feature.
 
 use std::fs;
 use std::path::Path;
@@ -8,33 +9,36 @@ use anyhow::{Result, ensure};
 use harness::{Cgroup, Disk};
 
 use super::Bench;
-use super::load::Done;
+use super::load::LoadResult;
 use super::subject::Subject;
 use super::volumes::{BYTES_PER_SECOND, VALUE_BYTES, random_keys, random_updates};
 
-/// The names of the cases, for `--only`.
 pub(super) const REPAIR_CASE: &str = "repair";
 pub(super) const SCRUB_CASE: &str = "scrub";
 
-/// The memory of the repaired member, including its page cache.
+/// Memory limit of the member under repair, including its page cache.
 const MEMORY_BYTES: u64 = 256_000_000;
-/// The pace of a scrub does not depend on the store's size, so a small one shows all its phases.
+/// A scrub reads at the same rate whatever the store's size, so a small store is enough to exercise
+/// all its phases.
 const SCRUB_KEYS: u64 = 40_000;
-/// The most reads per second of a scrub. A volume has one limit for reads and writes, and a cgroup
-/// has two. So the member that scrubs gets this many writes less.
+/// A scrub's maximum reads per second. On a cloud volume these share one IOPS limit with the
+/// writes, but a cgroup limits reads and writes separately. We compensate by subtracting them from
+/// the scrubbing member's write limit.
 const SCRUB_IOPS: u64 = 5;
-const START_LIMIT: Duration = Duration::from_secs(600);
-/// The time of one part of a load.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+/// [`update_until`] checks its stop condition this often.
 const SLICE: Duration = Duration::from_secs(2);
 
 impl Bench {
-    /// Returns the cgroup of a case, unless the case is unwanted or impossible.
+    /// Creates the cgroup for `case`. Returns `None` if the case is not selected, or (with a
+    /// SKIPPED note) if the cgroup cannot be created.
     fn group_for(&mut self, case: &str, make: fn() -> Result<Cgroup>) -> Option<Cgroup> {
         let group = self.wants(case).then(make)?;
         group.map_err(|error| self.notes.push(format!("SKIPPED: {case}, because {error:#}"))).ok()
     }
 
-    /// Lets a follower lose its store and then its whole directory, while clients write.
+    /// Deletes a follower's store (forcing a rebuild) and then its whole data directory (forcing a
+    /// rejoin), and times each recovery under write load.
     pub(super) async fn repairs(&mut self, directory: &Path) -> Result<()> {
         const HEADING: &str = "| repair in 256 MB | keys | store MB | seconds until ready | \
             p99 ms of updates |\n|---|--:|--:|--:|--:|";
@@ -50,10 +54,10 @@ impl Bench {
         for (repair, lost) in [("rebuild", "data/member/store"), ("rejoin", "data")] {
             subject.processes[1].kill();
             fs::remove_dir_all(subject.plans[1].log.with_file_name(lost))?;
-            let mut done = Done::default();
+            let mut done = LoadResult::default();
             let (process, took) = tokio::select! {
                 biased;
-                started = subject.plans[1].start_and_wait(START_LIMIT) => started?,
+                started = subject.plans[1].start_and_wait(START_TIMEOUT) => started?,
                 failed = update_until(&subject, keys, &mut done, || false) => return failed,
             };
             subject.processes[1] = process;
@@ -67,7 +71,8 @@ impl Bench {
         Ok(fs::remove_dir_all(own)?)
     }
 
-    /// Loads two servers at the same time, while the first one does a whole daily scrub.
+    /// Compares the write latency of two single members under the same concurrent load, one of
+    /// which runs a complete daily scrub.
     pub(super) async fn scrub(&mut self, directory: &Path) -> Result<()> {
         const HEADING: &str = "| scrub at 500 IOPS | updates | p99 ms with a scrub | without | \
             change |\n|---|--:|--:|--:|--:|";
@@ -81,13 +86,14 @@ impl Bench {
             anyhow::Ok((subject, disk))
         };
         let mut both = [start("scrubbed", 500 - SCRUB_IOPS).await?, start("control", 500).await?];
-        // This file says that the last scrub was in 1970, and a complete one changes its start.
+        // A zeroed progress file dates the last scrub to 1970, so one is due immediately. The
+        // member overwrites the first eight bytes when the scrub completes.
         let progress = both[0].0.directory.join("data/member/scrub");
         fs::write(&progress, [0; 24])?;
         for (subject, _) in &mut both {
-            subject.restart(START_LIMIT).await?;
+            subject.restart(START_TIMEOUT).await?;
         }
-        // A member first looks at the time after ten seconds.
+        // A member first checks whether a scrub is due ten seconds after it starts.
         tokio::time::sleep(Duration::from_secs(10)).await;
         let has_ended = || !fs::read(&progress).is_ok_and(|it| it.starts_with(&[0; 8]));
         let (mut with, mut without) = Default::default();
@@ -96,7 +102,7 @@ impl Bench {
             update_until(&both[1].0, SCRUB_KEYS, &mut without, has_ended),
         )?;
         let (count, with, without) = (with.latencies.len(), p99_ms(&with), p99_ms(&without));
-        ensure!(count > 0, "the scrub has ended before the load began");
+        ensure!(count > 0, "the scrub finished before the load began");
         let change = 100.0 * (with / without - 1.0);
         let row = format!("| 200 a second | {count} | {with:.1} | {without:.1} | {change:+.0} % |");
         self.report(HEADING, row);
@@ -104,11 +110,11 @@ impl Bench {
     }
 }
 
-/// Adds the latencies of updates to `done`, until a condition holds.
+/// Runs random updates until `has_ended` returns `true`, and adds their latencies to `done`.
 async fn update_until(
     subject: &Subject,
     keys: u64,
-    done: &mut Done,
+    done: &mut LoadResult,
     has_ended: impl Fn() -> bool,
 ) -> Result<()> {
     while !has_ended() {
@@ -118,6 +124,6 @@ async fn update_until(
     Ok(())
 }
 
-fn p99_ms(done: &Done) -> f64 {
+fn p99_ms(done: &LoadResult) -> f64 {
     f64::from(done.percentile(0.99)) / 1e3
 }

@@ -1,7 +1,8 @@
-//! The size of the store: with its history, after a compaction, and after a defragmentation.
+//! Measures the store's size with its full history, after a compaction, and after a
+//! defragmentation.
 //!
-//! Both servers get the same writes, each in a revision of its own. The sizes are those that
-//! `Status` reports.
+//! Both servers receive the same writes, one per revision. The sizes are those reported by
+//! `Status`.
 
 use std::path::Path;
 
@@ -12,13 +13,13 @@ use super::corpus::{Write, mix, random_bytes};
 use super::subject::{Subject, put, until_steady};
 use super::{Bench, NAMES};
 
-/// The common part of these cases' names, for `--only`.
+/// The substring of these cases' names that selects them with `--only`.
 pub(super) const SPACE_CASE: &str = "space";
 
 const HEADING: &str = "| data | state | MB in use ours | etcd | × | MB in the file ours | etcd | \
                        × |\n|---|---|--:|--:|--:|--:|--:|--:|";
 
-/// The sizes of random values. Some are a little more than a page or half a page.
+/// Value sizes in bytes. 2,100 and 4,200 are just over half a page and a whole page.
 const SIZES: [usize; 9] = [16, 100, 500, 1_000, 2_100, 4_200, 17_000, 100_000, 1_000_000];
 
 impl Bench {
@@ -50,13 +51,15 @@ impl Bench {
         for (binary, who) in [&self.options.server, &self.options.reference].into_iter().zip(NAMES)
         {
             both.push(
-                states(binary, &own, writes).await.with_context(|| format!("{name}, {who}"))?,
+                sizes_by_stage(binary, &own, writes)
+                    .await
+                    .with_context(|| format!("{name}, {who}"))?,
             );
             std::fs::remove_dir_all(&own)?;
         }
-        for (place, state) in ["with history", "compacted", "defragmented"].iter().enumerate() {
-            let [used, file] = [0, 1].map(|what| {
-                let [ours, theirs] = [0, 1].map(|who| both[who][place][what] as f64 / 1e6);
+        for (stage, state) in ["with history", "compacted", "defragmented"].iter().enumerate() {
+            let [used, file] = [0, 1].map(|column| {
+                let [ours, theirs] = [0, 1].map(|who| both[who][stage][column] as f64 / 1e6);
                 format!("{ours:.2} | {theirs:.2} | **{:.2}**", theirs / ours)
             });
             self.report(HEADING, format!("| {name} | {state} | {used} | {file} |"));
@@ -65,7 +68,8 @@ impl Bench {
     }
 }
 
-/// Returns a key like that of an encrypted secret. The keys are not written in their own order.
+/// Returns a key shaped like that of a Kubernetes secret (whose value is incompressible when
+/// encrypted). Consecutive numbers give keys in random order.
 fn key(number: u64) -> String {
     let (application, suffix) = (mix(number) % 500, mix(!number) >> 24);
     format!(
@@ -75,11 +79,16 @@ fn key(number: u64) -> String {
     )
 }
 
-/// Returns the bytes in use and those of the file, for each of the three states.
-async fn states(binary: &Path, directory: &Path, writes: &[Write]) -> Result<[[i64; 2]; 3]> {
+/// Replays `writes` on a new server. Returns `[db_size_in_use, db_size]` with the history, after a
+/// compaction, and after a defragmentation.
+async fn sizes_by_stage(
+    binary: &Path,
+    directory: &Path,
+    writes: &[Write],
+) -> Result<[[i64; 2]; 3]> {
     let subject = Subject::single(binary, directory).await?;
     let sizes = async || {
-        // Both servers count a page as free only after later commits.
+        // Both servers count a freed page as free only after later commits, so force a few.
         for _ in 0..3 {
             subject.kv().put(put("compact_rev_key".into())).await?;
             tokio::time::sleep(std::time::Duration::from_millis(250)).await;

@@ -1,4 +1,4 @@
-//! A store with many keys: how much memory it takes, and how long a start takes.
+//! Measures memory use and startup time for a store with many keys.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,40 +9,40 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 
 use super::subject::{Subject, put};
-use super::{Bench, Fact};
+use super::{Bench, CostRow};
 
-const START_LIMIT: Duration = Duration::from_secs(120);
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The measurements of one server.
 #[derive(Default)]
-struct Seen {
+struct ServerStats {
     fill: Duration,
     fill_cpu: Duration,
-    /// Resident and anonymous bytes, directly after the keys were written.
+    /// `(resident, anonymous)` bytes after the keys were written.
     filled: (u64, u64),
-    /// The same after a start and one response.
+    /// `(resident, anonymous)` bytes after a restart and the first response.
     started: (u64, u64),
     starts: Vec<Duration>,
 }
 
 impl Bench {
-    /// Fills both stores and measures both servers. Then it starts them several times alternately.
-    /// A start lasts until the first linearizable response, and all keys must still be there.
+    /// Fills each server, and then restarts them several times in alternating order. A start is
+    /// timed until the first linearizable response, after which we check that no key is missing.
     pub(super) async fn store(&mut self, directory: &Path) -> Result<()> {
         let keys = self.options.store_keys;
         let binaries = [self.options.server.clone(), self.options.reference.clone()];
-        let (mut subjects, mut seen) = (Vec::new(), [Seen::default(), Seen::default()]);
+        let (mut subjects, mut stats) =
+            (Vec::new(), [ServerStats::default(), ServerStats::default()]);
         for (who, binary) in binaries.iter().enumerate() {
             let mut subject =
                 Subject::single(binary, &directory.join(format!("store-{who}"))).await?;
             let (begun, before) = (Instant::now(), subject.cpu());
             subject.fill("store", keys, put).await?;
-            // The measurement includes data that is still written in the background.
+            // Wait for background writes, so that their cost is included.
             tokio::time::sleep(Duration::from_secs(2)).await;
-            seen[who].fill = begun.elapsed();
-            seen[who].fill_cpu = subject.cpu() - before;
-            seen[who].filled = subject.processes[0].memory();
+            stats[who].fill = begun.elapsed();
+            stats[who].fill_cpu = subject.cpu() - before;
+            stats[who].filled = subject.processes[0].memory();
             stop(&mut subject.processes[0]).await?;
             subjects.push(subject);
         }
@@ -50,9 +50,9 @@ impl Bench {
             for turn in 0..2 {
                 let who = (round + turn) % 2;
                 let plan = &subjects[who].plans[0];
-                let (mut process, took) = plan.start_and_wait(START_LIMIT).await?;
-                seen[who].starts.push(took);
-                seen[who].started = process.memory();
+                let (mut process, took) = plan.start_and_wait(START_TIMEOUT).await?;
+                stats[who].starts.push(took);
+                stats[who].started = process.memory();
                 let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
                 let count = pb::RangeRequest {
                     key: "/registry/store/".into(),
@@ -68,29 +68,31 @@ impl Bench {
                 stop(&mut process).await?;
             }
         }
-        seen.iter_mut().for_each(|seen| seen.starts.sort_unstable());
-        let mut fact = |what: &str, of: fn(&Seen) -> f64| {
-            let fact =
-                Fact { what: format!("{what}, {keys} keys"), values: [of(&seen[0]), of(&seen[1])] };
-            self.fact(fact);
+        stats.iter_mut().for_each(|stats| stats.starts.sort_unstable());
+        let mut fact = |what: &str, of: fn(&ServerStats) -> f64| {
+            let fact = CostRow {
+                what: format!("{what}, {keys} keys"),
+                values: [of(&stats[0]), of(&stats[1])],
+            };
+            self.report_cost(fact);
         };
-        fact("start to first linearizable response, median, ms", |seen| {
-            seen.starts[seen.starts.len() / 2].as_secs_f64() * 1e3
+        fact("start to first linearizable response, median, ms", |stats| {
+            stats.starts[stats.starts.len() / 2].as_secs_f64() * 1e3
         });
-        fact("resident after the writes, MB", |seen| megabytes(seen.filled.0));
-        fact("of that anonymous (not the mapped file), MB", |seen| megabytes(seen.filled.1));
-        fact("resident after a start, MB", |seen| megabytes(seen.started.0));
-        fact("of that anonymous (not the mapped file), MB", |seen| megabytes(seen.started.1));
-        fact("written in txns of 100, server's CPU time, s", |seen| seen.fill_cpu.as_secs_f64());
-        fact("written in txns of 100, s for all", |seen| seen.fill.as_secs_f64());
+        fact("resident after the writes, MB", |stats| megabytes(stats.filled.0));
+        fact("of that anonymous (not the mapped file), MB", |stats| megabytes(stats.filled.1));
+        fact("resident after a start, MB", |stats| megabytes(stats.started.0));
+        fact("of that anonymous (not the mapped file), MB", |stats| megabytes(stats.started.1));
+        fact("written in txns of 100, server's CPU time, s", |stats| stats.fill_cpu.as_secs_f64());
+        fact("written in txns of 100, s for all", |stats| stats.fill.as_secs_f64());
         Ok(())
     }
 }
 
 async fn stop(process: &mut Process) -> Result<()> {
     ensure!(
-        process.stop(STOP_LIMIT).await,
-        "a server did not end within {STOP_LIMIT:?} of SIGTERM"
+        process.stop(STOP_TIMEOUT).await,
+        "a server did not exit within {STOP_TIMEOUT:?} of SIGTERM"
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The measured server or cluster of three, with a connection to it and its data.
+//! Starts the server or cluster under test, and fills it with data.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -17,19 +17,18 @@ use tokio::task::JoinSet;
 
 use super::corpus::{Write, random_bytes};
 
-/// One server, or a cluster of them, that is being measured.
+/// A running server or cluster under test.
 pub(crate) struct Subject {
-    /// The servers' processes.
+    /// In the same order as `plans`.
     pub processes: Vec<Process>,
-    /// How each process was started. The first one gets the load.
+    /// Index 0 is the member that was the leader at startup. `channel` is connected to it.
     pub plans: Vec<Plan>,
     channel: Channel,
-    /// A directory for files of the load itself.
+    /// The parent of the members' directories. Cases may put their own files here.
     pub directory: PathBuf,
 }
 
 impl Subject {
-    /// Starts one server.
     pub(crate) async fn single(binary: &Path, directory: &Path) -> Result<Self> {
         Self::start(binary, directory, 1, &[]).await
     }
@@ -39,8 +38,8 @@ impl Subject {
         Self::start(binary, directory, 3, &[]).await
     }
 
-    /// Starts one member or three, through a launcher. The channel, the first plan and the first
-    /// process are the leader's.
+    /// Starts one member if `members` is 1, and three otherwise. `launcher` is a command prefix for
+    /// each member, for example to put it in a cgroup.
     pub(crate) async fn start(
         binary: &Path,
         directory: &Path,
@@ -61,25 +60,25 @@ impl Subject {
         let deadline = Instant::now() + Duration::from_secs(30);
 
         let mut leader = 0;
-        for (place, plan) in plans.iter().enumerate() {
-            plan.wait_until_ready(&mut processes[place], deadline, Duration::from_millis(50))
+        for (index, plan) in plans.iter().enumerate() {
+            plan.wait_until_ready(&mut processes[index], deadline, Duration::from_millis(50))
                 .await?;
             let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
             let mut client = MaintenanceClient::new(channel);
             let status = client.status(pb::StatusRequest {}).await?.into_inner();
             if status.header.is_some_and(|header| header.member_id == status.leader) {
-                leader = place;
+                leader = index;
             }
         }
-        // The load goes to the leader, as with a client that balances well.
+        // Send the load to the leader, so that results do not depend on who won the election.
         plans.swap(0, leader);
         processes.swap(0, leader);
         let channel = plans[0].endpoint.connect(Duration::from_secs(5)).await?;
         Ok(Self { processes, plans, channel, directory: directory.to_owned() })
     }
 
-    /// Fills the first segment of the WAL, which has 64 MB in both servers. Its syncs allocate
-    /// blocks, so they are not typical. Then lets the servers finish their background work.
+    /// Fills the first WAL segment (64 MB in both servers), whose fsyncs are untypical because they
+    /// allocate blocks. Then waits for background work to finish.
     pub(crate) async fn warm_up(&self) -> Result<()> {
         let large = |key| pb::PutRequest { value: random_bytes(10_000), ..put(key) };
         self.fill("warm-up", 7_000, large).await?;
@@ -87,17 +86,17 @@ impl Subject {
         Ok(())
     }
 
-    /// Starts the first member again, after it has ended or was told to. Returns the time until it
-    /// is ready.
-    pub(crate) async fn restart(&mut self, limit: Duration) -> Result<Duration> {
+    /// Kills member 0 if it is still running, and restarts it. Returns how long it took to become
+    /// ready.
+    pub(crate) async fn restart(&mut self, timeout: Duration) -> Result<Duration> {
         self.processes[0].kill();
-        let (process, took) = self.plans[0].start_and_wait(limit).await?;
+        let (process, took) = self.plans[0].start_and_wait(timeout).await?;
         self.processes[0] = process;
         self.channel = self.plans[0].endpoint.connect(Duration::from_secs(5)).await?;
         Ok(took)
     }
 
-    /// Adds a learner without starting it. Returns its id and its plan.
+    /// Adds a learner to the membership without starting it. Returns its member ID and its plan.
     pub(crate) async fn plan_learner(&self, name: &str, directory: &Path) -> Result<(u64, Plan)> {
         let mut plan = Plan::local(name, &self.plans[0].binary, directory, &quota())?;
         let entries: Vec<_> = self.plans.iter().chain([&plan]).map(Plan::cluster_entry).collect();
@@ -107,7 +106,8 @@ impl Subject {
         Ok((added.into_inner().member.context("no member")?.id, plan))
     }
 
-    /// Adds a learner, and returns the time until it has the data. Then removes it again.
+    /// Adds and starts a learner, and returns how long it takes to reach the current revision. The
+    /// learner is removed again afterwards.
     pub(crate) async fn add_learner(
         &self,
         directory: &Path,
@@ -118,8 +118,8 @@ impl Subject {
         let (revision, begun) = (self.revision().await?, Instant::now());
         let mut process = plan.start()?;
         loop {
-            let may_succeed = process.runs() && begun.elapsed() < LEARNER_LIMIT;
-            ensure!(may_succeed, "the new member did not get the data\n{}", process.log_tail());
+            let may_succeed = process.runs() && begun.elapsed() < CATCH_UP_TIMEOUT;
+            ensure!(may_succeed, "the new member did not catch up\n{}", process.log_tail());
             tokio::time::sleep(Duration::from_millis(50)).await;
             // After a large snapshot, etcd rejects its own first proposal until it has applied
             // another entry.
@@ -142,40 +142,37 @@ impl Subject {
         Ok(took)
     }
 
-    /// Returns the CPU time of all its processes so far.
+    /// Returns the total CPU time of all members so far.
     pub(crate) fn cpu(&self) -> Duration {
         self.processes.iter().map(Process::cpu).sum()
     }
 
-    /// Returns a client on the one connection.
     pub(crate) fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// The store's revision.
     pub(crate) async fn revision(&self) -> Result<i64> {
         let response = self.kv().range(get("none", false)).await?.into_inner();
         Ok(response.header.map_or(0, |header| header.revision))
     }
 
-    /// Returns a client for maintenance on the one connection.
     pub(crate) fn maintenance(&self) -> MaintenanceClient<Channel> {
         MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Returns the status of the member that gets the load.
     pub(crate) async fn status(&self) -> Result<pb::StatusResponse> {
         Ok(self.maintenance().status(pb::StatusRequest {}).await?.into_inner())
     }
 
-    /// Compacts the whole history, and waits until it is removed.
+    /// Compacts up to the current revision, and waits until the old revisions are physically
+    /// removed.
     pub(crate) async fn compact(&self) -> Result<()> {
         let revision = self.revision().await?;
         self.kv().compact(pb::CompactionRequest { revision, physical: true }).await?;
         Ok(())
     }
 
-    /// Writes `count` keys. `make` turns each key into its put.
+    /// Writes `count` keys under `/registry/{prefix}/`, using `make` to build each put.
     pub(crate) async fn fill(
         &self,
         prefix: &str,
@@ -186,13 +183,13 @@ impl Subject {
         self.load(puts.map(|put| (put.key, Some(put.value)))).await
     }
 
-    /// Writes quickly, in txns of up to 100 writes.
+    /// Bulk-loads `writes` in transactions of up to 100 operations.
     pub(crate) async fn load(&self, writes: impl Iterator<Item = Write>) -> Result<()> {
         self.replay(writes, 100).await
     }
 
-    /// Writes in txns of up to `per_txn` writes. Several are in flight, but the writes of each key
-    /// keep their order.
+    /// Applies `writes` in transactions of up to `per_txn` operations, with up to 16 transactions
+    /// in flight. Writes to the same key stay in order.
     pub(crate) async fn replay(
         &self,
         writes: impl Iterator<Item = Write>,
@@ -208,7 +205,8 @@ impl Subject {
                 bytes += value.as_ref().map_or(0, Bytes::len);
                 txn.success.push(write_op(key, value));
             }
-            // An empty txn means that the next key may still be in flight.
+            // The txn is empty if the next key is already in `keys`, which means that an earlier
+            // write to it may still be in flight.
             let must_drain = txn.success.is_empty() || keys.len() > 50_000;
             if !txn.success.is_empty() {
                 let mut kv = self.kv();
@@ -236,15 +234,14 @@ fn write_op(key: Bytes, value: Option<Bytes>) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// The longest wait for a new member.
-const LEARNER_LIMIT: Duration = Duration::from_secs(900);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// A txn ends after this many bytes of values. etcd keeps thousands of txns in its log and in
-/// memory.
+/// A transaction is closed once its values reach this size. We keep transactions small because etcd
+/// holds thousands of them in its log and in memory.
 const TXN_BYTES: usize = 64_000;
 
-/// Returns a reading once it has not changed for a second. After two minutes, it returns the latest
-/// one.
+/// Polls `read` every second until two consecutive results are equal, or for at most two minutes.
+/// Returns the last result.
 pub(crate) async fn until_steady<T: PartialEq>(read: impl AsyncFn() -> Result<T>) -> Result<T> {
     let mut last = read().await?;
     for _ in 0..120 {
@@ -256,31 +253,30 @@ pub(crate) async fn until_steady<T: PartialEq>(read: impl AsyncFn() -> Result<T>
     Ok(last)
 }
 
-/// Both servers get enough space for everything that is written here.
+/// Returns the flag for a 32 GiB quota, which no case reaches.
 pub(crate) fn quota() -> Vec<String> {
     flags(&[("quota-backend-bytes", &(32_u64 << 30).to_string())])
 }
 
-/// A read of one key.
 pub(crate) fn get(key: impl Into<Bytes>, serializable: bool) -> pb::RangeRequest {
     pb::RangeRequest { key: key.into(), serializable, ..Default::default() }
 }
 
-/// The size of each value.
 static VALUE_BYTES: OnceLock<usize> = OnceLock::new();
 
-/// Sets the size of all values. Call it before the first put.
+/// Sets the value size for [`put`]. Must be called exactly once, before the first put.
 pub(crate) fn set_value_bytes(bytes: usize) {
-    VALUE_BYTES.set(bytes).expect("nobody has used a value yet");
+    VALUE_BYTES.set(bytes).expect("the value size is set only once");
 }
 
-/// A put of a new random value.
+/// Builds a put with a fresh random value of `--value-bytes` bytes.
 pub(crate) fn put(key: String) -> pb::PutRequest {
     let value = random_bytes(*VALUE_BYTES.get().expect("the size of values is known"));
     pb::PutRequest { key: key.into(), value, ..Default::default() }
 }
 
-/// Returns a key of 37 bytes. The keys are not written in their own order.
+/// Returns a 37-byte key; `prefix` may have at most 10 bytes. Consecutive numbers give keys in
+/// scattered order.
 pub(crate) fn list_key(prefix: &str, number: u64) -> String {
     let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31);
     format!("/registry/{prefix}/{mixed:016x}{}", "0".repeat(10 - prefix.len()))

@@ -1,12 +1,13 @@
-//! Random updates on disks with the limits of cloud volumes: the rate, the latency, and what the
-//! disks had to write.
+//! Measures random updates on disks throttled like cloud volumes: throughput, latency, and the disk
+//! writes per put.
 //!
-//! Each member has a [`Disk`] of its own. The servers run one after the other. Each first gets its
-//! keys without limits. During each load, the store is compacted as an apiserver does it, but more
-//! often. The writes of a load count until the disk is quiet again.
+//! Each member has its own [`Disk`], and the servers run one after the other. The keys are loaded
+//! before throttling begins. During each run we compact the way kube-apiserver does, but more
+//! often. Disk writes are attributed to a run until the disk is idle again, so deferred writes
+//! count too.
 //!
-//! NB: A cgroup of version 1 limits only what the server writes and syncs itself. The kernel's own
-//! writes, such as the journal of the file system, are counted but not limited.
+//! NB: cgroup v1 throttles only what the server itself writes and syncs. The kernel's own writes,
+//! such as the file system's journal, are counted but not throttled.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -18,41 +19,39 @@ use harness::{Cgroup, Disk, Disturbance, Endpoint};
 use mainstay_proto::etcdserverpb as pb;
 
 use super::corpus::{Corpus, Write, random_bytes};
-use super::load::Done;
+use super::load::LoadResult;
 use super::subject::{Subject, list_key, until_steady};
 use super::wire::{Wire, within};
 use super::{Bench, NAMES};
 
-/// The common part of these cases' names, for `--only`.
+/// The substring of these cases' names that selects them with `--only`.
 pub(super) const VOLUME_CASE: &str = "volume";
 
 const HEADING: &str = "| updates | rate ours | etcd | × | p99 ms ours | etcd | KB per put ours | \
                        etcd | writes per put ours | etcd | errors ours | etcd \
                        |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
 
-/// The bandwidth of an AWS gp3 volume by default.
+/// The default bandwidth of an AWS gp3 volume.
 pub(super) const BYTES_PER_SECOND: u64 = 125_000_000;
-/// A disk with slow syncs takes writes only after pauses of this length.
+/// How long each freeze lasts with [`Profile::SlowSyncs`].
 const SLOW_SYNC: Duration = Duration::from_millis(10);
-/// The size of a random value.
 pub(super) const VALUE_BYTES: usize = 500;
-/// The largest object that fits into a request of [`Wire`].
+/// [`Wire`] sends each request in a single HTTP/2 frame, so larger objects are left out.
 const OBJECT_BYTES_MAX: usize = 16_000;
-/// The time between two compactions, unless the load is short.
+/// Short runs compact more often: every quarter of their duration.
 const COMPACTION_PERIOD: Duration = Duration::from_secs(30);
-/// A timer may be this late. That part of a delay is not the server's fault.
+/// How late our own timer may fire. This much of a put's delay is not counted as server latency.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 
-/// A kind of disk.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Profile {
-    /// 3,000 writes and 125 MB a second, the default of AWS gp3.
+    /// 3,000 IOPS and 125 MB/s, the default of AWS gp3.
     #[value(name = "3000")]
     Iops3000,
-    /// 500 writes and 125 MB a second.
+    /// 500 IOPS and 125 MB/s.
     #[value(name = "500")]
     Iops500,
-    /// Three members, whose disks take writes only every 10 ms.
+    /// Three members whose disks accept writes only every 10 ms.
     SlowSyncs,
 }
 
@@ -74,19 +73,21 @@ impl Profile {
     }
 }
 
-/// The disks of all members of a [`Subject`]. Drop them after it.
+/// The disks of all members of a [`Subject`]. Drop the subject first, because a disk in use cannot
+/// be unmounted.
 struct Volumes {
     profile: Profile,
     group: Cgroup,
     disturbances: Vec<Disturbance>,
     disks: Vec<Disk>,
-    /// For slow syncs, these hold the images of `disks`, and freeze. Freezing a member's own file
-    /// system would make it write more.
+    /// With [`Profile::SlowSyncs`], the file systems that hold the images of `disks`. We freeze
+    /// these, because freezing a member's own file system would cause extra writes and distort the
+    /// count.
     lower: Vec<Disk>,
 }
 
 impl Volumes {
-    /// Mounts a disk of this size for each member under `directory`. It has no limits yet.
+    /// Mounts an unthrottled disk of `bytes` for each member under `directory`.
     fn new(profile: Profile, directory: &Path, members: usize, bytes: u64) -> Result<Self> {
         let group = Cgroup::for_disks()?;
         let mut it = Self { profile, group, disturbances: vec![], disks: vec![], lower: vec![] };
@@ -100,12 +101,12 @@ impl Volumes {
             }
             it.disks.push(Disk::create(&image, &own.join("data"), bytes)?);
         }
-        // This fails early if limits are impossible.
+        // Fail now, so that the case is skipped, if this machine cannot throttle disks.
         it.limit(false)?;
         Ok(it)
     }
 
-    /// Returns the launcher for the members.
+    /// Returns the command prefix that puts a member into the throttled cgroup.
     fn launcher(&self) -> Vec<String> {
         self.group.launcher()
     }
@@ -121,8 +122,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Waits until the disks are quiet. Returns the operations and bytes that they have written, as
-    /// a mean of the members.
+    /// Waits until the disks are idle. Returns `[write operations, bytes]` so far, averaged over
+    /// the members.
     async fn written(&self) -> Result<[f64; 2]> {
         let each =
             until_steady(async || self.disks.iter().map(Disk::written).collect::<Result<Vec<_>>>())
@@ -132,24 +133,23 @@ impl Volumes {
     }
 }
 
-/// The kinds of values.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Values {
-    /// 500 random bytes, which are new in each put.
+    /// 500 fresh random bytes for each put.
     Random,
-    /// Kubernetes objects, from the corpus.
+    /// Kubernetes objects from --corpus.
     Objects,
 }
 
-/// The keys of a case, with their values.
+/// Generates the keys and values of a case.
 struct Data {
     keys: u64,
-    /// A corpus, and the objects to use. Without it, values are random.
+    /// The corpus and the usable subset of its [`Corpus::objects`], or `None` for random values.
     objects: Option<(Arc<Corpus>, Vec<Vec<usize>>)>,
 }
 
 impl Data {
-    /// Returns a new value for one of the keys.
+    /// Returns a write of a fresh value to the key with this `number`.
     fn write(&self, number: u64) -> Write {
         let Some((corpus, objects)) = &self.objects else {
             return (list_key("volume", number).into(), Some(random_bytes(VALUE_BYTES)));
@@ -159,7 +159,7 @@ impl Data {
         corpus.copy(versions[rand::random_range(0..versions.len())], copy, rand::random())
     }
 
-    /// Returns a size of the disk that is enough for the keys, their history and the log.
+    /// Returns a disk size with enough room for the keys, their history and the WAL.
     fn disk_bytes(&self) -> u64 {
         if self.objects.is_some() {
             (8 << 30) + self.keys * 6_000
@@ -169,11 +169,11 @@ impl Data {
     }
 }
 
-/// The result of one load.
-struct Seen {
-    done: Done,
+/// One server's result at one rate.
+struct RateResult {
+    done: LoadResult,
     errors: u64,
-    /// The operations and bytes for each put.
+    /// `[write operations, bytes]` on the disk per put.
     written: [f64; 2],
 }
 
@@ -195,8 +195,8 @@ impl Bench {
         let (mut data, mut case) = (Data { keys, objects: None }, case.to_owned());
         if self.options.values == Values::Objects {
             let Some(corpus) = self.corpus_for(&case)? else { return Ok(()) };
-            let fits = |place: &usize| {
-                corpus.writes[*place].1.as_ref().is_some_and(|it| it.len() < OBJECT_BYTES_MAX)
+            let fits = |index: &usize| {
+                corpus.writes[*index].1.as_ref().is_some_and(|it| it.len() < OBJECT_BYTES_MAX)
             };
             let objects = corpus.objects.iter().filter(|it| it.iter().all(fits)).cloned().collect();
             case = format!("{case}, recorded objects");
@@ -236,15 +236,15 @@ impl Bench {
                     written[0],
                     written[1]
                 );
-                both[who].push(Seen { done, errors, written });
+                both[who].push(RateResult { done, errors, written });
                 before = after;
             }
             drop((subject, volumes));
             std::fs::remove_dir_all(own)?;
         }
-        for (place, rate) in self.options.rates.clone().into_iter().enumerate() {
-            let [ours, theirs] = [&both[0][place], &both[1][place]];
-            let pair = |digits: usize, of: fn(&Seen) -> f64| {
+        for (index, rate) in self.options.rates.clone().into_iter().enumerate() {
+            let [ours, theirs] = [&both[0][index], &both[1][index]];
+            let pair = |digits: usize, of: fn(&RateResult) -> f64| {
                 format!("{:.digits$} | {:.digits$}", of(ours), of(theirs))
             };
             let load = if rate == 0 {
@@ -267,8 +267,8 @@ impl Bench {
     }
 }
 
-/// Compacts periodically, each time up to the revision of the time before. Returns the number of
-/// errors.
+/// Compacts periodically for `time`, each time up to the revision seen one period earlier. Returns
+/// the number of failed compactions.
 async fn compact_meanwhile(subject: &Subject, time: Duration) -> Result<u64> {
     let (period, end) = (COMPACTION_PERIOD.min(time / 4), Instant::now() + time);
     let (mut compacted, mut errors) = (0, 0);
@@ -289,27 +289,31 @@ pub(super) async fn random_keys(subject: &Subject, keys: u64) -> Result<()> {
     subject.load((0..keys).map(|number| data.write(number))).await
 }
 
-/// Updates 200 keys a second. Each update must succeed.
-pub(super) async fn random_updates(subject: &Subject, keys: u64, time: Duration) -> Result<Done> {
+/// Updates random keys at 200 per second for `time`. Fails if any update fails.
+pub(super) async fn random_updates(
+    subject: &Subject,
+    keys: u64,
+    time: Duration,
+) -> Result<LoadResult> {
     let data = Arc::new(Data { keys, objects: None });
     let load = updates(subject.plans[0].endpoint.clone(), data, 200, 200, time);
     let (done, errors) = within(time + Duration::from_secs(120), load).await?;
-    ensure!(errors == 0, "{errors} updates have failed");
+    ensure!(errors == 0, "{errors} updates failed");
     Ok(done)
 }
 
-/// Updates random keys at a rate, or as fast as possible if that is 0. Also returns the number of
-/// errors.
+/// Updates random keys at `rate` per second (0 means unthrottled). Also returns the number of
+/// failed puts.
 ///
-/// A latency counts from the due time of its put. So a server that stalls cannot avoid being
-/// measured.
+/// With a rate, latency counts from when a put was due rather than from when it was sent. Otherwise
+/// a stalled server would delay the sends and hide its stall (coordinated omission).
 async fn updates(
     endpoint: Endpoint,
     data: Arc<Data>,
     rate: u32,
     in_flight: usize,
     time: Duration,
-) -> Result<(Done, u64)> {
+) -> Result<(LoadResult, u64)> {
     let mut wire = Wire::connect(&endpoint).await?;
     let method = wire.method("/etcdserverpb.KV/Put");
     let (mut open, mut latencies, mut errors) = (HashMap::new(), Vec::new(), 0);
@@ -347,5 +351,5 @@ async fn updates(
     }
     let took = begun.elapsed();
     latencies.sort_unstable();
-    Ok((Done { count: latencies.len() as u64, took, latencies }, errors))
+    Ok((LoadResult { count: latencies.len() as u64, took, latencies }, errors))
 }

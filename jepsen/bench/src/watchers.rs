@@ -1,4 +1,4 @@
-//! Many watchers of one key.
+//! Watch fan-out cases: many watchers on a single key.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,14 +13,14 @@ use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::Bench;
-use super::load::{Done, closed_loop};
+use super::load::{LoadResult, closed_loop};
 use super::subject::Subject;
 
 pub(super) const REPLICA_CASE: &str = "replicas";
 
 impl Bench {
-    /// Every watcher sees every put. This counts received events. The latency is the time from the
-    /// start of the put until the event arrives.
+    /// Measures delivered events per second, and the latency from the start of a put until a
+    /// watcher receives its event.
     pub(super) async fn watchers(&mut self, both: &[Subject; 2]) -> Result<()> {
         let time = Duration::from_secs(self.options.seconds);
         for watchers in [100, 1000] {
@@ -33,7 +33,8 @@ impl Bench {
         Ok(())
     }
 
-    /// Measures the leader while it serves many watchers itself, and while two read replicas do.
+    /// Compares the leader's CPU use and the event latency when the leader serves 10,000 watchers
+    /// itself, and when two read replicas serve them.
     pub(super) async fn replicas(&mut self, directory: &Path) -> Result<()> {
         const WATCHERS: usize = 10_000;
         if !self.wants(REPLICA_CASE) {
@@ -71,20 +72,21 @@ impl Bench {
     }
 }
 
-/// Registers watchers of one key, ten on a stream, and puts to it for `time`.
-/// With a `pause` before each put, there is one writer. Otherwise, there are ten.
+/// Creates `watchers` watchers of one key on `servers` (ten per stream), and writes that key for
+/// `time`. With `pause`, a single writer sleeps that long before each put; otherwise ten puts are
+/// in flight. Each value holds its send time, from which the watchers compute the latency.
 async fn fan_out(
     subject: &Subject,
     servers: &[Plan],
     watchers: usize,
     time: Duration,
     pause: Option<Duration>,
-) -> Result<Done> {
+) -> Result<LoadResult> {
     let started = Instant::now();
     let received = Arc::new(AtomicU64::new(0));
     let (mut streams, mut tasks) = (Vec::new(), Vec::new());
     let latencies = Arc::new(Mutex::new(Vec::<u32>::new()));
-    // Uses a few connections, because one connection alone could be the limit.
+    // Spread the streams over four connections, because a single one could be the bottleneck.
     let mut channels: Vec<Channel> = Vec::new();
     for server in servers.iter().cycle().take(4) {
         channels.push(server.endpoint.connect(Duration::from_secs(5)).await?);
@@ -137,21 +139,21 @@ async fn fan_out(
         }
     })
     .await?;
-    // Every watcher must see all events in the end.
+    // Wait until all events have been delivered; that time counts towards the result.
     let expected = puts.count * watchers as u64;
     let until = Instant::now() + Duration::from_secs(60);
     while received.load(Ordering::Relaxed) < expected {
         ensure!(
             Instant::now() < until,
-            "{} of {expected} events came",
+            "only {} of {expected} events arrived",
             received.load(Ordering::Relaxed)
         );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     let took = begun.elapsed();
     drop(streams);
-    // A stream stays open after the client has closed its half.
+    // Closing the request side does not end a watch stream, so abort the readers.
     tasks.iter().for_each(|task| task.abort());
     let latencies = std::mem::take(&mut *latencies.lock().unwrap_or_else(PoisonError::into_inner));
-    Ok(Done { count: expected, took, latencies })
+    Ok(LoadResult { count: expected, took, latencies })
 }

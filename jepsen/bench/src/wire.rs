@@ -1,9 +1,9 @@
-//! A light gRPC client. It writes and reads the frames of HTTP/2 itself, because it shares the CPUs
-//! with the servers.
+//! A minimal gRPC client that reads and writes HTTP/2 frames directly, to take as little CPU as
+//! possible from the servers on the same machine.
 //!
-//! One task owns a [`Wire`] and calls [`Wire::turn`] again and again. Each request has the same few
-//! headers, and the client does not decode those of the server. So it knows that a call failed,
-//! because the response has no message, but it does not know the error.
+//! A single task owns a [`Wire`] and calls [`Wire::turn`] in a loop. Request headers are encoded
+//! once per method, and response headers and trailers are never decoded. A failed call is therefore
+//! recognised only by its stream closing without a message, and its status is unknown.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -17,35 +17,37 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The most bytes in one frame, because neither side asks for more.
+/// HTTP/2's default maximum frame size, which this client never raises.
 const FRAME_BYTES_MAX: usize = 16_384;
-/// How much the server may send before the client reports that it has read it.
+/// The flow-control window that we grant for the connection and for each stream.
 const WINDOW: u32 = 1 << 30;
-/// The client reports after this many bytes.
-const REPORT_BYTES: u32 = 8 << 20;
+/// We send a WINDOW_UPDATE after receiving this many bytes.
+const WINDOW_UPDATE_BYTES: u32 = 8 << 20;
 
-/// The headers of the requests to one method.
+/// The encoded request headers for one gRPC method.
 pub(crate) struct Method(Vec<u8>);
 
-/// The state of an open stream.
+/// The receive state of an open stream.
 #[derive(Default)]
 struct Incoming {
-    /// The beginning of a message whose end has not arrived.
+    /// A partially received gRPC message.
     bytes: Vec<u8>,
-    /// Bytes that were read and not yet reported.
+    /// Bytes received since this stream's last WINDOW_UPDATE.
     unreported: u32,
 }
 
-/// One connection.
 pub(crate) struct Wire {
     socket: TcpStream,
     authority: String,
-    /// Frames to send. Those after `allowed` have to wait until the server reads more.
+    /// Outgoing frames. `..sent` has been written to the socket, `sent..allowed` is ready to write,
+    /// and the rest is waiting for flow-control credit.
     output: Vec<u8>,
     sent: usize,
     allowed: usize,
-    /// The size of each request after `allowed`, and how much of it counts for the server's window.
+    /// For each request after `allowed`: its length in `output`, and the flow-control credit that
+    /// it needs.
     held: VecDeque<(usize, i64)>,
+    /// Our remaining send credit on the connection.
     window: i64,
     input: Box<[u8]>,
     filled: usize,
@@ -57,7 +59,7 @@ pub(crate) struct Wire {
 impl Wire {
     /// Connects, without TLS.
     pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Self> {
-        let socket = TcpStream::connect(&endpoint.address).await.context("a connection")?;
+        let socket = TcpStream::connect(&endpoint.address).await.context("cannot connect")?;
         socket.set_nodelay(true)?;
         let mut wire = Self {
             socket,
@@ -73,7 +75,7 @@ impl Wire {
             streams: HashMap::new(),
             next_stream: 1,
         };
-        // The initial window of each stream, which is setting 4.
+        // Setting 4 is SETTINGS_INITIAL_WINDOW_SIZE.
         let mut settings = vec![0, 4];
         settings.extend(WINDOW.to_be_bytes());
         wire.control(frame::SETTINGS, 0, 0, &settings);
@@ -86,7 +88,8 @@ impl Wire {
         Method(frame::grpc_headers(path, &self.authority, &[]))
     }
 
-    /// Adds a request, which the next turn sends. Returns the number of its stream.
+    /// Queues a unary request for the next [`Self::turn`], and returns its stream ID. Panics if the
+    /// request does not fit into one frame.
     pub(crate) fn request(&mut self, method: &Method, message: &impl Message) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
@@ -104,9 +107,8 @@ impl Wire {
         stream
     }
 
-    /// Sends what it can, waits for the server, and gives each message to `on` with the number of
-    /// its stream. `None` means that the server has ended this stream. Dropping the future loses
-    /// nothing.
+    /// Writes pending output, waits for input, and calls `on(stream ID, message)` for each complete
+    /// message. A `None` message means that the server has closed that stream. Cancel-safe.
     pub(crate) async fn turn(&mut self, mut on: impl FnMut(u32, Option<&[u8]>)) -> Result<()> {
         let read = std::future::poll_fn(|context| self.poll(context)).await?;
         ensure!(read > 0, "the server closed the connection");
@@ -153,6 +155,7 @@ impl Wire {
         payload: &[u8],
         on: &mut impl FnMut(u32, Option<&[u8]>),
     ) -> Result<()> {
+        // On SETTINGS and PING frames, the END_STREAM bit means ACK.
         let is_flagged = flags & frame::END_STREAM != 0;
         match kind {
             frame::DATA => self.data(stream, payload, on),
@@ -161,11 +164,11 @@ impl Wire {
                 self.control(kind, frame::END_STREAM, 0, response);
             }
             frame::WINDOW_UPDATE if stream == 0 => {
-                let more = payload.try_into().context("a window update of another size")?;
+                let more = payload.try_into().context("malformed WINDOW_UPDATE")?;
                 self.window += i64::from(u32::from_be_bytes(more));
                 self.release();
             }
-            frame::GOAWAY => bail!("the server ends the connection"),
+            frame::GOAWAY => bail!("the server sent GOAWAY"),
             _ => {}
         }
         let may_end = matches!(kind, frame::DATA | frame::HEADERS) && is_flagged;
@@ -178,7 +181,7 @@ impl Wire {
     fn data(&mut self, stream: u32, payload: &[u8], on: &mut impl FnMut(u32, Option<&[u8]>)) {
         let length = payload.len() as u32;
         self.unreported += length;
-        if self.unreported > REPORT_BYTES {
+        if self.unreported > WINDOW_UPDATE_BYTES {
             let read = std::mem::take(&mut self.unreported);
             self.control(frame::WINDOW_UPDATE, 0, 0, &read.to_be_bytes());
         }
@@ -193,13 +196,13 @@ impl Wire {
             incoming.bytes.drain(..begin);
         }
         incoming.unreported += length;
-        if incoming.unreported > REPORT_BYTES {
+        if incoming.unreported > WINDOW_UPDATE_BYTES {
             let read = std::mem::take(&mut incoming.unreported);
             self.control(frame::WINDOW_UPDATE, 0, stream, &read.to_be_bytes());
         }
     }
 
-    /// Adds a frame that does not wait for the server's window.
+    /// Queues a control frame ahead of any requests that are blocked by flow control.
     fn control(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
         let mut bytes = Vec::new();
         frame::write(&mut bytes, kind, flags, stream, payload);
@@ -208,7 +211,7 @@ impl Wire {
         self.allowed += length;
     }
 
-    /// Allows the requests that fit into the server's window.
+    /// Advances `allowed` over the held requests that now fit into the server's window.
     fn release(&mut self) {
         while let Some(&(length, data)) = self.held.front()
             && data <= self.window
@@ -220,7 +223,7 @@ impl Wire {
     }
 }
 
-/// Splits complete gRPC messages off. Returns the rest.
+/// Calls `on` for each complete length-prefixed gRPC message in `bytes`, and returns the remainder.
 fn messages(mut bytes: &[u8], mut on: impl FnMut(&[u8])) -> &[u8] {
     while let Some(([_, length @ ..], after)) = bytes.split_first_chunk::<5>() {
         let length = u32::from_be_bytes(*length) as usize;
@@ -231,7 +234,7 @@ fn messages(mut bytes: &[u8], mut on: impl FnMut(&[u8])) -> &[u8] {
     bytes
 }
 
-/// Waits at most `limit` for the end of `work`.
+/// Runs `work` with a timeout.
 pub(crate) async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::time::timeout(limit, work).await.with_context(|| format!("no end after {limit:?}"))?
+    tokio::time::timeout(limit, work).await.with_context(|| format!("timed out after {limit:?}"))?
 }
