@@ -1,8 +1,8 @@
-//! A client that records each request and its end.
+//! A client that records every request and its outcome in the history.
 //!
-//! A client records a request before it sends it, and the end after the response. An error counts
-//! as a certain rejection only if its code says so about the request itself. After any other error,
-//! the outcome of a write is unknown, and the client never sends it again.
+//! The invocation is recorded before the request is sent, and the completion after the response
+//! arrives. A write counts as definitely failed only if the status code rejects the request itself
+//! (see [`failure`]). After any other error its outcome is indeterminate, and we never retry it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,7 +30,6 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Starts an empty history.
     pub(crate) fn new() -> Self {
         Self { begun: Instant::now(), records: Arc::default() }
     }
@@ -39,8 +38,7 @@ impl Recorder {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a record. This reads the clock under the lock, so that the times grow from line to
-    /// line.
+    /// Appends a record. The clock is read under the lock so that timestamps are monotonic.
     pub(crate) fn note(&self, process: u64, node: u64, what: What) {
         let mut records = self.lock();
         let time = u64::try_from(self.begun.elapsed().as_nanos()).expect("a run is short");
@@ -64,13 +62,12 @@ impl Recorder {
         recent.any(|record| record.process == process).then_some(revision)
     }
 
-    /// All records so far.
     pub(crate) fn records(&self) -> Vec<Record> {
         self.lock().clone()
     }
 }
 
-/// How long a client usually waits for a response.
+/// The default request timeout.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(3);
 
 /// One logical client.
@@ -81,14 +78,14 @@ pub(crate) struct Client {
     pub pace: Duration,
     /// Whether the client uses the JSON gateway. It then authenticates as root.
     pub gateway: bool,
-    /// Paced requests end when this is set.
+    /// Once this is set, [`Self::rest`] and [`Self::paced`] return `None`.
     pub stop: Arc<AtomicBool>,
-    /// The broken promises that the workload itself has noticed.
+    /// Violations that the workload detected itself, without the checker.
     pub findings: Vec<Finding>,
     pub recorder: Recorder,
     process: u64,
     endpoints: Vec<Endpoint>,
-    /// The place that it is connected to.
+    /// The current member, as an index into `endpoints`.
     member: usize,
     pinned: bool,
     channel: Option<Channel>,
@@ -96,7 +93,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Creates a client that starts at a member of its own choice.
+    /// Creates a client that starts with a random member.
     pub(crate) fn new(
         process: u64,
         endpoints: Vec<Endpoint>,
@@ -127,7 +124,7 @@ impl Client {
         i64::try_from(self.numbers * 1_000 + self.process).expect("a run is short")
     }
 
-    /// Returns a value that nobody has written before. A reader of it knows which write it saw.
+    /// Returns a globally unique value, so that a read identifies the write that it observed.
     pub(crate) fn fresh(&mut self) -> Blob {
         self.unique().to_string().into()
     }
@@ -135,22 +132,21 @@ impl Client {
     /// Waits until the next request is due. Returns `None` if the client must stop.
     pub(crate) async fn rest(&mut self) -> Option<()> {
         tokio::time::sleep(self.pace.mul_f64(self.random.random_range(0.2..1.8))).await;
-        // Otherwise, all clients would gather at the members that had no fault for the longest
-        // time.
+        // Switch members now and then. Otherwise clients would pile up on the members that have
+        // gone longest without a fault.
         if !self.pinned && self.random.random_bool(0.02) {
-            self.move_on();
+            self.switch_member();
         }
         (!self.stop.load(Ordering::Relaxed)).then_some(())
     }
 
-    /// Rests, and then runs an operation.
+    /// Waits until the next request is due, and then runs `operation`.
     pub(crate) async fn paced(&mut self, operation: Operation) -> Option<Reply> {
         self.rest().await?;
         self.run(operation).await
     }
 
-    /// Runs one operation, over the present connection or a new one. Returns the reply if it
-    /// succeeded.
+    /// Runs `operation`, connecting first if necessary. Returns `None` on any failure.
     pub(crate) async fn run(&mut self, operation: Operation) -> Option<Reply> {
         let channel = self.connection().await?;
         self.run_over(channel, operation).await.ok()
@@ -173,7 +169,7 @@ impl Client {
             Ok(reply) => What::Ok(reply.clone()),
             Err(status) => {
                 if !(self.pinned && status.code() == Code::DeadlineExceeded) {
-                    self.move_on();
+                    self.switch_member();
                 }
                 failure(&operation, status)
             }
@@ -188,15 +184,15 @@ impl Client {
     }
 
     /// Closes the connection. The next one goes to a random member, unless the client is pinned.
-    pub(crate) fn move_on(&mut self) {
+    pub(crate) fn switch_member(&mut self) {
         self.channel = None;
         if !self.pinned {
             self.member = self.random.random_range(0..self.endpoints.len());
         }
     }
 
-    /// Returns the present connection or a new one. A failure is not recorded, because no request
-    /// was sent.
+    /// Returns the current connection, or opens a new one. A failure to connect isn't recorded in
+    /// the history, because no request was sent.
     pub(crate) async fn connection(&mut self) -> Option<Channel> {
         for _ in 0..if self.pinned { 1 } else { 3 } {
             if self.channel.is_some() {
@@ -204,7 +200,7 @@ impl Client {
             }
             match self.connect().await {
                 Some(channel) => self.channel = Some(channel),
-                None => self.move_on(),
+                None => self.switch_member(),
             }
         }
         self.channel.clone()
@@ -219,7 +215,8 @@ impl Client {
     }
 }
 
-/// Returns the record for an error.
+/// Classifies an error as `Fail` (the operation definitely had no effect) or `Info`
+/// (indeterminate).
 fn failure(operation: &Operation, status: &Status) -> What {
     let text = format!("{:?}: {}", status.code(), status.message());
     let rejected = matches!(
@@ -246,7 +243,7 @@ pub(crate) async fn authenticate(
     reply.into_inner().token.parse().map_err(|_| Status::internal("the token is not text"))
 }
 
-/// Gives a call a deadline.
+/// Fails `call` with `DeadlineExceeded` if it takes longer than `limit`.
 pub(crate) async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, Status>>,

@@ -1,14 +1,13 @@
-//! Measures how long writes fail after `kill -9` of the leader, and checks that no acknowledged
-//! write is lost.
+//! Measures how long writes are unavailable after `kill -9` of the leader, and checks that no
+//! acknowledged write is lost.
 //!
-//! Writers on the two remaining members put as fast as they can. Each put has its own key and a
-//! short deadline, and is never repeated. The failover time is the longest time between two
-//! acknowledged puts around the kill. Before the next round, every member, including the killed
-//! one, must have every key whose put was acknowledged.
+//! Writers on the two followers put as fast as they can. Each put has a unique key and a short
+//! deadline, and is never retried. The failover time is the longest gap between two
+//! acknowledgements around the kill. Before the next round, every member (including the restarted
+//! one) must have every acknowledged key.
 //!
-//! If several servers are compared, they alternate. Each one has a cluster that stays for all
-//! rounds, and each round begins with another server. So a slow minute of the machine affects all
-//! of them.
+//! When several servers are compared, each keeps its cluster for the whole run and they take turns,
+//! in a different order each round, so that a slow spell on the machine affects all of them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,23 +23,21 @@ use super::members::{MEMBERS, Members, Setup};
 
 /// How long a writer waits for a response.
 const DEADLINE: Duration = Duration::from_millis(100);
-/// The number of writers at each remaining member.
+/// Writers per follower.
 const WRITERS: usize = 4;
 
 /// The measurements of one server.
 pub(crate) struct Report {
-    /// The server's binary.
     pub binary: String,
     /// The failover time of each round, in order.
     pub times: Vec<Duration>,
     /// The number of acknowledged puts in all rounds.
     pub acknowledged: usize,
-    /// Acknowledged puts that a member did not have afterwards, and that member.
+    /// One entry per acknowledged key that was missing from a member afterwards.
     pub lost: Vec<String>,
 }
 
 impl Report {
-    /// Returns the median failover time.
     pub(crate) fn median(&self) -> Duration {
         let mut sorted = self.times.clone();
         sorted.sort_unstable();
@@ -48,7 +45,7 @@ impl Report {
     }
 }
 
-/// Kills the leaders of clusters of the given servers `rounds` times, alternately.
+/// Starts a cluster for each binary, and kills each cluster's leader `rounds` times.
 pub(crate) async fn measure(
     binaries: &[&Path],
     directory: &Path,
@@ -84,7 +81,7 @@ type Acknowledged = Arc<Mutex<Vec<(Instant, Bytes)>>>;
 
 async fn once(members: &mut Members, seen: &mut Report, round: usize) -> Result<()> {
     members.wait(Duration::from_secs(30)).await?;
-    // All members are connected and up to date before the kill.
+    // Give the members time to connect to each other and catch up.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let leader = members.leader().await.context("no leader")?;
     let acknowledged = Acknowledged::default();
@@ -121,7 +118,7 @@ async fn once(members: &mut Members, seen: &mut Report, round: usize) -> Result<
     Ok(())
 }
 
-/// Puts one key after the other until it is aborted.
+/// Puts new keys in a loop until the task is aborted.
 async fn write(kv: KvClient<harness::Channel>, name: String, acknowledged: Acknowledged) {
     for number in 0_u64.. {
         let key = Bytes::from(format!("{name}/{number}"));
@@ -134,14 +131,14 @@ async fn write(kv: KvClient<harness::Channel>, name: String, acknowledged: Ackno
                     .unwrap_or_else(PoisonError::into_inner)
                     .push((Instant::now(), key));
             }
-            // A rejection comes at once. Without a pause, the next attempt would only load the
-            // machine.
+            // Back off briefly. Rejections return immediately, so a tight loop would only burn CPU.
             _ => tokio::time::sleep(Duration::from_millis(2)).await,
         }
     }
 }
 
-/// Returns the longest time between two responses that ends after the kill.
+/// Returns the longest gap between consecutive acknowledgements, among the gaps that end after
+/// `killed`.
 fn longest_pause(acknowledged: &[(Instant, Bytes)], killed: Instant) -> Result<Duration> {
     let times = acknowledged.iter().map(|(time, _)| *time);
     let pairs = times.clone().zip(times.skip(1));
@@ -150,7 +147,7 @@ fn longest_pause(acknowledged: &[(Instant, Bytes)], killed: Instant) -> Result<D
     pause.filter(|_| resumed).context("no write succeeded in the 6 s after the leader's death")
 }
 
-/// The keys of a round that a member holds.
+/// Returns the keys of `round` that the member at `place` has.
 async fn held(members: &Members, place: usize, round: usize) -> Result<BTreeSet<Bytes>> {
     let channel = members.plans[place].endpoint.connect(Duration::from_secs(5)).await?;
     let range = pb::RangeRequest {

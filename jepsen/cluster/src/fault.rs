@@ -3,47 +3,48 @@
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// A kind of fault. The *victim* is the leader in at least half of the cases.
+/// A kind of fault. Where it targets a single member (the *victim*), that is the leader at least
+/// half of the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Fault {
-    /// Nothing happens, for comparison.
+    /// No fault, as a baseline.
     None,
     /// The network splits into a majority and a minority.
     Halves,
-    /// Each member reaches another majority.
+    /// Each member can reach a different majority.
     Ring,
     /// Only one member reaches both halves.
     Bridge,
     /// A member can only send or only receive.
     OneWay,
-    /// The leader reaches no other member.
+    /// The leader is cut off from all other members.
     IsolateLeader,
     /// A partition comes and goes several times.
     Flapping,
-    /// The packets of a member take 10 to 300 ms, and overtake each other.
+    /// A member's packets are delayed by 10 to 300 ms and reordered.
     Delay,
     /// All links lose 5 to 25% of their packets.
     Loss,
     /// A member gets `kill -9`.
     Kill,
-    /// All members get `kill -9`, and start again at once.
+    /// All members get `kill -9` and restart immediately.
     KillAll,
     /// A member gets SIGSTOP.
     Pause,
     /// All wall clocks jump by up to 12 days, forwards or backwards.
     ClockJump,
-    /// The members restart with clocks that run up to 10% too fast or too slowly.
+    /// The members restart with clocks that run up to 10% fast or slow.
     ClockDrift,
-    /// One disk or all disks have no free block.
+    /// One disk or all disks run out of space.
     DiskFull,
     /// A disk blocks writes for 200 ms at a time.
     DiskSlow,
     /// A disk blocks all writes.
     DiskHang,
-    /// All hosts lose their unsynced writes, and start again at once.
+    /// A power cut discards all unsynced writes, and all hosts restart immediately.
     PowerLoss,
-    /// The disks of a majority hang for 1 s before a power loss, and this majority starts first.
+    /// The disks of a majority hang for 1 s before a power cut, and that majority restarts first.
     HangThenPowerLoss,
     /// A learner is added and promoted, and another member is removed.
     MemberMove,
@@ -57,13 +58,13 @@ pub(crate) enum Fault {
     Defragment,
     /// All members get new keys and certificates, and one member restarts.
     Certificates,
-    /// The members of an older version are replaced one after the other.
+    /// A rolling upgrade from an older version.
     Upgrade,
-    /// A fault of the network overlaps with two faults of other kinds.
+    /// A network fault overlaps with two faults of other kinds.
     Together,
 }
 
-/// What a cluster offers for faults.
+/// The properties of a cluster that determine which faults are possible.
 #[derive(Clone, Copy)]
 pub(crate) struct Abilities {
     pub size: usize,
@@ -74,7 +75,7 @@ pub(crate) struct Abilities {
 }
 
 impl Fault {
-    /// The faults that set the links once.
+    /// The network faults that consist of a single change to the links.
     pub(crate) const LINKS: [Self; 7] = [
         Self::Halves,
         Self::Ring,
@@ -85,7 +86,7 @@ impl Fault {
         Self::Loss,
     ];
 
-    /// Whether a cluster can have this fault.
+    /// Returns `true` if this fault can be injected into `cluster`.
     pub(crate) fn fits(self, cluster: Abilities) -> bool {
         use Fault::*;
         let replicated = cluster.size >= 3;
@@ -103,13 +104,14 @@ impl Fault {
         }
     }
 
-    /// Returns the sentence that describes the fault.
+    /// Returns the variant's doc comment, by way of clap.
     pub(crate) fn description(self) -> String {
         let value = self.to_possible_value().expect("no fault is hidden");
         value.get_help().map(ToString::to_string).unwrap_or_default()
     }
 
-    /// Returns the directions that a fault of the network affects. The first place is the victim.
+    /// Returns the directed links `(from, to)` that this network fault affects. `places[0]` is the
+    /// victim.
     pub(crate) fn directions(self, places: &[usize]) -> Vec<(usize, usize)> {
         let (size, middle) = (places.len(), places.len() / 2);
         let affects = |from: usize, to: usize| match self {

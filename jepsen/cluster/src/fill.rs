@@ -1,5 +1,5 @@
-//! Fills the cluster of etcd before its members are replaced: many keys, some with a history, and
-//! users with permissions.
+//! Populates an etcd cluster before its members are replaced: many keys, some with several
+//! revisions, and users with permissions.
 
 use std::time::Duration;
 
@@ -16,7 +16,6 @@ use tonic::{Code, Request};
 use super::grpc::ask;
 use super::members::{CLIENT, Members};
 
-/// The number of keys that one transaction writes.
 const KEYS_PER_TXN: u64 = 100;
 
 /// The name and the password of the administrator.
@@ -42,7 +41,8 @@ fn puts(from: u64, to: u64, text: &str) -> Operation {
     Operation::Txn(op::Txn { success: (from..to).map(put).collect(), ..Default::default() })
 }
 
-/// Writes this many keys. Returns the state of the store, as the checker needs it.
+/// Writes `keys` keys and enables authentication. Returns a model of the resulting store, which the
+/// checker uses as its initial state.
 pub(crate) async fn fill(members: &Members, keys: u64) -> Result<Etcd> {
     let channel = members.plans[0].endpoint.connect(Duration::from_secs(5)).await?;
     let mut model = Etcd::with_any_lease();
@@ -75,7 +75,8 @@ pub(crate) async fn fill(members: &Members, keys: u64) -> Result<Etcd> {
     Ok(model)
 }
 
-/// Switches authentication on. The user in the clients' certificate may do everything.
+/// Creates the users and enables authentication. [`CLIENT`], the user in the client certificate,
+/// gets the root role.
 pub(crate) async fn add_users(channel: Channel) -> Result<()> {
     let mut auth = AuthClient::new(channel);
     let (root, reader) = ("root".to_owned(), "reader".to_owned());
@@ -125,7 +126,7 @@ pub(crate) async fn check_users(members: &Members) -> Result<()> {
     Ok(())
 }
 
-/// Returns the hash of all keys of a member, at a revision.
+/// Returns a member's compacted revision and its `HashKV` hash at `revision`.
 pub(crate) async fn hash(channel: Channel, revision: i64) -> Result<(i64, u32)> {
     let request = pb::HashKvRequest { revision };
     let response = MaintenanceClient::new(channel).hash_kv(request).await?.into_inner();

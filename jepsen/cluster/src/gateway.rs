@@ -1,6 +1,6 @@
 //! Sends the operations of a history as JSON to the gateway, and converts the replies.
 //!
-//! The translation is written by hand, so it shares no mistake with the server's.
+//! The JSON mapping is written by hand so that it can't share a bug with the server's.
 
 use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -117,7 +117,7 @@ fn key_value(kv: &Value) -> Result<op::KeyValue> {
     })
 }
 
-/// Reads a number. The gateway writes it as a string, and leaves it out if it is zero.
+/// Parses an integer field, which the gateway encodes as a string and omits if it is zero.
 fn number<T: std::str::FromStr>(value: &Value) -> Result<T, T::Err> {
     value.as_str().unwrap_or("0").parse()
 }

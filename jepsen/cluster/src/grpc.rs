@@ -9,7 +9,6 @@ use mainstay_proto::etcdserverpb::lease_client::LeaseClient;
 use tonic::Status;
 use tonic::codegen::tokio_stream::{self, StreamExt};
 
-/// Sends an operation and returns the reply.
 pub(crate) async fn ask(channel: Channel, operation: &Operation) -> Result<Reply, Status> {
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let mut leases = LeaseClient::new(channel);

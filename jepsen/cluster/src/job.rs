@@ -26,8 +26,9 @@ use super::run::Options;
 use super::store::Store;
 use super::workload::Workload;
 
-/// A member that was away for a few seconds needs a snapshot, and passwords are cheap. These are
-/// variables instead of flags, because a server ignores the variables that it does not know.
+/// The members' environment. A short log makes a member that was down for a few seconds need a
+/// snapshot, and the low bcrypt cost keeps logins cheap. We use variables because a server ignores
+/// unknown ones, whereas it would reject an unknown flag.
 const SETTINGS: [&str; 5] = [
     "ETCD_SNAPSHOT_COUNT=100",
     "ETCD_SNAPSHOT_CATCHUP_ENTRIES=50",
@@ -36,7 +37,6 @@ const SETTINGS: [&str; 5] = [
     "ETCD_SERVING_THREADS=8",
 ];
 
-/// The test of one cluster.
 pub(crate) struct Job<'a> {
     /// Holds the history, the outcome, the list of faults and the members' logs.
     pub directory: PathBuf,
@@ -45,7 +45,7 @@ pub(crate) struct Job<'a> {
     server: &'a Path,
     store: Store,
     mutant: Option<&'a String>,
-    /// The number of this cluster among those of its server.
+    /// This cluster's index in `Options::members`.
     cluster: usize,
 }
 
@@ -99,7 +99,7 @@ impl<'a> Job<'a> {
 
         let mut assumed = checker::Options::default();
         if times.iter().any(|(fault, _)| *fault == Fault::ClockDrift) {
-            // A fast clock shortens each lease of two seconds.
+            // A fast clock makes the workloads' two-second leases expire up to this much early.
             assumed.lease_slack_ns = 2_000_000_000 * Clock::DRIFT_MAX / 100;
         }
         match finished {
@@ -118,7 +118,7 @@ impl<'a> Job<'a> {
             let idle = load.idle(&records);
             ensure!(idle.is_empty(), "no request of these workloads has succeeded: {idle:?}");
             let links = times.iter().any(|(fault, _)| Fault::LINKS.contains(fault));
-            ensure!(!links || disturbed > 0, "the faults of the network have hit no packet");
+            ensure!(!links || disturbed > 0, "the network faults did not affect any packet");
         }
         let measure = |(fault, time)| Episode::measure(fault, time, &records);
         let outcome = Outcome {
@@ -152,7 +152,7 @@ impl<'a> Job<'a> {
         Ok(members)
     }
 
-    /// Runs episodes until the time is over or one fails. Adds each of them to `times`.
+    /// Runs episodes until `--seconds` have passed or one fails, and appends each to `times`.
     async fn episodes(
         &self,
         members: &mut Members,
@@ -161,7 +161,7 @@ impl<'a> Job<'a> {
     ) -> Result<()> {
         let client = Client::new(997, members.endpoints(), self.seed(), recorder.clone());
         let mut nemesis = Nemesis::new(members, self.abilities(), self.server, client, self.seed());
-        // The first fault should find some data.
+        // Let the clients write some data before the first fault.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let until = recorder.now() + Duration::from_secs(self.options.seconds);
         for fault in self.faults().take_while(|_| recorder.now() < until) {
@@ -174,9 +174,9 @@ impl<'a> Job<'a> {
         Ok(())
     }
 
-    /// Returns the faults in their order. The clusters of a server begin at different places of one
-    /// shuffled list, so that a short run has as many kinds as possible. The upgrade comes first,
-    /// and only once.
+    /// Returns the endless sequence of faults. A server's clusters start at different offsets in
+    /// the same shuffled list, so that a short run covers as many kinds as possible. The upgrade,
+    /// if any, comes first and only once.
     fn faults(&self) -> impl Iterator<Item = Fault> {
         let mut faults = self.options.faults.clone();
         if faults.is_empty() {

@@ -1,4 +1,4 @@
-//! Runs the clients and watchers of one cluster, and judges their history.
+//! Runs the clients and watchers of one cluster, and checks their history.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -24,8 +24,8 @@ use super::outcome::Finding;
 use super::watcher;
 use super::workload::{Workload, lists, prefix, update};
 
-/// How long a cluster without faults may need for anything. The limit is generous, because the
-/// machine may be busy.
+/// How long a healthy cluster may take for any step. It is generous because the machine may be
+/// busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running clients and watchers.
@@ -66,7 +66,7 @@ impl Load {
         Ok(Self { recorder, workloads, stop, clients, last_revision, watchers })
     }
 
-    /// Stops the clients. Returns the broken promises that they have noticed.
+    /// Stops the clients, and returns the violations that they detected themselves.
     pub(crate) async fn stop(&mut self) -> Result<Vec<Finding>> {
         self.stop.store(true, Ordering::Relaxed);
         let mut findings = Vec::new();
@@ -76,8 +76,8 @@ impl Load {
         Ok(findings)
     }
 
-    /// Demands that all leases expire, each member accepts a write, and the watchers catch up.
-    /// Returns the members' data.
+    /// Waits until all leases have expired, every member has accepted a write and the watchers have
+    /// caught up. Returns each member's final state.
     pub(crate) async fn finish(&mut self, members: &Members) -> Result<Vec<FinalState>> {
         let mut client = Client::new(999, members.endpoints(), 0, self.recorder.clone());
         let mut revision = 0;
@@ -103,7 +103,7 @@ impl Load {
     }
 }
 
-/// Writes a history to a directory, and judges it.
+/// Writes the history to `history.jsonl` in `directory`, and runs all checks on it.
 pub(crate) fn judge(
     records: &[Record],
     options: &checker::Options,
@@ -116,7 +116,7 @@ pub(crate) fn judge(
     Ok(verdict)
 }
 
-/// Repeats an attempt until it succeeds. Returns its last error after [`TIMEOUT`].
+/// Retries `attempt` until it succeeds, or returns its last error after [`TIMEOUT`].
 pub(crate) async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let until = Instant::now() + TIMEOUT;
     loop {
@@ -129,7 +129,8 @@ pub(crate) async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -
     }
 }
 
-/// Sends the last requests to a member. Returns the revision of the last write.
+/// Checks that no leased key remains, reads the set, and makes a final write, whose revision it
+/// returns.
 async fn close(client: &mut Client) -> Result<i64> {
     let leased = client.run(prefix("session")).await.context("a read fails")?;
     ensure!(
@@ -141,7 +142,7 @@ async fn close(client: &mut Client) -> Result<i64> {
     Ok(client.run(write).await.context("a write fails")?.header().revision)
 }
 
-/// Returns the data of each member at the end, all at the same revision.
+/// Reads every member's keys and hash, all at the same revision.
 async fn final_states(members: &Members) -> Result<Vec<FinalState>> {
     let mut states = Vec::new();
     let mut revision = 0;

@@ -1,22 +1,22 @@
-//! Tests real clusters under faults. The simulator tests the code, and these tests add the
-//! processes, the kernel and TCP.
+//! Tests real clusters under faults. This complements the simulator by including real processes,
+//! the kernel and TCP.
 //!
 //! Several clusters run side by side, each one as a [`job`]:
 //! 1. The [`members`] start on [`hosts`] with their own addresses, disks and clocks. Without root,
 //!    they share loopback, and only some faults are possible.
-//! 2. Clients run each [`workload`], and watchers watch all keys. Meanwhile, the [`nemesis`]
-//!    injects one fault after the other.
-//! 3. At the end, the members must agree on every key and on the hash of the store. The `checker`
-//!    crate judges the history.
+//! 2. Clients run each [`workload`] and watchers watch all keys, while the [`nemesis`] injects one
+//!    fault after another.
+//! 3. At the end, the members must agree on every key and on the store's hash, and the `checker`
+//!    crate verifies the history.
 //!
 //! The server can be Mainstay or etcd, and [`results`] compares them.
 //!
-//! With `--replace-etcd`, the cluster begins as one of etcd, with many keys. Instead of the faults,
-//! its members are replaced by the server under test, one after the other. At the end, etcd
-//! continues from a backup of that server.
+//! With `--replace-etcd`, we start with a populated etcd cluster and, instead of injecting faults,
+//! replace its members one by one with the server under test. Finally we roll back by restoring
+//! etcd from a backup of that server.
 //!
 //! The program has three more subcommands:
-//! - [`abuse`] attacks members that have little memory with many abusive clients at once.
+//! - [`abuse`] attacks memory-limited members with many concurrent abusive clients.
 //! - [`differential`] sends one random stream of requests to Mainstay and to etcd, and compares the
 //!   responses.
 //! - `corrupt` changes a value in a stopped member's store, for the end-to-end test of corruption
@@ -70,15 +70,15 @@ enum Command {
     /// Run real clusters under load and faults, and check the histories.
     Cluster(run::Options),
 
-    /// Change a value in the store of a stopped member, so that only a comparison with other
-    /// members finds it.
+    /// Silently change a value in a stopped member's store, so that only a comparison with other
+    /// members can detect it.
     Corrupt {
         /// The member's data directory.
         data_dir: PathBuf,
     },
 }
 
-/// Changes a value in the store of a stopped member.
+/// Returns `false` if the store has no value to change.
 fn corrupt(data_dir: &Path) -> anyhow::Result<bool> {
     let stores = data_dir.join("member/store");
     let dir = generations::current(&Files, &stores)?;

@@ -22,11 +22,11 @@ pub(crate) const CLIENT: &str = "alice";
 pub(crate) struct Setup<'a> {
     pub binary: &'a Path,
     pub size: usize,
-    /// Whether there is a place for one more member.
+    /// Whether to reserve a spare place for membership changes.
     pub vacant: bool,
     /// Whether each member has a host of its own.
     pub hosts: bool,
-    /// Variables for the members, as `NAME=value`.
+    /// Environment variables for the members, as `NAME=value`.
     pub environment: Vec<String>,
 }
 
@@ -43,11 +43,11 @@ impl<'a> Setup<'a> {
     }
 }
 
-/// A cluster. A *place* is the addresses and the data directory for one member. Places are numbered
-/// from 0.
+/// A cluster. A *place* is a slot for one member (its addresses and data directory), and is
+/// identified by its index in `plans`.
 pub(crate) struct Members {
-    /// NB: This field is dropped before the processes, because a process cannot end while its disk
-    /// hangs.
+    /// Must be declared before `processes`. Dropping the hosts thaws their disks, and a process
+    /// blocked on a frozen disk can't exit.
     pub hosts: Option<Hosts>,
     pub plans: Vec<Plan>,
     pub processes: Vec<Option<Process>>,
@@ -127,13 +127,14 @@ impl Members {
         self.plans.iter().map(|plan| plan.endpoint.clone()).collect()
     }
 
-    /// Replaces the key and the certificate of a member. Returns the certificate.
+    /// Issues a new key and certificate for a member, and returns the certificate in DER.
     pub(crate) fn issue_certificate(&self, place: usize) -> Result<Vec<u8>> {
         let name = name(place);
         self.authority.issue(&name, Some(&name), &[self.plans[place].endpoint.host()])
     }
 
-    /// Starts a member that was added to the cluster, without the data of an earlier member.
+    /// Wipes the data directory at `place`, and starts a member that has already been added to the
+    /// cluster.
     pub(crate) fn join(&mut self, place: usize) -> Result<()> {
         if self.data[place].exists() {
             std::fs::remove_dir_all(&self.data[place])?;
@@ -162,7 +163,7 @@ impl Members {
         self.plans[place].wait_until_ready(process, deadline, interval).await
     }
 
-    /// Returns the leader, as far as one of the running members knows it.
+    /// Returns the first running member that believes it is the leader.
     pub(crate) async fn leader(&self) -> Option<usize> {
         for place in (0..self.plans.len()).filter(|place| self.processes[*place].is_some()) {
             if let Some(status) = status(&self.plans[place].endpoint).await
@@ -174,12 +175,12 @@ impl Members {
         None
     }
 
-    /// Kills a member without warning.
+    /// Kills a member with SIGKILL.
     pub(crate) fn kill(&mut self, place: usize) {
         self.processes[place] = None;
     }
 
-    /// Starts a killed member again on its data.
+    /// Starts the member at `place` on its existing data, if any.
     pub(crate) fn restart(&mut self, place: usize) -> Result<()> {
         let mut plan = self.plans[place].clone();
         plan.launcher.extend(self.hosts.iter().flat_map(|hosts| hosts.launcher(place)));

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::fault::Fault;
 use super::store::Store;
 
-/// What the test of one cluster has seen.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub store: Store,
@@ -23,29 +22,28 @@ pub(crate) struct Outcome {
     pub size: usize,
     pub seed: u64,
     pub episodes: Vec<Episode>,
-    /// The broken promises, in the order of time.
+    /// The violations, in chronological order.
     pub findings: Vec<Finding>,
-    /// The number of questions for which the checker's budget was too small.
+    /// The number of checks that ran out of search budget.
     pub undecided: usize,
-    /// The number of watch events that the checker has judged.
+    /// The number of watch events checked.
     pub events: usize,
 }
 
 impl Outcome {
     const FILE: &str = "outcome.json";
 
-    /// Reads the outcome from a cluster's directory.
     pub(crate) fn read(directory: &Path) -> Result<Self> {
         let path = directory.join(Self::FILE);
         Ok(serde_json::from_slice(&std::fs::read(&path).context(path.display().to_string())?)?)
     }
 
-    /// Writes the outcome to a cluster's directory.
     pub(crate) fn write(&self, directory: &Path) -> Result<()> {
         Ok(std::fs::write(directory.join(Self::FILE), serde_json::to_vec(self)?)?)
     }
 
-    /// Mainstay must keep its promises, and a mutant must be found. etcd is only observed.
+    /// Mainstay passes if there is no finding and nothing undecided, and a mutant passes if it was
+    /// caught. etcd always passes, because we run it only for comparison.
     pub(crate) fn passes(&self) -> bool {
         match self.mutant {
             Some(_) => !self.findings.is_empty(),
@@ -55,19 +53,19 @@ impl Outcome {
     }
 }
 
-/// The experience of the clients from the beginning of a fault until the cluster had recovered.
+/// What the clients experienced from the start of a fault until the cluster had recovered.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Episode {
     pub fault: Fault,
     pub time: Range<Duration>,
     pub operations: usize,
     pub errors: usize,
-    /// The longest time in which no client got a write acknowledged.
+    /// The longest interval without any acknowledged write.
     pub pause: Duration,
 }
 
 impl Episode {
-    /// Measures a part of a history.
+    /// Computes the statistics from the records that fall within `time`.
     pub(crate) fn measure(fault: Fault, time: Range<Duration>, records: &[Record]) -> Self {
         let (mut operations, mut errors, mut pause, mut written) =
             (0, 0, Duration::ZERO, time.start);
@@ -86,17 +84,16 @@ impl Episode {
     }
 }
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Finding {
     pub check: String,
     pub message: String,
-    /// When the evidence was complete.
+    /// The time of the last piece of evidence.
     pub time: Duration,
 }
 
 impl Finding {
-    /// Creates a finding of the named check.
     pub(crate) fn new(check: &str, message: String, time: Duration) -> Self {
         Self { check: check.to_owned(), message, time }
     }
@@ -110,8 +107,8 @@ impl Finding {
     }
 }
 
-/// Marks an error as the server's, and names the check. An error without this context is a failure
-/// of the test itself.
+/// An `anyhow` context that blames an error on the server and names the failed check. An error
+/// without it is a failure of the test itself.
 #[derive(Debug)]
 pub(crate) struct Broken(pub &'static str);
 

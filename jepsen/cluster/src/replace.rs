@@ -1,10 +1,10 @@
-//! Replaces the members of a running etcd cluster by Mainstay, one after the other, while clients
-//! read and write.
+//! Replaces the members of a running etcd cluster with Mainstay, one at a time, while clients read
+//! and write.
 //!
-//! Each step is what an operator does: ask `mainstayctl replace-etcd`, stop etcd, and start
-//! Mainstay with the same flags. After the first step, the two remaining etcd members serve. After
-//! the second one, the two Mainstay members serve. Leases must survive too, with their keys, and
-//! users with their permissions.
+//! Each step does what an operator would: consult `mainstayctl replace-etcd`, stop etcd, and start
+//! Mainstay with the same flags. After the first step the two remaining etcd members serve, and
+//! after the second the two Mainstay members do. Leases with their keys, and users with their
+//! permissions, must survive too.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -22,15 +22,15 @@ use super::client::Recorder;
 use super::fill::check_users;
 use super::members::{MEMBERS, Members};
 
-/// The time between two steps, with clients at work.
+/// How long the clients run between two steps.
 const BETWEEN: Duration = Duration::from_secs(3);
-/// How long a member may take to get the state of the cluster.
+/// How long a new member may take to receive the cluster's state.
 const READY_LIMIT: Duration = Duration::from_secs(180);
 const LEASES: i64 = 20;
 const LEASE_SECONDS: i64 = 3_600;
 
-/// Replaces all members, beginning with the one at `first`. `mainstayctl` must be beside the
-/// server.
+/// Replaces all members, starting with the one at `first`. `mainstayctl` must be in the same
+/// directory as `server`.
 pub(crate) async fn replace(
     members: &mut Members,
     recorder: &Recorder,
@@ -53,7 +53,7 @@ pub(crate) async fn replace(
 
         members.plans[place].binary = server.to_owned();
         members.restart(place)?;
-        // The first member waits for the second one.
+        // The first Mainstay member doesn't serve until the second has started.
         let serve = if step == 0 { &[][..] } else { &order[..=step] };
         for place in serve {
             let deadline = Instant::now() + READY_LIMIT;
@@ -73,8 +73,8 @@ pub(crate) async fn replace(
     check_leases(members).await.context("leases after the replacement")
 }
 
-/// Runs `mainstayctl replace-etcd` until it says what is expected. It may ask to wait until a
-/// member has the state.
+/// Reruns `mainstayctl replace-etcd` until its output contains `expected`. Until a new member has
+/// received the state, the command tells the operator to wait.
 async fn guided(ctl: &Path, members: &Members, names: &[&str], expected: &str) -> Result<()> {
     let until = Instant::now() + READY_LIMIT;
     let urls: Vec<String> =

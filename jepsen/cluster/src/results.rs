@@ -1,8 +1,8 @@
 //! Summarises the outcomes of clusters in tables.
 //!
-//! - An *episode* is a fault of a few seconds, its repair, and the recovery.
-//! - *Errors* include intended rejections, and requests of clients that stay at a faulty member.
-//! - A *pause* is a time in which no client got a write acknowledged by any member.
+//! - An *episode* covers injecting a fault for a few seconds, healing it, and the recovery.
+//! - *Errors* include intended rejections, and requests from clients pinned to a faulty member.
+//! - A *pause* is an interval in which no member acknowledged any write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use super::fault::Fault;
 use super::outcome::{Episode, Outcome};
 use super::store::Store;
 
-/// Returns one sentence about Mainstay's clusters.
+/// Returns a one-line summary of the Mainstay clusters.
 pub(crate) fn summary(outcomes: &[Outcome]) -> String {
     let ours = || outcomes.iter().filter(|outcome| outcome.store == Store::Mainstay);
     let episodes = || ours().flat_map(|outcome| &outcome.episodes);
@@ -38,7 +38,7 @@ pub(crate) fn tables(outcomes: &[Outcome]) -> String {
     let all: Vec<_> = servers.values().cloned().collect();
     let mut beside_etcd = all.clone();
     beside_etcd.iter_mut().for_each(|clusters| clusters.retain(|cluster| of_etcd(cluster)));
-    // Without other runs, this table would repeat the one for all runs.
+    // If every run included etcd, this table would duplicate "All pauses".
     beside_etcd.retain(|clusters| !clusters.is_empty() && !outcomes.iter().all(of_etcd));
     [
         table("Servers", totals, servers.values().map(|clusters| total_row(clusters))),

@@ -1,4 +1,5 @@
-//! The rollback: a new cluster of etcd continues from a backup of Mainstay, with the same flags.
+//! Rolls back a replacement: restores a new etcd cluster from a Mainstay backup, with the same
+//! flags.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,8 +12,8 @@ use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use super::fill::{check_users, hash};
 use super::members::Members;
 
-/// Saves a backup, restores it with `etcdutl` for each member, and compares the data. `etcd` is the
-/// server's binary, and `etcdutl` must be beside it.
+/// Takes a backup, restores it with `etcdutl` for each member, and compares the hashes. `etcdutl`
+/// must be in the same directory as the `etcd` binary.
 pub(crate) async fn roll_back(members: &mut Members, etcd: &Path, directory: &Path) -> Result<()> {
     let tool = etcd.with_file_name("etcdutl");
     ensure!(tool.exists(), "{} is missing, and etcd restores backups with it", tool.display());
@@ -63,7 +64,8 @@ pub(crate) async fn roll_back(members: &mut Members, etcd: &Path, directory: &Pa
     Ok(())
 }
 
-/// Saves a backup. Returns the revision of the store. Nobody writes meanwhile.
+/// Saves a backup to `path` and returns its revision. There must be no concurrent writes, because
+/// the revision comes from a separate request.
 async fn save(channel: harness::Channel, path: &Path) -> Result<i64> {
     use std::io::Write;
     let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);

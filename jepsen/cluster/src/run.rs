@@ -1,4 +1,5 @@
-//! The subcommand `cluster`: its flags, and the three kinds of run.
+//! The `cluster` subcommand: its flags and its three modes (faults, failover times, and replacing
+//! etcd).
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use super::{failover_time, fill, replace, results, rollback};
 /// The flags of `jepsen cluster`.
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// The servers under test. A program whose name begins with etcd is taken for etcd.
+    /// The servers under test. A binary whose name starts with "etcd" is treated as etcd.
     #[arg(long, value_delimiter = ',', default_value = "target/release/mainstay")]
     pub server: Vec<PathBuf>,
     /// The size of each cluster. All clusters of all servers run side by side.
@@ -26,36 +27,36 @@ pub(crate) struct Options {
         clap::value_parser!(u8).range(1..=7)
     )]
     pub members: Vec<u8>,
-    /// The faults to draw from. By default, these are all that are possible.
+    /// The faults to draw from. Defaults to all that the cluster supports.
     #[arg(long, value_delimiter = ',')]
     pub faults: Vec<Fault>,
-    /// How long the faults last; 0 for no faults. A replacement takes as long as it needs.
+    /// How long to inject faults; 0 skips them. Ignored with --replace-etcd.
     #[arg(long, default_value_t = 120)]
     pub seconds: u64,
     /// The mean time between two requests of a client during faults.
     #[arg(long, default_value_t = 100)]
     pub pace_ms: u64,
-    /// The seed of requests and faults. It does not decide the timing of the processes.
+    /// The seed for requests and faults. Timing still varies from run to run.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// An older Mainstay. The clusters begin with it, and their first fault is the upgrade.
+    /// An older Mainstay binary. The clusters start on it, and their first fault is the upgrade.
     #[arg(long)]
     pub upgrade_from: Option<PathBuf>,
-    /// Mutants of sim/mutants that are built into the server. Each one gets its own clusters, and
-    /// must be found.
+    /// Mutants from sim/mutants that are compiled into the server. Each gets its own clusters and
+    /// must be caught.
     #[arg(long, value_delimiter = ',')]
     pub mutants: Vec<String>,
-    /// How often to kill the leader afterwards, to measure the failover time precisely.
+    /// How many times to kill the leader afterwards, to measure the failover time.
     #[arg(long, default_value_t = 0)]
     failovers: usize,
     /// An etcd whose failover time is measured in the same run.
     #[arg(long)]
     compare_etcd: Option<PathBuf>,
-    /// An etcd whose running cluster is replaced by the server, member by member. There are no
-    /// other faults then.
+    /// An etcd binary whose running cluster is replaced with the server, member by member. No
+    /// faults are injected.
     #[arg(long)]
     replace_etcd: Option<PathBuf>,
-    /// How many keys that cluster of etcd has before.
+    /// How many keys to write to etcd before the replacement.
     #[arg(long, default_value_t = 200_000)]
     keys: u64,
     /// The number of clients during the replacement.
@@ -67,12 +68,13 @@ pub(crate) struct Options {
     /// The job that this process runs for its parent.
     #[arg(long, hide = true)]
     job: Option<usize>,
-    /// This process runs in a sandbox. Without a job, it only tries to create a host.
+    /// Set when this process runs in a sandbox. Without `--job`, it only tests whether it can
+    /// create a host.
     #[arg(long, hide = true)]
     pub in_sandbox: bool,
 }
 
-/// Runs the test. Returns true if nothing was wrong.
+/// Returns `true` if the test passed.
 pub(crate) async fn run(options: Options) -> Result<bool> {
     if let Some(number) = options.job {
         return Job::all(&options)[number].run().await.map(|()| true);
@@ -134,7 +136,7 @@ async fn faults(options: &Options) -> Result<bool> {
     Ok(good)
 }
 
-/// Finds out whether this machine can create hosts.
+/// Tests, in a child process, whether this machine lets us create hosts.
 fn try_hosts() -> Result<()> {
     let mut trial = harness::command(&SANDBOX, &std::env::current_exe()?);
     let output = trial.args(["cluster", "--in-sandbox"]).output().context("unshare")?;
@@ -142,7 +144,7 @@ fn try_hosts() -> Result<()> {
     Ok(())
 }
 
-/// Replaces a cluster of etcd under load, judges the history, and goes back to etcd.
+/// Replaces an etcd cluster under load, checks the history, and rolls back to etcd.
 async fn replacement(options: &Options, etcd: &Path, directory: &Path) -> Result<bool> {
     let mut members = Members::start(Setup::plain(etcd), directory).await?;
     let begun = Instant::now();

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// A kind of server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Store {
     Mainstay,
@@ -12,7 +11,7 @@ pub(crate) enum Store {
 }
 
 impl Store {
-    /// Recognises a store by the beginning of its program's name.
+    /// Infers the store from the binary's file name.
     pub(crate) fn of(binary: &Path) -> Self {
         let name = binary.file_name().unwrap_or_default().to_string_lossy();
         if name.starts_with("etcd") { Self::Etcd } else { Self::Mainstay }

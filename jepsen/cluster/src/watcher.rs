@@ -1,4 +1,5 @@
-//! A watcher of all keys. It goes from member to member, and resumes where it was interrupted.
+//! A watcher of all keys. When its stream fails, it moves to the next member and resumes where it
+//! left off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,8 +16,8 @@ use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::client::Recorder;
 
-/// Watches until `until`. If it is connected then, it also waits for the revision of the final put.
-/// `last` holds that revision, or 0 while nobody knows it.
+/// Watches until it has seen the revision in `last`, which is that of the final write (0 until that
+/// is known).
 pub(crate) async fn watch(
     process: u64,
     endpoints: Vec<Endpoint>,
@@ -24,23 +25,24 @@ pub(crate) async fn watch(
     mut last: tokio::sync::watch::Receiver<i64>,
 ) {
     let mut member = usize::try_from(process).expect("few processes") % endpoints.len();
-    // 0 means from now on. After the first event, this is the revision after the last event.
+    // The next revision that we expect. The initial 0 starts the watch at the current revision.
     let mut from = 0;
     for attempt in 0.. {
-        let done = Instant::now();
+        let begun = Instant::now();
         let number = process * 1_000_000 + attempt;
         if once(process, member, number, &endpoints[member], &recorder, &mut from, &mut last).await
         {
             return;
         }
         member = (member + 1) % endpoints.len();
-        if done.elapsed() < Duration::from_millis(100) {
+        if begun.elapsed() < Duration::from_millis(100) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 }
 
-/// Opens one stream with one watch. Returns true if the watcher has seen everything.
+/// Runs one watch on a new stream until it fails. Returns `true` if it has reached the revision in
+/// `last`.
 async fn once(
     process: u64,
     member: usize,
@@ -94,8 +96,8 @@ async fn once(
                     message,
                 _ = last.changed() => continue,
             };
-            // The store is so busy that three seconds without an event mean that the member is
-            // paused or cut off.
+            // The clients write constantly, so three seconds without an event mean that the member
+            // is paused or partitioned.
             let Ok(Ok(Some(response))) = message else { break };
             if response.canceled {
                 note(WatchRecord::Canceled {
@@ -104,16 +106,16 @@ async fn once(
                     compact_revision: response.compact_revision,
                     reason: response.cancel_reason,
                 });
-                // This watcher has missed compacted events, so it begins anew.
+                // The events that we missed were compacted, so resume from the compacted revision.
                 *from = response.compact_revision.max(*from);
                 break;
             }
-            let told = wire::header(response.header.as_ref());
+            let header = wire::header(response.header.as_ref());
             if response.created {
                 // If the stream breaks before its first event, the next one starts from here.
                 *from =
-                    (*from).max(told.revision + 1).min(if *from > 0 { *from } else { i64::MAX });
-                note(WatchRecord::Created { watch: number, header: told });
+                    (*from).max(header.revision + 1).min(if *from > 0 { *from } else { i64::MAX });
+                note(WatchRecord::Created { watch: number, header });
                 continue;
             }
             let events: Vec<_> = response.events.iter().map(wire::event).collect();
@@ -122,7 +124,7 @@ async fn once(
             }
             note(WatchRecord::Events {
                 watch: number,
-                header: told,
+                header,
                 fragment: response.fragment,
                 events,
             });
@@ -132,11 +134,11 @@ async fn once(
     complete
 }
 
-/// Checks that each watch gets its events once and in order, and skips no acknowledged write
-/// between two of them.
+/// Checks that each watch receives its events in order and without duplicates, and that it skips no
+/// acknowledged write between two events.
 ///
-/// The checker demands much more, but only where its replay explains every revision. This check
-/// needs no replay.
+/// The checker's own watch checks are much stricter, but apply only where its replay accounts for
+/// every revision. This one always applies.
 pub(crate) fn check(records: &[Record]) -> Vec<Violation> {
     let written = records.iter().filter_map(|record| match &record.what {
         What::Ok(reply) if reply.changed() => Some(reply.header().revision),

@@ -1,4 +1,4 @@
-//! The program for tests with real processes runs. This test also makes `cargo test` build it.
+//! A smoke test of the `jepsen` binary, which also makes `cargo test` build it.
 
 use std::process::Command;
 

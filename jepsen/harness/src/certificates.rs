@@ -1,5 +1,5 @@
-//! The certificates of a cluster. They are valid for centuries, so they also work on hosts with
-//! wrong clocks.
+//! Issues a cluster's certificates. They are valid for centuries, so clock faults can't expire
+//! them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +19,6 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Creates a new authority.
     pub fn create(directory: &Path) -> Result<Self> {
         std::fs::create_dir_all(directory)?;
         let (mut own, key) = (parameters(Some("ca"), &[])?, KeyPair::generate()?);
@@ -28,12 +27,13 @@ impl Authority {
         Ok(Self { directory: directory.to_owned(), issuer: Issuer::new(own, key) })
     }
 
-    /// Returns the path of the file with a certificate and its key.
+    /// Returns the path of the PEM file `name`. An issued certificate shares its file with its key.
     pub fn file(&self, name: &str) -> PathBuf {
         self.directory.join(format!("{name}.pem"))
     }
 
-    /// Writes a new key and its certificate, and returns the certificate. One rename replaces both.
+    /// Issues a new key and certificate, and returns the certificate in DER. Both are in one file
+    /// that is replaced atomically, so a server never loads a mismatched pair.
     pub fn issue(&self, name: &str, user: Option<&str>, addresses: &[&str]) -> Result<Vec<u8>> {
         let key = KeyPair::generate()?;
         let certificate = parameters(user, addresses)?.signed_by(&key, &self.issuer)?;
@@ -42,8 +42,9 @@ impl Authority {
         Ok(certificate.der().to_vec())
     }
 
-    /// Returns the flags with which a server presents the certificate `name` and requires one of
-    /// this authority. The prefix is empty for the client port, and `peer-` for the peer port.
+    /// Returns the flags that make a server present the certificate `name` and require client
+    /// certificates from this authority. `prefix` is empty for the client port and `peer-` for the
+    /// peer port.
     pub fn server_flags(&self, prefix: &str, name: &str) -> Vec<String> {
         let [own, ca] = [name, "ca"].map(|name| self.file(name).display().to_string());
         flags(&[

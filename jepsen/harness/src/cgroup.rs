@@ -1,4 +1,4 @@
-//! Limits for a server's disk and memory, with cgroups of version 1 or 2. This needs root.
+//! Limits a server's disk I/O and memory with cgroups v1 or v2. Requires root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,24 +8,25 @@ use anyhow::{Context, Result};
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// A cgroup for servers. Drop it after they have ended.
+/// A cgroup for servers. Drop it only after they have exited, or its directory can't be removed.
 pub struct Cgroup {
     path: PathBuf,
     is_v2: bool,
 }
 
 impl Cgroup {
-    /// Makes a group for a controller, which has its name of version 1.
+    /// Creates a cgroup. `controller` is the v1 name, and is ignored under v2.
     fn new(controller: &str) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let is_v2 = Path::new(ROOT).join("cgroup.controllers").exists();
-        // In version 1, the limits of this program's own group stay in force. Version 2 permits no
-        // limits below a group that has processes.
+        // Under v1, we nest below our own cgroup so that its limits still apply. Under v2 we use
+        // the root, because a cgroup that contains processes can't enable controllers for its
+        // children.
         let groups = fs::read_to_string("/proc/self/cgroup")?;
         let own = groups.lines().find_map(|line| line.split_once(&format!(":{controller}:")));
         let top = Path::new(ROOT).join(if is_v2 { "" } else { controller });
         let own = own.map(|(_, own)| top.join(own.trim_start_matches('/')));
-        // A container may see its own group at the top.
+        // In a container, our own cgroup may be mounted as the root.
         let parent = own.filter(|own| own.exists()).unwrap_or(top);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let name = format!("jepsen-{}-{number}", std::process::id());
@@ -39,26 +40,25 @@ impl Cgroup {
         Self::new("blkio")
     }
 
-    /// Makes a group whose processes have this much memory together. Their part of the page cache
-    /// counts too, and they cannot swap.
+    /// Creates a cgroup limited to `bytes` of memory, including page cache, with swap disabled.
     pub fn with_memory(bytes: u64) -> Result<Self> {
         let group = Self::new("memory")?;
         let file = if group.is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
         group.set(file, &bytes.to_string())?;
-        // A kernel may lack the remaining files.
+        // Ignore errors from here on, because not every kernel has these files.
         if group.is_v2 {
             let _ = group.set("memory.swap.max", "0");
         } else {
             let _ = group.set("memory.memsw.limit_in_bytes", &bytes.to_string());
             let _ = group.set("memory.swappiness", "0");
-            // Version 1 counts the buffers of sockets only if they have a limit of their own.
+            // v1 accounts for socket buffers only if they have their own limit, so set a huge one.
             let _ = group.set("memory.kmem.tcp.limit_in_bytes", &(1_u64 << 40).to_string());
         }
         Ok(group)
     }
 
-    /// Limits the operations and bytes per second that the group writes to a device, such as `7:0`.
-    /// `None` ends the limits.
+    /// Throttles writes to `device` (such as `7:0`) to `[IOPS, bytes per second]`. `None` removes
+    /// the limits.
     pub fn limit_writes(&self, device: &str, limits: Option<[u64; 2]>) -> Result<()> {
         let none = if self.is_v2 { "max" } else { "0" };
         let [iops, bytes] =
@@ -70,7 +70,7 @@ impl Cgroup {
         self.set("blkio.throttle.write_bps_device", &format!("{device} {bytes}"))
     }
 
-    /// Returns the words before a command that start it in this group.
+    /// Returns the command prefix that runs a program in this cgroup.
     pub fn launcher(&self) -> Vec<String> {
         let script = r#"echo $$ >"$0/cgroup.procs" && exec "$@""#;
         ["sh", "-c", script, &self.path.to_string_lossy()].map(String::from).into()
@@ -81,7 +81,7 @@ impl Cgroup {
         self.number(if self.is_v2 { "memory.current" } else { "memory.usage_in_bytes" }, "")
     }
 
-    /// Returns the bytes in the buffers of sockets. Only version 2 counts them towards the limit.
+    /// Returns the bytes in socket buffers. Only v2 counts them towards the memory limit.
     pub fn sockets(&self) -> u64 {
         if self.is_v2 {
             self.number("memory.stat", "sock ")
@@ -90,7 +90,7 @@ impl Cgroup {
         }
     }
 
-    /// Returns how many processes the kernel has killed for lack of memory.
+    /// Returns the number of OOM kills in this cgroup.
     pub fn kills(&self) -> u64 {
         self.number(if self.is_v2 { "memory.events" } else { "memory.oom_control" }, "oom_kill ")
     }

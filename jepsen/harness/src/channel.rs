@@ -1,8 +1,8 @@
-//! A client's connection: one HTTP/2 connection to one server, with or without mTLS.
+//! A single HTTP/2 connection to one server, with or without mTLS.
 //!
-//! It is a `tower` service, which is all that tonic's generated clients need. It does not
-//! reconnect. After the connection breaks, every request fails with `Unavailable`, and the caller
-//! decides whether to connect again. A request is never sent twice.
+//! [`Channel`] is a `tower` service, which is all that tonic's generated clients need. It never
+//! reconnects or retries: once the connection breaks, every request fails with `Unavailable`, and
+//! the caller decides whether to connect again.
 
 use std::future::Future;
 use std::io;
@@ -41,19 +41,17 @@ impl Endpoint {
         Self { address, tls: None }
     }
 
-    /// Connects, within `limit`.
     pub async fn connect(&self, limit: Duration) -> Result<Channel> {
         tokio::time::timeout(limit, self.connect_without_timeout())
             .await
             .map_err(|_| anyhow::anyhow!("{} did not respond within {limit:?}", self.address))?
     }
 
-    /// Returns the host of the address.
     pub fn host(&self) -> &str {
         self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host)
     }
 
-    /// Returns the certificate that the server presents in a new session.
+    /// Returns the certificate that the server presents in a full TLS handshake, in DER.
     pub async fn certificate(&self) -> Result<Vec<u8>> {
         let mut config = self.tls.as_deref().context("the server has no TLS")?.clone();
         config.resumption = rustls::client::Resumption::disabled();
@@ -114,7 +112,7 @@ where
         .max_frame_size(1 << 16)
         .handshake(Io { stream, scratch: vec![0; 64 << 10].into_boxed_slice() })
         .await?;
-    // Every later request notices that the connection has ended. Nobody needs the reason.
+    // We can ignore the connection's result, because later requests fail if it has closed.
     tokio::spawn(connection);
     Ok(sender)
 }
@@ -125,7 +123,7 @@ pub struct Channel {
     sender: SendRequest<Body>,
     scheme: Scheme,
     authority: Authority,
-    /// The token of a user. Each request carries it.
+    /// The auth token to send with every request.
     pub token: Option<http::HeaderValue>,
 }
 
@@ -166,8 +164,8 @@ where
     }
 }
 
-/// A tokio stream in hyper's terms. Reads go through `scratch`, which avoids `unsafe` and costs a
-/// copy.
+/// Adapts a tokio stream to hyper's I/O traits. Reads are copied through `scratch` to avoid
+/// `unsafe`.
 struct Io<T> {
     stream: T,
     scratch: Box<[u8]>,

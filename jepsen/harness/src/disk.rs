@@ -1,6 +1,6 @@
-//! A server's own disk and its faults: ext4 on a loop device. This needs root.
+//! A dedicated disk for a server (ext4 on a loop device), with fault injection. Requires root.
 //!
-//! Left out: torn sectors, and disks that lie about a sync. The simulator has them.
+//! Torn sectors and disks that lie about fsync are left to the simulator.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -18,10 +18,10 @@ use anyhow::{Context, Result, ensure};
 
 use crate::run;
 
-/// The time in which a slow disk takes writes again.
+/// How long [`Disk::disturb`] thaws the disk between two freezes.
 const THAWED: Duration = Duration::from_millis(1);
 
-/// The requests that freeze a file system and thaw it, from `linux/fs.h`.
+/// The ioctls that freeze and thaw a file system, from `linux/fs.h`.
 const FIFREEZE: libc::Ioctl = 0xC004_5877u32 as libc::Ioctl;
 const FITHAW: libc::Ioctl = 0xC004_5878u32 as libc::Ioctl;
 
@@ -29,14 +29,14 @@ const FITHAW: libc::Ioctl = 0xC004_5878u32 as libc::Ioctl;
 pub struct Disk {
     image: PathBuf,
     root: String,
-    /// The process that has frozen the file system. It thaws the file system when its input closes.
+    /// The shell that holds the file system frozen, and thaws it when its stdin closes.
     freezer: Option<Child>,
 }
 
 impl Disk {
     /// Creates a file system in an image file, and mounts it at `root`.
     pub fn create(image: &Path, root: &Path, bytes: u64) -> Result<Self> {
-        // Otherwise, the kernel would initialise the file system during a measurement.
+        // Disable lazy initialisation, which would otherwise run during a measurement.
         Self::with_options(image, root, bytes, &["-Elazy_itable_init=0,lazy_journal_init=0"])
     }
 
@@ -51,13 +51,13 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Returns the numbers of the block device, such as `7:0`.
+    /// Returns the block device's `major:minor`, such as `7:0`.
     pub fn device(&self) -> Result<String> {
         let device = self.open_root()?.metadata()?.dev();
         Ok(format!("{}:{}", libc::major(device), libc::minor(device)))
     }
 
-    /// Returns the operations and the bytes that the block device has written.
+    /// Returns the block device's write counters as `[operations, bytes]`.
     pub fn written(&self) -> Result<[u64; 2]> {
         let text = fs::read_to_string(format!("/sys/dev/block/{}/stat", self.device()?))?;
         let field = |place| text.split_whitespace().nth(place).context("too few statistics");
@@ -69,7 +69,7 @@ impl Disk {
         Path::new(&self.root).join(name)
     }
 
-    /// Takes all free space.
+    /// Allocates all free space to a ballast file.
     pub fn fill(&self) -> Result<()> {
         let ballast = File::create(self.path("ballast"))?;
         let (mut length, mut step) = (0, 64 << 20);
@@ -97,9 +97,10 @@ impl Disk {
         )
     }
 
-    /// Lets the disk take writes only after pauses of this length, until the result is dropped.
+    /// Freezes the disk for `pause` at a time, thawing it only briefly in between, until the
+    /// returned guard is dropped.
     ///
-    /// Unlike [`Self::slow_down`], this is exact enough for a benchmark. But the disk may stay
+    /// Unlike [`Self::slow_down`], this is precise enough for a benchmark, but the disk may stay
     /// frozen if this process is killed.
     pub fn disturb(&self, pause: Duration) -> Result<Disturbance> {
         let (stop, root) = (Arc::new(AtomicBool::new(false)), self.open_root()?);
@@ -125,8 +126,11 @@ impl Disk {
         }
     }
 
-    /// NB: No signal ends a process that waits for a frozen file system. So the freezer must
-    /// outlive this process, and it has its own process group, which Ctrl-C does not reach.
+    /// Starts a shell that freezes the file system, runs `meanwhile` and thaws it.
+    ///
+    /// A process blocked on a frozen file system can't be killed, so the shell must survive us in
+    /// order to thaw it. It therefore ignores signals and has its own process group, out of reach
+    /// of Ctrl-C.
     fn freeze(&mut self, meanwhile: &str) -> Result<()> {
         self.thaw()?;
         self.open_root()?;
@@ -144,13 +148,13 @@ impl Disk {
 
     fn thaw(&mut self) -> Result<()> {
         if let Some(mut freezer) = self.freezer.take() {
-            // `wait` closes the input first.
+            // `wait` closes the child's stdin first, which makes it thaw the disk.
             ensure!(freezer.wait()?.success(), "{} cannot be thawed", self.root);
         }
         Ok(())
     }
 
-    /// Makes the disk fast again, and frees the space that [`Self::fill`] took.
+    /// Thaws the disk, and frees the space that [`Self::fill`] allocated.
     pub fn heal(&mut self) -> Result<()> {
         self.thaw()?;
         if self.path("ballast").exists() {
@@ -159,8 +163,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Stops the file system without writing its dirty pages or its journal. So data that nobody
-    /// has synced is lost.
+    /// Simulates a power cut: shuts the file system down without flushing dirty pages or the
+    /// journal, so unsynced data is lost.
     pub fn power_off(&mut self) -> Result<()> {
         const EXT4_IOC_SHUTDOWN: libc::Ioctl = libc::_IOR::<u32>(b'X' as u32, 125);
         const NO_LOG_FLUSH: u32 = 2;
@@ -172,7 +176,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Mounts the file system again. The processes that used it must have ended.
+    /// Remounts the file system after [`Self::power_off`]. All processes that used it must have
+    /// exited.
     pub fn power_on(&self) -> Result<()> {
         run(Command::new("umount").arg(&self.root))?;
         self.mount()
@@ -202,7 +207,7 @@ impl Drop for Disk {
     }
 }
 
-/// Keeps a disk slow. See [`Disk::disturb`].
+/// A guard that keeps a disk slow. See [`Disk::disturb`].
 pub struct Disturbance {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,

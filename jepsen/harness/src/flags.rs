@@ -1,4 +1,5 @@
-//! The flags that tell a member who and where it is. Mainstay and etcd accept the same ones.
+//! The flags for a member's name, data directory and URLs, which are the same for Mainstay and
+//! etcd.
 
 /// Formats `--name=value` arguments.
 pub fn flags(pairs: &[(&str, &str)]) -> Vec<String> {

@@ -1,29 +1,23 @@
-//! The frames of HTTP/2, for clients that write them by hand. The format is in RFC 9113.
+//! HTTP/2 framing (RFC 9113), for clients that write raw frames.
 
-/// The first bytes of a client.
+/// The client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The type of a frame with a part of a body.
+// Frame types.
 pub const DATA: u8 = 0;
-/// The type of a frame with headers.
 pub const HEADERS: u8 = 1;
-/// The type of a frame that cancels a stream.
 pub const RST_STREAM: u8 = 3;
-/// The type of a frame with settings.
 pub const SETTINGS: u8 = 4;
-/// The type of a frame that the receiver echoes.
 pub const PING: u8 = 6;
-/// The type of a frame that ends a connection.
 pub const GOAWAY: u8 = 7;
-/// The type of a frame that lets the receiver send more.
 pub const WINDOW_UPDATE: u8 = 8;
 
-/// The flag of the last frame on a stream, and of an acknowledgement.
+/// Marks the last frame of a stream. On SETTINGS and PING frames, the same bit means ACK.
 pub const END_STREAM: u8 = 1;
-/// The flag of the last frame with headers.
+/// Marks the last frame of a header block.
 pub const END_HEADERS: u8 = 4;
 
-/// Appends the head of a frame whose payload has `length` bytes.
+/// Appends the 9-byte header of a frame whose payload has `length` bytes.
 pub fn head(output: &mut Vec<u8>, length: usize, kind: u8, flags: u8, stream: u32) {
     output.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
     output.extend_from_slice(&[kind, flags]);
@@ -39,8 +33,9 @@ pub fn write(output: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[
 /// Returns the header block of a gRPC call without TLS. Each name and value must be shorter than
 /// 127 bytes.
 pub fn grpc_headers(path: &str, authority: &str, more: &[(&str, &str)]) -> Vec<u8> {
-    // HPACK: Indexed fields have the highest bit set. The others have an index or a name, and are
-    // not remembered.
+    // In HPACK, 0x83 and 0x86 are the static entries `:method: POST` and `:scheme: http`. The other
+    // fields are literals without indexing, whose name is either a static index (4 is `:path`, 1 is
+    // `:authority`, 15 + 16 is `content-type`) or spelled out after a 0.
     fn text(block: &mut Vec<u8>, before: &[u8], text: &str) {
         block.extend_from_slice(before);
         block.push(u8::try_from(text.len()).expect("the text is short"));
@@ -57,7 +52,7 @@ pub fn grpc_headers(path: &str, authority: &str, more: &[(&str, &str)]) -> Vec<u
     block
 }
 
-/// Returns a message with gRPC's prefix.
+/// Prepends gRPC's compression flag and length to `message`.
 pub fn grpc_message(message: &[u8], is_compressed: bool) -> Vec<u8> {
     [&[u8::from(is_compressed)][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }

@@ -1,11 +1,11 @@
-//! What all tests with real servers share.
+//! Shared support for the tests that run real servers.
 //!
 //! A [`Plan`] describes a server, starts its [`Process`] and checks that it is ready. An
 //! [`Authority`] issues certificates. An [`Endpoint`] opens a [`Channel`] for gRPC clients. A
 //! [`Cgroup`] limits a server, and a [`Disk`] gives it a file system that can fail.
 //!
-//! This crate shares only the generated messages with the server. With the server's own HTTP/2 or
-//! TLS code on both ends of a connection, a mistake in that code could stay hidden.
+//! This crate shares only the generated protobuf messages with the server. If both ends of a
+//! connection used the server's HTTP/2 or TLS code, a bug in it could go unnoticed.
 
 mod certificates;
 mod cgroup;
@@ -40,12 +40,12 @@ pub fn block_on<T>(test: impl Future<Output = T>) -> T {
         .build()
         .expect("the runtime starts");
     let outcome = runtime.block_on(test);
-    // Watch streams may still be open.
+    // Don't wait for the remaining tasks, such as open watch streams.
     runtime.shutdown_background();
     outcome
 }
 
-/// Waits until somebody wants this program to end.
+/// Waits for SIGINT or SIGTERM.
 pub async fn interrupted() {
     let terminated = async {
         match signal(SignalKind::terminate()) {

@@ -12,22 +12,19 @@ use crate::flags::{client_flags, flags, peer_flags};
 use crate::ports::free_ports;
 use crate::process::{Process, command};
 
-/// How to start a server. The same plan can start it again.
+/// How to start (and restart) a server.
 #[derive(Clone)]
 pub struct Plan {
-    /// The words before the binary on the command line, such as `env A=1`. They must not fork.
+    /// A command prefix, such as `env A=1`. It must exec the binary rather than fork it, so that
+    /// signals reach the server.
     pub launcher: Vec<String>,
-    /// The binary.
     pub binary: PathBuf,
-    /// Its arguments.
     pub arguments: Vec<String>,
-    /// The file to which its output is appended.
+    /// The file to which stdout and stderr are appended.
     pub log: PathBuf,
     /// The member's name.
     pub name: String,
-    /// Where its clients connect.
     pub endpoint: Endpoint,
-    /// Where its peers connect.
     pub peer_url: String,
 }
 
@@ -119,7 +116,7 @@ impl Plan {
         Ok(())
     }
 
-    /// The readiness check: returns whether the server serves a linearizable read.
+    /// Returns `true` if the server answers a linearizable read.
     pub async fn is_ready(&self) -> bool {
         let limit = Duration::from_secs(2);
         let Ok(channel) = self.endpoint.connect(limit).await else { return false };

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, bail};
 
-/// The default ports are below the kernel's ephemeral range, so a killed server finds its port free
-/// again.
+/// Below the kernel's ephemeral range, so that an outgoing connection can't take a killed server's
+/// port before it restarts.
 const DEFAULT_PORTS: RangeInclusive<u16> = 11_000..=30_999;
 
 static PORTS: OnceLock<RangeInclusive<u16>> = OnceLock::new();
@@ -42,14 +42,15 @@ fn parse(range: &str) -> Result<RangeInclusive<u16>> {
     parsed.filter(|range| !range.is_empty()).context("expected FIRST-LAST")
 }
 
-/// Finds ports that nobody listens on. If another process takes one before the server does, the run
-/// fails with a message.
+/// Returns `count` ports that are free right now. They aren't reserved, so a server fails to start
+/// if another process takes its port first.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let range = PORTS.get_or_init(|| DEFAULT_PORTS);
     let (base, length) = (u32::from(*range.start()), u32::try_from(range.len())?);
     let mut ports = Vec::new();
-    // Concurrent runs begin at different offsets, and one run never returns a port twice.
+    // Start at an offset derived from the PID to keep concurrent runs apart. `NEXT` keeps this run
+    // from reusing a port until the range wraps around.
     let first = std::process::id().wrapping_mul(20);
     for _ in 0..length {
         let offset = first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % length;

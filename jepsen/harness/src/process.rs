@@ -1,4 +1,4 @@
-//! Server processes. A test can signal and measure a process, which is killed when it is dropped.
+//! Server processes that a test can signal and measure.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -17,40 +17,40 @@ pub fn command(launcher: &[impl AsRef<OsStr>], binary: &Path) -> Command {
     command
 }
 
-/// A launcher whose process is killed when the thread that started it ends.
+/// A command prefix that makes the kernel kill the process when the *thread* that spawned it exits.
 pub const ENDS_WITH_PARENT: [&str; 2] = ["setpriv", "--pdeathsig=KILL"];
 
-/// Returns the CPU time that a process has used so far. `self` means this process.
+/// Returns the CPU time used so far by `process`, which is a PID or `self`.
 pub fn cpu_time(process: &str) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    // The name in parentheses may hold blanks; fields 14 and 15 (user, system) are counted after
-    // it.
+    // The command name in parentheses may contain spaces, so count from its end to reach fields 14
+    // and 15 (`utime` and `stime`).
     let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
     ticks(after.split_whitespace().skip(11).take(2))
 }
 
-/// Returns the CPU time that all programs of this machine have used so far.
+/// Returns the machine's total busy CPU time since boot.
 pub fn cpu_time_of_all() -> Duration {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let fields: Vec<_> = stat.split_whitespace().take(9).collect();
-    // The fields 4 and 5 are the time without work.
+    // Skip fields 4 and 5 (`idle` and `iowait`).
     ticks(fields.iter().enumerate().filter(|(place, _)| !matches!(place, 4 | 5)).map(|it| *it.1))
 }
 
-/// Sets the priority of a thread. The number 0 means the calling one. Without the permission,
-/// nothing changes.
+/// Sets the nice value of `thread` (0 is the calling thread). Does nothing if we lack the
+/// permission.
 pub fn set_priority(thread: libc::id_t, nice: i32) {
-    // SAFETY: The call gets no pointers.
+    // SAFETY: `setpriority` takes no pointers.
     #[allow(unsafe_code)]
     unsafe {
         libc::setpriority(libc::PRIO_PROCESS, thread, nice);
     }
 }
 
-/// Adds times in the kernel's unit.
+/// Sums times that are given in clock ticks.
 fn ticks<'a>(times: impl Iterator<Item = &'a str>) -> Duration {
     let ticks: u64 = times.flat_map(str::parse::<u64>).sum();
-    // SAFETY: asks for a constant.
+    // SAFETY: `sysconf` takes no pointers.
     #[allow(unsafe_code)]
     let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
     Duration::from_secs(ticks) / u32::try_from(per_second).expect("about a hundred")
@@ -71,7 +71,6 @@ impl Process {
         Ok(Self { child, started: Instant::now(), log: log.to_owned() })
     }
 
-    /// Returns when the process was started.
     pub(crate) fn started(&self) -> Instant {
         self.started
     }
@@ -81,7 +80,7 @@ impl Process {
         self.child.try_wait()
     }
 
-    /// Sends a signal to the process, and to nothing else.
+    /// Sends `signal` to the process itself, not to its process group.
     pub fn signal(&self, signal: i32) {
         let pid = i32::try_from(self.child.id()).expect("process ids are small");
         // SAFETY: no memory is involved; the child is ours and not yet reaped, so the id is its
@@ -92,13 +91,14 @@ impl Process {
         }
     }
 
-    /// Kills the process at once and waits for its end.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Asks the process to end and waits for it, at most `limit`; then kills it.
+    /// Sends SIGTERM and returns `true` if the process exits within `limit`. Otherwise kills it and
+    /// returns `false`.
     pub async fn stop(&mut self, limit: Duration) -> bool {
         self.signal(libc::SIGTERM);
         let until = Instant::now() + limit;
@@ -117,12 +117,11 @@ impl Process {
         cpu_time(&self.child.id().to_string())
     }
 
-    /// Its id.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Resident memory in bytes: (all of it, the anonymous part).
+    /// Returns `(VmRSS, RssAnon)` in bytes.
     pub fn memory(&self) -> (u64, u64) {
         let status =
             fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap_or_default();
@@ -133,7 +132,6 @@ impl Process {
         (kib("VmRSS:") << 10, kib("RssAnon:") << 10)
     }
 
-    /// Whether the process still runs.
     pub fn runs(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
@@ -148,12 +146,12 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // A paused process reacts to no other signal.
+        // Use SIGKILL, because a process stopped by SIGSTOP wouldn't handle SIGTERM.
         self.kill();
     }
 }
 
-/// Runs a short command. If it fails, the error contains its message.
+/// Runs a command to completion. If it fails, the error includes its stderr.
 pub fn run(command: &mut Command) -> anyhow::Result<()> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     ensure!(

@@ -1,5 +1,5 @@
-//! The abusive clients. Their requests are encoded once, because they share the CPUs with the
-//! members.
+//! The abusive clients. Each request is encoded once, up front, because the abusers compete with
+//! the members for CPU.
 
 use std::io::Write;
 use std::time::Duration;
@@ -23,17 +23,19 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// The number of requests in a flood of frames.
+/// Requests per [`flood`].
 const FLOOD: u32 = 200_000;
 
-/// An abusive client. It runs all its attacks at once, disconnects after `round`, and begins again.
+/// An abusive client. It runs all its attacks concurrently, disconnects after `round`, and starts
+/// over.
 pub(crate) struct Abuser {
     pub name: &'static str,
     pub round: Duration,
     pub attacks: Vec<Attack>,
 }
 
-/// Returns the requests that write the abusers' data: 30 values of 1 MB, and 20,000 small ones.
+/// Returns the transactions that load the abusers' data: 30 values of 1 MB, 20,000 of 100 bytes,
+/// and one of 500 kB.
 pub(crate) fn data() -> impl Iterator<Item = pb::TxnRequest> {
     let write = |key: String, bytes| Request::RequestPut(put(&key, bytes));
     let large = (0..30).map(move |number| txn([write(format!("large/{number}"), 1_000_000)]));
@@ -43,7 +45,6 @@ pub(crate) fn data() -> impl Iterator<Item = pb::TxnRequest> {
     large.chain(small).chain([txn([write("previous".into(), 500_000)])])
 }
 
-/// Returns all abusers.
 pub(crate) fn all() -> Vec<Abuser> {
     let abuser = |seconds, attacks| (Duration::from_secs(seconds), attacks);
     let calling = |seconds, calls: Vec<Calls>| {
@@ -59,7 +60,8 @@ pub(crate) fn all() -> Vec<Abuser> {
         let one = plain(WATCH, &watch(prefix));
         Calls { body: one.body.repeat(count).into(), stays_open: true, ..one }
     };
-    // No such lease exists, so even a user's put fails, but only when it is applied.
+    // Lease 1 doesn't exist, so this put fails even for an authorized user, but not until it is
+    // applied.
     let zeros = pb::PutRequest { value: vec![0; 1_500_000].into(), lease: 1, ..put("rejected", 0) };
     let read =
         Request::RequestRange(pb::RangeRequest { key: key("large/0"), ..Default::default() });
@@ -71,7 +73,7 @@ pub(crate) fn all() -> Vec<Abuser> {
     };
     let previous = pb::PutRequest { prev_kv: true, ignore_value: true, ..put("previous", 0) };
     let upload = plain(PUT, &put("upload", 1_400_000));
-    // Field 15 is unknown, and has 2,000,000 bytes.
+    // An unknown protobuf field (number 15) with 2,000,000 bytes of zeros.
     let padding = [&[0x7a, 0x80, 0x89, 0x7a][..], &vec![0; 2_000_000]].concat();
     let range = frame::grpc_headers(RANGE, "a", &[]);
     let opened_and = |kind, payload: [u8; 4]| {
@@ -96,7 +98,8 @@ pub(crate) fn all() -> Vec<Abuser> {
             10,
             vec![headers(Port::Metrics, b"\x82\x86\x84"), headers(Port::Client, b"\x83")],
         ),
-        // The client cancels each stream, or makes the member reset it.
+        // Either we cancel each stream, or we provoke the member into resetting it with an illegal
+        // WINDOW_UPDATE of 0.
         Abuse::Resets => abuser(
             10,
             vec![
@@ -231,15 +234,15 @@ fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
     pb::TxnRequest { success: success.collect(), ..Default::default() }
 }
 
-/// Returns nested transactions with this many operations on each level.
+/// Returns a tree of nested transactions with `widths[n]` operations per transaction at depth `n`.
 fn tree(widths: &[usize], leaf: &mut dyn FnMut() -> Request) -> pb::TxnRequest {
     let inner = &widths[1..];
     txn((0..widths[0])
         .map(|_| if inner.is_empty() { leaf() } else { Request::RequestTxn(tree(inner, leaf)) }))
 }
 
-/// Returns 108,000 deletes and 108,000 puts. A naive search for keys that are written twice
-/// compares all pairs.
+/// Returns a transaction with 108,000 deletes and 108,000 puts, which would stall a duplicate-key
+/// check that compares every pair.
 fn huge_txn() -> pb::TxnRequest {
     let (widths, mut number) = ([4, 30, 30, 30], 0_u32);
     let delete = pb::DeleteRangeRequest { key: "d".into(), ..Default::default() };
@@ -253,7 +256,7 @@ fn huge_txn() -> pb::TxnRequest {
     all
 }
 
-/// Returns one call whose response is read.
+/// Returns a single uncompressed call whose response is read normally.
 fn plain(method: &'static str, request: &impl Message) -> Calls {
     let body = frame::grpc_message(&request.encode_to_vec(), false).into();
     Calls { method, body, streams: 1, ..Default::default() }
@@ -266,7 +269,8 @@ fn gzip(method: &'static str, message: &[u8]) -> Calls {
     Calls { body: frame::grpc_message(&packed, true).into(), ..plain(method, &()) }
 }
 
-/// Returns the beginning of an HTTP/2 connection, which acknowledges the member's settings unseen.
+/// Returns the opening bytes of an HTTP/2 connection, including a SETTINGS ACK sent without reading
+/// the member's settings. (The ACK flag has the same value as `END_STREAM`.)
 fn preface() -> Vec<u8> {
     let mut bytes = frame::PREFACE.to_vec();
     frame::write(&mut bytes, frame::SETTINGS, 0, 0, &[]);
@@ -274,7 +278,8 @@ fn preface() -> Vec<u8> {
     bytes
 }
 
-/// Returns a connection that has the frames of `request` for ever new streams.
+/// Returns an attack that sends the frames written by `request` on [`FLOOD`] successive streams of
+/// one connection.
 fn flood(port: Port, request: impl Fn(&mut Vec<u8>, u32)) -> Attack {
     let mut bytes = preface();
     (0..FLOOD).for_each(|number| request(&mut bytes, 2 * number + 1));

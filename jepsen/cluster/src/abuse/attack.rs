@@ -1,5 +1,5 @@
-//! The ways to send abusive requests. An attack never ends by itself, and dropping it closes its
-//! connections.
+//! The ways of sending abusive requests. An attack runs until its future is dropped, which closes
+//! its connections.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::report::Counts;
 
-/// The largest window of HTTP/2.
+/// The largest flow-control window that HTTP/2 allows.
 const WINDOW_MAX: u32 = (1 << 31) - 1;
 
 /// What an abuser does in one round.
@@ -25,7 +25,7 @@ const WINDOW_MAX: u32 = (1 << 31) - 1;
 pub(crate) enum Attack {
     /// Makes gRPC calls on one connection.
     Calls(Calls),
-    /// Sends prepared frames, which ignore the member's limits, and reads nothing.
+    /// Sends pre-encoded HTTP/2 frames regardless of the member's limits, and never reads.
     Frames { port: Port, requests: u64, bytes: Bytes },
     /// Opens connections, and sends only a greeting on each.
     Idle { connections: usize, greeting: Bytes },
@@ -33,26 +33,25 @@ pub(crate) enum Attack {
     Json { path: &'static str, connections: usize, body: Bytes },
 }
 
-/// A port of a member.
 #[derive(Clone, Copy)]
 pub(crate) enum Port {
     Client,
     Metrics,
 }
 
-/// Equal gRPC calls.
+/// A group of identical gRPC calls.
 #[derive(Clone, Default)]
 pub(crate) struct Calls {
     pub method: &'static str,
-    /// The messages, with their prefixes.
+    /// The request messages, each with its 5-byte gRPC prefix.
     pub body: Bytes,
-    /// The number of calls at a time.
+    /// The number of concurrent calls.
     pub streams: usize,
-    /// The pause before each call, if a call is followed by another one.
+    /// If set, each stream repeats its call forever, sleeping this long before each one.
     pub repeat: Option<Duration>,
     /// The value of `grpc-timeout`.
     pub deadline: Option<&'static str>,
-    /// Whether the client leaves its half of the stream open.
+    /// If set, the client never half-closes the stream.
     pub stays_open: bool,
     pub reader: Reader,
 }
@@ -65,7 +64,7 @@ pub(crate) enum Reader {
     Fast,
     /// At 4 MB/s on each stream.
     Slow,
-    /// Never opens the window of a stream again.
+    /// Never releases flow-control capacity, so each stream stalls after its first window.
     StallsStreams,
     /// Grants the largest windows, and then stops reading from the socket.
     StallsSocket,
@@ -88,7 +87,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Counts a request and its outcome. Returns false if the request ended without a status.
+    /// Counts a request and its outcome. Returns `false` if it failed without a gRPC or HTTP
+    /// status.
     async fn count(&self, request: impl Future<Output = Result<String>>) -> bool {
         self.sent.fetch_add(1, Ordering::Relaxed);
         let outcome = request.await;
@@ -161,7 +161,8 @@ impl Calls {
             Reader::StallsSocket => (WINDOW_MAX, 256 << 10),
         };
         let (input, output) = socket.into_split();
-        // Nobody writes to this pipe, so a read from it waits for ever.
+        // We never write to this pipe, so chaining it after `input` blocks reads forever once
+        // `readable` bytes have arrived.
         let (silence, other_end) = tokio::io::duplex(1);
         let stalls = if self.reader == Reader::StallsSocket { u64::MAX } else { 0 };
         let socket = tokio::io::join(input.take(readable).chain(silence.take(stalls)), output);
@@ -169,7 +170,7 @@ impl Calls {
         builder.initial_window_size(window).initial_connection_window_size(WINDOW_MAX);
         let (sender, connection) = builder.handshake::<_, Bytes>(socket).await?;
         tasks.spawn(async move {
-            // The calls report why the connection has ended.
+            // Ignore the error: each call on the connection reports it too.
             let _ = connection.await;
             drop(other_end);
         });
@@ -257,8 +258,8 @@ async fn idle(address: &str, greeting: &[u8]) -> Result<String> {
     anyhow::bail!("closed")
 }
 
-/// Posts a body and returns the status. The connection stays open in `socket`, with the rest of the
-/// response.
+/// Posts `body` and returns the HTTP status. The connection is left open in `socket`, with the rest
+/// of the response unread.
 async fn post(
     target: &Target,
     path: &str,

@@ -1,7 +1,8 @@
-//! The well-behaved client of one member. It never repeats a request, so it counts every error.
+//! A well-behaved client, of which each member has one. It never retries, so every error is
+//! counted.
 //!
-//! It puts and gets at a fixed rate, whether or not earlier requests have completed. It watches its
-//! own key, renews a lease, and probes `/health`. Only the probes have connections of their own.
+//! It issues puts and gets at a fixed rate (open loop), watches its own key, renews a lease and
+//! probes `/health`. Everything but the probes shares one connection.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,34 +27,36 @@ use super::{Access, User};
 
 /// The time between a put and a get.
 const PERIOD: Duration = Duration::from_millis(25);
-/// The deadline of each request. It is the default of `etcdctl`.
+/// The timeout of each request, which matches the default of `etcdctl`.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// The TTL of the lease in seconds. Like etcd's client, this one renews it after a third of that.
+/// The lease TTL in seconds. Like etcd's client, we renew after a third of it.
 const TTL: u64 = 5;
 
-/// The client's state, which outlasts its connections.
+/// The client's state, which survives reconnects.
 pub(crate) struct Bystander {
     access: Arc<Access>,
     report: Arc<Report>,
     key: Bytes,
     /// The revision of the newest acknowledged put.
     written: AtomicI64,
-    /// The revision and the key's version in the newest event.
-    watched: (AtomicI64, AtomicI64),
-    /// The id of the lease, or 0.
+    /// The revision of the newest watch event.
+    watched_revision: AtomicI64,
+    /// The key's version in the newest watch event, or -1 if a compaction made us miss events.
+    watched_version: AtomicI64,
+    /// The lease ID, or 0 if we have no lease.
     lease: AtomicI64,
 }
 
 impl Bystander {
     pub(crate) fn new(access: Arc<Access>, report: Arc<Report>) -> Arc<Self> {
         let key = format!("bystander/{}", access.name).into();
-        let (written, watched, lease) = Default::default();
-        Arc::new(Self { access, report, key, written, watched, lease })
+        let (written, watched_revision, watched_version, lease) = Default::default();
+        Arc::new(Self { access, report, key, written, watched_revision, watched_version, lease })
     }
 
-    /// Returns whether the client has its lease, and has seen an event.
+    /// Returns `true` once the client has a lease and has received a watch event.
     pub(crate) fn is_ready(&self) -> bool {
-        self.lease.load(Relaxed) != 0 && self.watched.0.load(Relaxed) != 0
+        self.lease.load(Relaxed) != 0 && self.watched_revision.load(Relaxed) != 0
     }
 
     /// Uses the member until the future is dropped.
@@ -74,17 +77,17 @@ impl Bystander {
         tokio::join!(sessions, probes);
     }
 
-    /// Waits until the watch has reported all puts so far, and until open requests and the lease
-    /// would have timed out.
+    /// Waits long enough for pending requests and the lease to time out, and then reports an error
+    /// if the watch hasn't delivered every put acknowledged before the wait.
     pub(crate) async fn finish(&self) {
         let written = self.written.load(Relaxed);
         sleep(DEADLINE).await;
-        if self.watched.0.load(Relaxed) < written {
+        if self.watched_revision.load(Relaxed) < written {
             self.fail(&anyhow!("watch: it has not reported the last puts"));
         }
     }
 
-    /// Uses one connection until a stream on it ends.
+    /// Uses one connection until its lease stream or its watch stream fails.
     async fn session(self: &Arc<Self>) -> Result<Infallible> {
         let channel = self.access.connect(User::Bystander).await.context("connect")?;
         tokio::select! {
@@ -135,7 +138,7 @@ impl Bystander {
     }
 
     async fn watch(&self, channel: Channel) -> Result<Infallible> {
-        let (revision, version) = &self.watched;
+        let (revision, version) = (&self.watched_revision, &self.watched_version);
         let start_revision = revision.load(Relaxed) + 1;
         let create =
             pb::WatchCreateRequest { key: self.key.clone(), start_revision, ..Default::default() };
@@ -171,7 +174,8 @@ impl Bystander {
         }
         let request = pb::LeaseKeepAliveRequest { id: self.lease.load(Relaxed) };
         let (requests, receiver) = tokio::sync::mpsc::channel(1);
-        // etcd sends the headers only with the first response.
+        // Queue a request before opening the stream, because etcd sends the response headers only
+        // with its first message.
         requests.send(request).await?;
         let mut sent = Instant::now();
         let opened = client.lease_keep_alive(ReceiverStream::new(receiver));
@@ -205,7 +209,7 @@ impl Bystander {
         Ok(())
     }
 
-    /// Notes the latency of a request, even if it fails.
+    /// Runs `request` under [`DEADLINE`], and records its latency whether or not it succeeds.
     async fn measure(&self, kind: Kind, request: impl Future<Output = Result<()>>) {
         let sent = Instant::now();
         let outcome = timeout(DEADLINE, request).await.unwrap_or_else(|late| Err(late.into()));

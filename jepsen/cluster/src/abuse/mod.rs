@@ -1,12 +1,12 @@
-//! Tests whether three members with little memory survive many abusive clients at once.
+//! Tests whether three memory-limited members survive many abusive clients at the same time.
 //!
-//! Each member runs in a [`cgroup`], and is restarted if it dies. All [`abusers`] attack every
-//! member in rounds. A janitor compacts, so that the store does not fill. Meanwhile, a well-behaved
-//! client, the [`bystander`], uses each member.
+//! Each member runs in its own [`Cgroup`] and is restarted if it dies. All [`abusers`] attack every
+//! member in rounds, while a [`janitor`] compacts to keep the store from filling up and a
+//! well-behaved [`bystander`] uses each member.
 //!
-//! The server passes if no member dies, there is no election, and the bystanders see no error. All
-//! clients have the same address. With `--auth`, the bystanders and the abusers are different
-//! users, and the abusers send no token in every second round.
+//! The server passes if no member dies, no election takes place and the bystanders see no error.
+//! All clients connect from the same IP address. With `--auth`, bystanders and abusers log in as
+//! different users, and the abusers omit their token in every other round.
 
 mod abusers;
 mod attack;
@@ -33,11 +33,9 @@ use attack::Target;
 use bystander::Bystander;
 use report::Report;
 
-/// The time limit for each step of the preparation.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// The time between two compactions.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 const COMPACTION_PERIOD: Duration = Duration::from_secs(2);
-/// A compaction keeps the revisions of this many periods.
+/// Each compaction keeps the revisions written during this many [`COMPACTION_PERIOD`]s.
 const PERIODS_KEPT: usize = 5;
 const PASSWORD: &str = "secret";
 
@@ -47,7 +45,8 @@ pub(crate) struct Options {
     /// The server under test.
     #[arg(long, default_value = "target/release/mainstay")]
     server: PathBuf,
-    /// An etcd that takes the same test afterwards. It does not influence the exit code.
+    /// An etcd binary to run the same test against afterwards. Its result doesn't affect the exit
+    /// code.
     #[arg(long)]
     reference: Option<PathBuf>,
     /// How long the abuse lasts.
@@ -56,31 +55,31 @@ pub(crate) struct Options {
     /// The memory limit of each member.
     #[arg(long, default_value_t = 256)]
     megabytes: u64,
-    /// Turn authentication on.
+    /// Enable authentication.
     #[arg(long)]
     auth: bool,
     /// Run only these abusers. An unknown name prints the list.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Leave these abusers out.
+    /// Skip these abusers.
     #[arg(long, value_delimiter = ',')]
     skip: Vec<String>,
-    /// The members to attack. Number 0 is the first leader.
+    /// The members to attack. Member 0 is the initial leader.
     #[arg(
         long, value_delimiter = ',', default_value = "0,1,2", value_parser =
         clap::value_parser!(u8).range(..3)
     )]
     members: Vec<u8>,
-    /// The longest pause before each round of an abuser, in seconds. Long pauses make the load
-    /// lighter.
+    /// The maximum random pause before each round of an abuser, in seconds. Longer pauses lighten
+    /// the load.
     #[arg(long, default_value_t = 1)]
     pause: u32,
     /// Fail only if a member dies or a result is wrong. Use it for debug builds and on busy
     /// machines.
     #[arg(long)]
     survival_only: bool,
-    /// Where to create the data directories. This must be on a disk, because files in memory count
-    /// towards the limit.
+    /// Where to create the data directories. Don't use a tmpfs, whose files would count towards the
+    /// memory limit.
     #[arg(long, default_value = "target/abuse")]
     directory: PathBuf,
     /// Keep the data directories and the logs.
@@ -88,7 +87,7 @@ pub(crate) struct Options {
     keep: bool,
 }
 
-/// Runs the test. Returns whether the server has passed.
+/// Returns `true` if the server passed.
 pub(crate) async fn run(options: Options) -> Result<bool> {
     let mut abusers = abusers::all();
     let names: Vec<_> = abusers.iter().map(|abuser| abuser.name).collect();
@@ -108,13 +107,13 @@ pub(crate) async fn run(options: Options) -> Result<bool> {
         if let Some(reference) = &options.reference
             && let Err(error) = test(reference, &abusers, &options).await
         {
-            println!("the reference could not take the test: {error:#}");
+            println!("the test could not run against the reference: {error:#}");
         }
         let passed = ours.has_survived() && (options.survival_only || ours.is_undisturbed());
         println!("\n{}: {}", options.server.display(), if passed { "passed" } else { "FAILED" });
         Ok(passed)
     };
-    // Dropping the test removes its cgroups.
+    // On a signal, drop the test's future so that its cgroups are removed.
     tokio::select! {
         biased;
         () = harness::interrupted() => bail!("interrupted"),
@@ -135,7 +134,7 @@ async fn test(binary: &Path, abusers: &[Arc<Abuser>], options: &Options) -> Resu
     );
     let mut members = start(binary, directory.path(), options).await?;
     let accesses: Vec<_> = members.iter().map(|member| member.access.clone()).collect();
-    timeout(PATIENCE, prepare(&accesses, options.auth)).await?.context("the preparation")?;
+    timeout(SETUP_TIMEOUT, prepare(&accesses, options.auth)).await?.context("the preparation")?;
 
     let report = Arc::new(Report::new());
     report.event(&format!(
@@ -145,14 +144,14 @@ async fn test(binary: &Path, abusers: &[Arc<Abuser>], options: &Options) -> Resu
     ));
     let bystanders: Vec<_> =
         accesses.iter().map(|access| Bystander::new(access.clone(), report.clone())).collect();
-    let running = run_apart(bystanders.clone())?;
+    let running = spawn_bystanders(bystanders.clone())?;
     let abuse = async {
         let ready = async {
             while !bystanders.iter().all(|bystander| bystander.is_ready()) {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        timeout(PATIENCE, ready).await.context("the well-behaved clients do not start")?;
+        timeout(SETUP_TIMEOUT, ready).await.context("the well-behaved clients do not start")?;
         let cpu = || {
             [harness::cpu_time("self"), harness::cpu_time_of_all()].map(|time| time.as_secs_f64())
         };
@@ -190,13 +189,14 @@ async fn test(binary: &Path, abusers: &[Arc<Abuser>], options: &Options) -> Resu
     Ok(report)
 }
 
-/// A member. The process ends before its cgroup is removed.
 struct Member {
+    /// Must be declared before `cgroup`. Fields drop in order, and the kernel refuses to remove a
+    /// cgroup that still contains a process.
     process: Process,
     cgroup: Cgroup,
     plan: Plan,
     access: Arc<Access>,
-    /// The kills that were reported.
+    /// The cgroup's OOM kill count when we last looked.
     kills: u64,
 }
 
@@ -220,7 +220,7 @@ async fn start(binary: &Path, directory: &Path, options: &Options) -> Result<Vec
     }
     let mut leader = 0;
     for (place, Member { plan, process, access, .. }) in members.iter_mut().enumerate() {
-        plan.wait_until_ready(process, Instant::now() + PATIENCE, Duration::from_millis(50))
+        plan.wait_until_ready(process, Instant::now() + SETUP_TIMEOUT, Duration::from_millis(50))
             .await?;
         let status = access.status().await?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
@@ -231,7 +231,7 @@ async fn start(binary: &Path, directory: &Path, options: &Options) -> Result<Vec
     Ok(members)
 }
 
-/// Writes the abusers' data, and turns authentication on if it is wanted.
+/// Loads the abusers' data. With `with_auth`, also creates the users and enables authentication.
 async fn prepare(accesses: &[Arc<Access>], with_auth: bool) -> Result<()> {
     let channel = accesses[0].connect(User::Root).await?;
     for txn in abusers::data() {
@@ -272,7 +272,7 @@ async fn prepare(accesses: &[Arc<Access>], with_auth: bool) -> Result<()> {
     Ok(())
 }
 
-/// Measures the members' memory, and restarts a member that has died. It ends only with an error.
+/// Samples the members' memory usage and restarts any member that dies. Returns only on error.
 async fn supervise(members: &mut [Member], report: &Report) -> Result<()> {
     let mut logins = JoinSet::new();
     loop {
@@ -301,7 +301,8 @@ async fn supervise(members: &mut [Member], report: &Report) -> Result<()> {
     }
 }
 
-/// Lets an abuser attack one member again and again.
+/// Runs rounds of `abuser` against one member forever. Rounds are numbered from `first`, and only
+/// even ones send a token.
 async fn rounds(
     abuser: Arc<Abuser>,
     access: Arc<Access>,
@@ -310,7 +311,7 @@ async fn rounds(
     tally: Arc<attack::Tally>,
 ) {
     for round in first.. {
-        // The rounds of the abusers drift against each other.
+        // Jitter, so that different rounds overlap in different ways.
         sleep(pause.mul_f64(rand::random())).await;
         let target = Target {
             client: access.endpoint.address.clone(),
@@ -347,22 +348,23 @@ async fn janitor(accesses: Vec<Arc<Access>>, report: Arc<Report>) {
     }
 }
 
-/// The thread of the bystanders. Dropping this ends it too.
-struct Apart {
+/// The thread that runs the bystanders. Dropping the handle also stops the thread, but doesn't wait
+/// for it.
+struct BystanderThread {
     stop: tokio::sync::oneshot::Receiver<()>,
     thread: std::thread::JoinHandle<()>,
 }
 
-impl Apart {
+impl BystanderThread {
     async fn stop(self) {
         drop(self.stop);
         let _ = tokio::task::spawn_blocking(|| self.thread.join()).await;
     }
 }
 
-/// Runs the bystanders on a thread with a high priority. In production, they would not wait for the
-/// members' CPUs.
-fn run_apart(bystanders: Vec<Arc<Bystander>>) -> Result<Apart> {
+/// Runs the bystanders on their own high-priority thread, because real clients wouldn't compete
+/// with the members for CPU.
+fn spawn_bystanders(bystanders: Vec<Arc<Bystander>>) -> Result<BystanderThread> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut stopped, stop) = tokio::sync::oneshot::channel();
     let thread = std::thread::spawn(move || {
@@ -372,7 +374,7 @@ fn run_apart(bystanders: Vec<Arc<Bystander>>) -> Result<Apart> {
         }
         runtime.block_on(stopped.closed());
     });
-    Ok(Apart { stop, thread })
+    Ok(BystanderThread { stop, thread })
 }
 
 #[derive(Clone, Copy)]
@@ -411,8 +413,8 @@ impl Access {
         Ok(client.status(pb::StatusRequest {}).await?.into_inner())
     }
 
-    /// Gets a new token for each user, and tries until it has them. A restart may have made the old
-    /// ones invalid.
+    /// Logs in as each user, retrying until it succeeds. This is needed again after a restart,
+    /// which may invalidate the old tokens.
     async fn authenticate(self: Arc<Self>) {
         for (place, name) in User::NAMES.into_iter().enumerate() {
             let attempt = || async {
@@ -420,7 +422,7 @@ impl Access {
                     name: name.to_owned(),
                     password: PASSWORD.to_owned(),
                 };
-                let mut auth = AuthClient::new(self.endpoint.connect(PATIENCE).await?);
+                let mut auth = AuthClient::new(self.endpoint.connect(SETUP_TIMEOUT).await?);
                 anyhow::Ok(auth.authenticate(request).await?.into_inner().token.parse()?)
             };
             loop {
@@ -434,10 +436,11 @@ impl Access {
     }
 }
 
-/// Allows this process the thousands of connections that the abusers open.
+/// Raises the soft `RLIMIT_NOFILE` to the hard limit, because the abusers open thousands of
+/// connections.
 fn raise_descriptor_limit() {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: The kernel writes one value to this place, and then reads it.
+    // SAFETY: `limit` is a valid `rlimit` that outlives both calls.
     #[allow(unsafe_code)]
     unsafe {
         libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit);

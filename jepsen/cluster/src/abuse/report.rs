@@ -1,4 +1,4 @@
-//! The results of one server.
+//! The results of the abuse test for one server.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ impl Kind {
     }
 }
 
-/// The most bytes that a member has used.
+/// A member's peak memory usage, in bytes.
 #[derive(Default)]
 pub(crate) struct Peaks {
     pub cgroup: u64,
@@ -33,10 +33,10 @@ pub(crate) struct Peaks {
     pub sockets: u64,
 }
 
-/// All that the clients and the supervisor have seen.
+/// Everything that the clients and the supervisor observed.
 pub(crate) struct Report {
     begun: Instant,
-    /// The ends of members, by their cause.
+    /// Member deaths, by cause.
     pub kills: Counts,
     pub lost_leases: AtomicU64,
     pub wrong_results: Counts,
@@ -46,7 +46,7 @@ pub(crate) struct Report {
     pub compactions: Counts,
     pub peaks: Mutex<BTreeMap<String, Peaks>>,
     pub abusers: Mutex<BTreeMap<&'static str, Arc<Tally>>>,
-    /// The lowest and the highest term.
+    /// The first term that we saw, and the highest.
     terms: Mutex<Option<(u64, u64)>>,
     latencies: Mutex<BTreeMap<Kind, Vec<Duration>>>,
 }
@@ -78,7 +78,7 @@ impl Report {
         }
     }
 
-    /// Prints something at once, with its time.
+    /// Prints `text` immediately, prefixed with the elapsed time.
     pub(crate) fn event(&self, text: &str) {
         println!("{:6.1} s  {text}", self.begun.elapsed().as_secs_f64());
     }
@@ -100,13 +100,13 @@ impl Report {
         lock(&self.terms).map_or(0, |(first, last)| last - first)
     }
 
-    /// Returns whether all members lived and gave right results. This does not depend on the
-    /// machine's speed.
+    /// Returns `true` if no member died or gave a wrong result. Unlike [`Self::is_undisturbed`],
+    /// this must hold even on a slow machine.
     pub(crate) fn has_survived(&self) -> bool {
         self.kills.total() + self.wrong_results.total() == 0
     }
 
-    /// Returns whether the well-behaved clients noticed nothing but latency.
+    /// Returns `true` if the bystanders saw no election, lost lease or error.
     pub(crate) fn is_undisturbed(&self) -> bool {
         self.elections() + self.lost_leases.load(Relaxed) + self.errors.total() == 0
     }
@@ -139,8 +139,8 @@ impl fmt::Display for Report {
         write!(f, "\njanitor: {} compactions\n{}", self.compactions.total(), self.compactions)?;
         writeln!(
             f,
-            "\nA request without a status was still open at the end of its round, or nobody read \
-             its response."
+            "\nA request without a status was still pending at the end of its round, or its \
+             response was never read."
         )?;
         for (name, tally) in &*lock(&self.abusers) {
             write!(f, "{name}: {} sent\n{}", tally.sent.load(Relaxed), tally.statuses)?;
@@ -149,13 +149,13 @@ impl fmt::Display for Report {
     }
 }
 
-/// How often each message has occurred. Messages that differ only in numbers count as one, except
-/// for HTTP statuses.
+/// Counts occurrences of messages. Messages that differ only in their digits (other than HTTP
+/// statuses) are grouped, and the first of each group is kept as an example.
 #[derive(Default)]
 pub(crate) struct Counts(Mutex<BTreeMap<String, (u64, String)>>);
 
 impl Counts {
-    /// Counts a message, and returns how often it has occurred.
+    /// Counts `message`, and returns its group's new count.
     pub(crate) fn add(&self, message: &str) -> u64 {
         let is_kept = |letter: &char| !letter.is_ascii_digit() || message.starts_with("HTTP");
         let class = message.chars().filter(is_kept).take(100).collect();

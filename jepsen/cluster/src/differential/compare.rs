@@ -1,10 +1,8 @@
-//! Decides whether two responses are equal, which differences are allowed, and how to show a
-//! difference.
+//! Compares two responses, masks the allowed differences, and formats what remains as a diff.
 //!
-//! Ids and terms are never compared, because each cluster has its own. The protocol leaves three
-//! more things open: the order of a lease's keys, the exact remaining seconds of a lease, and the
-//! order of keys that are equal in the sorted field. [`KNOWN`] lists all other allowed differences
-//! with their reasons.
+//! We never compare IDs and terms, because each cluster has its own. The protocol also leaves
+//! unspecified the order of a lease's keys, the exact remaining TTL of a lease, and the order of
+//! keys that tie on the sort field. [`KNOWN`] lists the allowed differences with their reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,23 +12,21 @@ use mainstay_proto::mvccpb::{Event, KeyValue};
 
 use super::request::{Request, Response};
 
-/// A difference that is there on purpose, or that comes from the age of the reference.
+/// A difference that is intentional, or that is due to an old version of the reference.
 pub(crate) struct Known {
-    /// Only references older than this version have it.
+    /// The difference is allowed only if the reference is older than this version.
     pub before: (u32, u32, u32),
-    /// Why.
     pub reason: &'static str,
-    /// Removes the difference from the two responses: (request, ours, the reference's).
+    /// Erases the difference from the responses. The arguments are `(request, ours, theirs)`.
     pub mask: fn(&Request, &mut Response, &mut Response),
 }
 
 /// A version that is newer than any reference.
-const EVER: (u32, u32, u32) = (u32::MAX, 0, 0);
+const ALL_VERSIONS: (u32, u32, u32) = (u32::MAX, 0, 0);
 
-/// Every allowed difference.
 pub(crate) const KNOWN: &[Known] = &[
     Known {
-        before: EVER,
+        before: ALL_VERSIONS,
         reason: "3.7 leaves the lease out of a response with keys_only (etcd#22209)",
         mask: |request, ours, theirs| {
             let mask = |range: &pb::RangeRequest,
@@ -60,7 +56,7 @@ pub(crate) const KNOWN: &[Known] = &[
         },
     },
     Known {
-        before: EVER,
+        before: ALL_VERSIONS,
         reason: "keys that compare equal have no order, and a limit may fall between any of them",
         mask: |request, ours, theirs| match (request, ours, theirs) {
             (Request::Range(range), Response::Range(ours), Response::Range(theirs)) => {
@@ -76,7 +72,7 @@ pub(crate) const KNOWN: &[Known] = &[
     },
     Known {
         before: (3, 5, 8),
-        reason: "older ones tell progress before the events it promises",
+        reason: "older versions send a progress notification before the events that it covers",
         mask: |_, _, theirs| {
             if let Response::Synced(streams) = theirs {
                 streams.iter_mut().for_each(|synced| {
@@ -87,8 +83,8 @@ pub(crate) const KNOWN: &[Known] = &[
     },
     Known {
         before: (3, 4, 34),
-        reason: "older ones remove a tombstone at the compacted revision, so a watch from there \
-                 misses the delete",
+        reason: "older versions remove a tombstone at the compacted revision, so a watch from \
+                 there misses the delete",
         mask: |request, ours, theirs| {
             if let (
                 Request::WatchSync { compacted, .. },
@@ -104,7 +100,7 @@ pub(crate) const KNOWN: &[Known] = &[
     },
     Known {
         before: (3, 5, 0),
-        reason: "older ones send alarm responses without a header",
+        reason: "older versions send alarm responses without a header",
         mask: |_, ours, theirs| {
             if let (Response::Alarms(ours), Response::Alarms(theirs)) = (ours, theirs)
                 && theirs.header.is_none()
@@ -115,8 +111,8 @@ pub(crate) const KNOWN: &[Known] = &[
     },
     Known {
         before: (3, 6, 0),
-        reason: "older ones check all puts of a txn before all its ranges, so of two rejections \
-                 they name another",
+        reason: "older versions check all puts of a txn before its ranges, so they report a \
+                 different error if both are invalid",
         mask: |request, ours, theirs| {
             if let (Request::Txn(_), Response::Error(range), Response::Error(put)) =
                 (request, &*ours, &*theirs)
@@ -129,7 +125,7 @@ pub(crate) const KNOWN: &[Known] = &[
     },
     Known {
         before: (3, 5, 0),
-        reason: "older ones refuse to hash the compacted revision itself",
+        reason: "older versions refuse to hash the compacted revision itself",
         mask: |request, ours, theirs| {
             if let (Request::HashKv(asked), Response::HashKv(_), Response::Error(error)) =
                 (request, &*ours, &*theirs)
@@ -153,15 +149,15 @@ pub(crate) const KNOWN: &[Known] = &[
     },
 ];
 
-/// The result of a comparison.
 pub(crate) enum Verdict {
-    /// The responses are equal, apart from these allowed differences (their places in [`KNOWN`]).
+    /// The responses are equal after masking these entries of [`KNOWN`], given by index.
     Equal(Vec<usize>),
     /// The lines that differ.
     Different(String),
 }
 
-/// Compares the responses to one request.
+/// Compares the two responses to `request`. `reference` is the reference's version, and `seconds`
+/// is how long the test has been running.
 pub(crate) fn compare(
     request: &Request,
     mut ours: Response,
@@ -174,8 +170,8 @@ pub(crate) fn compare(
     if let (Response::LeaseTimeToLive(ours), Response::LeaseTimeToLive(theirs)) =
         (&ours, &mut theirs)
     {
-        // Both clocks count whole seconds. After a restart, the reference begins again with the
-        // full TTL.
+        // Allow for rounding to whole seconds on both sides, and for the reference resetting a
+        // lease to its full TTL when it restarts.
         let near = (ours.ttl - theirs.ttl).abs() <= seconds + 2;
         if near && ours.ttl.min(theirs.ttl) > 0 {
             theirs.ttl = ours.ttl;
@@ -201,7 +197,7 @@ pub(crate) fn compare(
     }
 }
 
-/// Removes the values that each cluster has for itself, and sorts what has no order.
+/// Zeroes the cluster ID, member ID and term, and sorts the lists whose order is unspecified.
 fn normalize(response: &mut Response) {
     let own = |header: &mut pb::ResponseHeader| {
         (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
@@ -210,7 +206,7 @@ fn normalize(response: &mut Response) {
     match response {
         Response::LeaseTimeToLive(response) => response.keys.sort(),
         Response::LeaseLeases(response) => response.leases.sort_by_key(|lease| lease.id),
-        Response::Watch(said) => said.iter_mut().for_each(|response| {
+        Response::Watch(messages) => messages.iter_mut().for_each(|response| {
             response.header.as_mut().map(own);
         }),
         _ => {}
@@ -231,20 +227,20 @@ fn each_inner_range(
     for ((operation, ours), theirs) in
         branch.iter().zip(&mut ours.responses).zip(&mut theirs.responses)
     {
-        use request_op::Request as Asked;
-        use response_op::Response as Told;
+        use request_op::Request as RequestOp;
+        use response_op::Response as ResponseOp;
         match (&operation.request, &mut ours.response, &mut theirs.response) {
             (
-                Some(Asked::RequestRange(range)),
-                Some(Told::ResponseRange(ours)),
-                Some(Told::ResponseRange(theirs)),
+                Some(RequestOp::RequestRange(range)),
+                Some(ResponseOp::ResponseRange(ours)),
+                Some(ResponseOp::ResponseRange(theirs)),
             ) => {
                 each(range, ours, theirs);
             }
             (
-                Some(Asked::RequestTxn(txn)),
-                Some(Told::ResponseTxn(ours)),
-                Some(Told::ResponseTxn(theirs)),
+                Some(RequestOp::RequestTxn(txn)),
+                Some(ResponseOp::ResponseTxn(ours)),
+                Some(ResponseOp::ResponseTxn(theirs)),
             ) => {
                 each_inner_range(txn, ours, theirs, each);
             }
@@ -271,8 +267,8 @@ fn mask_tombstones(
     ours.retain(|_, events| !events.is_empty());
 }
 
-/// Makes both lists equal if they are sorted as requested and differ only in keys that compare
-/// equal.
+/// Copies `theirs.kvs` to `ours` if both are sorted as requested and differ only among keys that
+/// tie on the sort field.
 fn mask_ties(
     range: &pb::RangeRequest,
     ours: &mut pb::RangeResponse,
@@ -289,15 +285,16 @@ fn mask_ties(
         if range.sort_order == 2 { by(other).cmp(&by(one)) } else { by(one).cmp(&by(other)) }
     };
     let sorted = |kvs: &[KeyValue]| kvs.is_sorted_by(|one, other| order(one, other).is_le());
-    // With keys_only, the responses do not contain the values that they are sorted by.
-    let blind = range.sort_target == 4 && range.keys_only;
+    // With `keys_only`, we can't see the values that the response is sorted by.
+    let values_hidden = range.sort_target == 4 && range.keys_only;
     let same_keys = ours.kvs.len() == theirs.kvs.len()
-        && (blind || ours.kvs.iter().map(by).eq(theirs.kvs.iter().map(by)));
+        && (values_hidden || ours.kvs.iter().map(by).eq(theirs.kvs.iter().map(by)));
     if range.sort_target == 0 || !same_keys || !sorted(&ours.kvs) || !sorted(&theirs.kvs) {
         return;
     }
-    // A limit may cut through the last group of equal keys. Then any of them may be returned.
-    let whole = if blind && theirs.more {
+    // A limit may cut through the last group of ties, in which case any members of that group are
+    // acceptable. We compare only the groups before it.
+    let whole = if values_hidden && theirs.more {
         0
     } else if theirs.more {
         let last = theirs.kvs.last().map(by);
@@ -315,7 +312,8 @@ fn mask_ties(
     }
 }
 
-/// Returns the lines that differ in two values: ours with `+`, and the reference's with `-`.
+/// Returns a diff of the responses' `Debug` output, marking our lines with `+` and the reference's
+/// with `-`.
 fn difference(ours: &Response, theirs: &Response) -> String {
     let (ours, theirs) = (format!("{ours:#?}"), format!("{theirs:#?}"));
     let (ours, theirs): (Vec<_>, Vec<_>) = (ours.lines().collect(), theirs.lines().collect());
@@ -344,8 +342,8 @@ fn difference(ours: &Response, theirs: &Response) -> String {
     text
 }
 
-/// Returns the string without fields that have their default value. Long runs of one character are
-/// shortened.
+/// Condenses `Debug` output: drops fields that have their default value, and abbreviates long runs
+/// of one character (as in `v×50`).
 pub(crate) fn terse(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -367,7 +365,7 @@ pub(crate) fn terse(text: &str) -> String {
             out.push_str(&format!("{first}×{run}"));
             rest = &rest[run * first.len_utf8()..];
         } else {
-            // Replaces a whole word at once. Otherwise, its end would look like another word.
+            // Copy the whole word, or the next iteration would mistake its tail for a field name.
             let step = word.max(first.len_utf8());
             out.push_str(&rest[..step]);
             rest = &rest[step..];

@@ -1,9 +1,9 @@
-//! Generates the stream of requests. It is random, but the same seed and the same responses always
-//! give the same stream.
+//! Generates the random request stream, which is deterministic given the seed and the reference's
+//! responses.
 //!
-//! There are few keys, values and leases, and revisions are near the present. So most requests find
-//! something. The reference's responses tell which revisions, leases and watchers exist, and
-//! nothing else influences the next request.
+//! We draw from small sets of keys, values and leases, and prefer recent revisions, so that most
+//! requests hit existing data. The generator learns which revisions, leases and watchers exist from
+//! the reference's responses only.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,18 +15,17 @@ use rand::{RngExt, SeedableRng};
 
 use super::request::{Request, Response};
 
-/// How many operations a txn may have by default.
+/// The default of `--max-txn-ops`.
 const TXN_OPERATIONS_MAX: usize = 128;
-/// The last stream is for watchers that begin in the future. On another stream, they would delay
-/// its progress notices.
+/// The number of watch streams. Watchers that start at a future revision all go on the last one,
+/// because they hold back the progress notifications of their stream.
 pub(crate) const STREAMS: usize = 4;
 
-/// The source of requests.
 pub(crate) struct Generator {
     random: StdRng,
     /// The store's revision, from the reference's responses.
     pub revision: i64,
-    /// The greatest revision that was compacted; -1 before.
+    /// The highest compacted revision, or -1 before the first compaction.
     pub compacted: i64,
     leases: BTreeSet<i64>,
     watches: BTreeMap<usize, BTreeSet<i64>>,
@@ -34,21 +33,20 @@ pub(crate) struct Generator {
     fresh: u64,
 }
 
-/// The requests that both servers understand. If a request changes the store of an older reference
-/// and a newer server rejects it, the two stores would differ from then on.
+/// Which requests we may generate, given the reference's version. If an old reference accepted a
+/// write that our server rejects, the two stores would diverge for the rest of the run.
 pub(crate) struct Abilities {
-    /// `RangeStream`; since 3.7.
+    /// The reference supports `RangeStream` (since 3.7).
     pub stream_ranges: bool,
-    /// How deep txns may be nested.
+    /// The maximum nesting depth of txns.
     pub nesting: usize,
-    /// Numbers that are no valid sort option; rejected since 3.6.
+    /// The reference rejects invalid sort options (since 3.6).
     pub sort_checked: bool,
-    /// Watches that start at a negative revision; rejected since 3.6.
+    /// The reference rejects watches that start at a negative revision (since 3.6).
     pub start_checked: bool,
 }
 
 impl Generator {
-    /// Begins a stream.
     pub(crate) fn new(seed: u64, abilities: Abilities) -> Self {
         Self {
             random: StdRng::seed_from_u64(seed),
@@ -61,7 +59,6 @@ impl Generator {
         }
     }
 
-    /// The next request.
     pub(crate) fn request(&mut self) -> Request {
         match self.random.random_range(0..1000) {
             0..290 => Request::Put(self.put()),
@@ -86,7 +83,7 @@ impl Generator {
         }
     }
 
-    /// Learns from the reference's response.
+    /// Updates our view of the revisions, leases and watchers from the reference's response.
     pub(crate) fn learn(&mut self, request: &Request, response: &Response) {
         self.revision = self.revision.max(response.revision());
         match (request, response) {
@@ -97,8 +94,8 @@ impl Generator {
                 self.leases.remove(&revoke.id);
             }
             (Request::Compact(compact), Response::Compact(_)) => self.compacted = compact.revision,
-            (Request::WatchCreate { stream, compacted, .. }, Response::Watch(said)) => {
-                if let Some(first) = said.first()
+            (Request::WatchCreate { stream, compacted, .. }, Response::Watch(messages)) => {
+                if let Some(first) = messages.first()
                     && first.created
                     && !first.canceled
                     && !compacted
@@ -113,12 +110,12 @@ impl Generator {
         }
     }
 
-    /// The servers were killed, so their watchers are gone.
+    /// Forgets all watchers. Call this after the servers have been killed.
     pub(crate) fn crashed(&mut self) {
         self.watches.clear();
     }
 
-    /// Returns true once in `times`.
+    /// Returns `true` with probability `1 / times`.
     fn once_in(&mut self, times: u32) -> bool {
         self.random.random_ratio(1, times)
     }
@@ -131,12 +128,13 @@ impl Generator {
         match self.random.random_range(0..1000) {
             0..3 => Bytes::new(),
             3..60 => {
-                // Bytes at the limits of every comparison.
+                // Boundary bytes, to exercise key comparisons.
                 let length = self.random.random_range(1..4);
                 (0..length).map(|_| self.pick(&[0, 1, 0x2f, 0x7f, 0xfe, 0xff])).collect()
             }
             60..80 => {
-                // These are longer than a key of LMDB may be. Some differ only in their last byte.
+                // Lengths around and above LMDB's key limit of 511 bytes. Some of these keys differ
+                // only in their last byte.
                 let length = self.pick(&[500, 511, 512, 600, 1200]);
                 let mut key = vec![b'L'; length];
                 key.push(b'0' + self.random.random_range(0..4));
@@ -183,7 +181,7 @@ impl Generator {
             0..20 => Bytes::new(),
             20..30 => vec![b'v'; self.random.random_range(100..5_000)].into(),
             30 => vec![b'V'; self.random.random_range(5_000..200_000)].into(),
-            // This one must be rejected.
+            // Above the request size limit, so it must be rejected.
             31 if self.once_in(20) => vec![b'V'; 1_600_000].into(),
             _ => format!("value {}", self.random.random_range(0..60)).into(),
         }
@@ -221,7 +219,7 @@ impl Generator {
 
     fn delete_range(&mut self) -> pb::DeleteRangeRequest {
         let (key, mut range_end) = self.range_ends();
-        // Deletes everything only rarely, because an empty store finds no differences.
+        // Make open-ended deletes rare, because an empty store can't reveal differences.
         if range_end == b"\0"[..] && !self.once_in(8) {
             range_end = Bytes::new();
         }
@@ -244,7 +242,7 @@ impl Generator {
 
     fn past(&mut self) -> i64 {
         let floor = self.compacted.max(1);
-        // Near the present more often than far.
+        // Favor recent revisions.
         let depth = self.pick(&[10, 100, 1_000, i64::MAX]).min(self.revision - floor);
         self.revision - self.random.random_range(0..=depth.max(0))
     }
@@ -280,7 +278,8 @@ impl Generator {
         range
     }
 
-    /// Returns a range that may be streamed, or sometimes one that may not.
+    /// Returns a request for `RangeStream`. One in eight may keep filters or sort options that
+    /// `RangeStream` rejects.
     fn stream_range(&mut self) -> pb::RangeRequest {
         let mut range = self.range();
         if !self.once_in(8) {
@@ -289,8 +288,8 @@ impl Generator {
             range.sort_target = 0;
             range.sort_order = range.sort_order.min(1);
         }
-        // The reference has a known bug with order NONE and another target: its responses have
-        // duplicates and gaps.
+        // Avoid sort order NONE with a target other than the key, where a known bug in the
+        // reference produces duplicates and gaps.
         if range.sort_order == 0 {
             range.sort_target = range.sort_target.min(0);
         }
@@ -317,11 +316,11 @@ impl Generator {
             40..55 => Operation::RequestDeleteRange(self.delete_range()),
             55..90 => {
                 let mut range = self.range();
-                // A negative revision means something else inside a txn, so this is rare.
+                // Inside a txn, a negative revision is rejected as compacted, so keep it rare.
                 if range.revision < 0 && !self.once_in(4) {
                     range.revision = 0;
                 }
-                // If one operation is rejected, the whole txn is. So this is rare as well.
+                // Likewise for unreadable revisions: one rejected operation fails the whole txn.
                 if range.revision > self.revision || range.revision < self.compacted {
                     range.revision = if self.once_in(5) { range.revision } else { 0 };
                 }
@@ -340,7 +339,8 @@ impl Generator {
         let (key, range_end) =
             if self.once_in(5) { self.range_ends() } else { (self.key(), Bytes::new()) };
         let target = self.random.random_range(0..5);
-        // Sometimes the operand does not belong to the target. The reference then reads it as zero.
+        // Occasionally send an operand that doesn't match the target, which the reference treats as
+        // zero.
         let operand = if self.once_in(60) { self.random.random_range(0..5) } else { target };
         let target_union = match operand {
             0 => TargetUnion::Version(self.random.random_range(0..6)),
@@ -359,8 +359,8 @@ impl Generator {
     }
 
     fn lease_grant(&mut self) -> Request {
-        // Never 0, because the server would then choose an id, and never a TTL that ends during the
-        // run.
+        // Avoid ID 0, for which each server would pick its own ID, and any TTL short enough to
+        // expire during the run.
         let id = match self.random.random_range(0..20) {
             0 => self.pick(&[-5, -6, i64::MAX, i64::MIN, 1 << 40]),
             _ => self.random.random_range(1..60),
@@ -376,8 +376,9 @@ impl Generator {
         let revision = match self.random.random_range(0..20) {
             0 => self.revision + 1,
             1 => self.compacted,
-            // Revision 0 is only sent when both servers reject it. After a compaction there, etcd's
-            // hash of the current revision never changes again. Mainstay differs on purpose.
+            // Send revision 0 only once both servers will reject it. After a successful compaction
+            // at 0, etcd's hash of the current revision never changes again, which Mainstay
+            // deliberately doesn't copy.
             2 => self.pick(&[-1, self.compacted.min(0), i64::MAX, i64::MIN]),
             3..8 => self.revision,
             _ => self.past(),
@@ -403,15 +404,13 @@ impl Generator {
             0..8 => 0,
             8 if self.abilities.start_checked => self.pick(&[-1, i64::MIN]),
             9 if !future => self.compacted,
-            // The last stream has only such watchers, because nobody can tell whether they have
-            // caught up.
+            // Future watchers are confined to the last stream (see `STREAMS`).
             _ if future => self.revision + self.random.random_range(1..60),
             10 if self.compacted > 1 => self.random.random_range(1..self.compacted),
             11 => self.revision + 1,
             _ => self.past(),
         };
-        // At most a dozen on each stream, because every event would otherwise arrive a hundred
-        // times.
+        // Cap each stream at 12 watchers, or every event would soon be delivered hundreds of times.
         if self.watches.get(&stream).is_some_and(|watches| watches.len() >= 12) {
             return self.watch_cancel();
         }

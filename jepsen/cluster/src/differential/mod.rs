@@ -1,25 +1,23 @@
-//! The differential test. It sends one random stream of requests to Mainstay and to an etcd. Both
-//! responses must be equal, field by field. This includes rejections and watch events.
+//! The differential test: sends the same random stream of requests to Mainstay (*ours*) and to etcd
+//! (*the reference*, or *theirs*), and requires the responses to match field by field, including
+//! errors and watch events. [`mod@compare`] lists the allowed differences.
 //!
-//! It sends one request at a time, to both servers at once, and draws the next request when both
-//! have responded. So events have the same order on both servers. During the test, both servers are
-//! killed and started again on their data. Before each compaction or kill, and sometimes in
-//! between, the test asks the watch streams for progress. Then it compares all events until that
-//! point.
+//! The test starts with a fixed list of invalid requests, each of which must get the right code and
+//! message ([`rejections`]).
 //!
-//! At the beginning, it sends bad requests one by one. Each must get the right code and message
-//! ([`rejections`]).
+//! After that, each random request goes to both servers concurrently, and we wait for both
+//! responses before drawing the next, so both servers apply the same sequence. Both are
+//! periodically killed and restarted on their data. Before each compaction or kill, and every 500
+//! requests, we wait for the watch streams to catch up and compare their events.
 //!
-//! A compaction takes effect at once, but its old rows go later. Until then, older etcds may return
-//! a hash that belongs to no state. So the test waits until each compaction is finished: it sends a
-//! second, physical one, which queues behind the first. It also asks our server for its hashes
-//! before that, because they must already be those of the finished compaction.
+//! A compaction takes effect immediately but deletes old rows in the background, and until it is
+//! done older etcd versions may return a hash that matches no consistent state. We therefore wait
+//! for each compaction by sending a second, physical one, which queues behind it. Our server's
+//! hashes are also read before that wait, because they must not depend on how far the deletion has
+//! got.
 //!
-//! Vocabulary: *ours* is the server under test, and *the reference* is the etcd. [`compare`] lists
-//! the allowed differences.
-//!
-//! Left out: concurrency, which the checkers of histories cover; lease expiry, because the clocks
-//! differ; and auth.
+//! Not covered: concurrency (left to the history checkers), lease expiry (the clocks differ) and
+//! auth.
 
 mod compare;
 mod generate;
@@ -55,10 +53,10 @@ pub(crate) struct Options {
     /// The seed of the stream of requests.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How often both servers are killed and started again.
+    /// How many times to kill and restart both servers.
     #[arg(long, default_value_t = 2)]
     restarts: u64,
-    /// How deep txns are nested at most.
+    /// The maximum nesting depth of txns.
     #[arg(long, default_value_t = 3)]
     nesting: usize,
     /// Stop after this many differences.
@@ -70,7 +68,7 @@ pub(crate) struct Options {
     /// Keep the data directories and logs here instead of in a temporary directory.
     #[arg(long)]
     keep: Option<PathBuf>,
-    /// A further argument for the server under test; may be repeated.
+    /// An extra argument for the server under test; may be repeated.
     #[arg(long, allow_hyphen_values = true)]
     server_argument: Vec<String>,
 }
@@ -94,7 +92,7 @@ pub(crate) async fn run(options: Options) -> Result<bool> {
     );
     let (ours, theirs) = (ours?, theirs?);
     println!("{} beside {}, seed {}", ours.name, theirs.name, options.seed);
-    // Leaves out requests that one of the servers does not know. RangeStream came with 3.7.
+    // Only generate requests that both servers support.
     let stream_ranges = theirs.version >= (3, 7, 0);
     let abilities = Abilities {
         stream_ranges,
@@ -130,19 +128,20 @@ struct Run {
     started: Instant,
     sent: u64,
     tally: Tally,
-    /// The reference's responses about the hash of each compaction, as long as it remembers them.
+    /// The reference's `HashKV` responses for the compactions since its last restart, by revision.
     remembered: BTreeMap<i64, pb::HashKvResponse>,
-    /// Responses about compactions that the reference has forgotten because of a restart.
+    /// Entries of `remembered` from before a restart, which the reference can no longer reproduce.
     forgotten: BTreeMap<i64, pb::HashKvResponse>,
-    /// How often such a response was compared.
+    /// How many times we compared against an entry of `forgotten`.
     recalled: u64,
+    /// How many times each entry of [`KNOWN`] was applied.
     used: Vec<u64>,
     differences: u64,
 }
 
 impl Run {
     async fn all(&mut self) -> Result<()> {
-        let mut told = Instant::now();
+        let mut last_report = Instant::now();
         let all: Vec<_> = (0..STREAMS).collect();
         let restart_every = self.options.operations / (self.options.restarts + 1) + 1;
         while self.sent < self.options.operations && self.differences < self.options.differences_max
@@ -150,7 +149,7 @@ impl Run {
             let request = self.generator.request();
             match &request {
                 Request::Compact(_) => self.sync_watches(all.clone()).await,
-                // The last messages of a watcher before its end would depend on timing.
+                // Sync first, or the watcher's last events would race with the cancellation.
                 Request::WatchCancel { stream, .. } => self.sync_watches(vec![*stream]).await,
                 _ if self.sent % 500 == 499 => self.sync_watches(all.clone()).await,
                 _ => {}
@@ -162,7 +161,7 @@ impl Run {
             if compacts && self.generator.compacted != before {
                 self.compacted().await;
             } else if self.sent % 1_000 == 0 {
-                // Compares the whole store by its hash, at revisions that do not depend on chance.
+                // Every 1,000 requests, compare the hashes of the whole store.
                 for request in self.whole_hashes() {
                     self.ask(request).await;
                 }
@@ -177,8 +176,8 @@ impl Run {
                 println!("{:>8} operations: both killed and started again", self.sent);
                 self.whole_store().await;
             }
-            if told.elapsed() > Duration::from_secs(5) {
-                told = Instant::now();
+            if last_report.elapsed() > Duration::from_secs(5) {
+                last_report = Instant::now();
                 println!(
                     "{:>8} operations, {:.0}/s, revision {}, {} differences",
                     self.sent,
@@ -195,15 +194,16 @@ impl Run {
         Ok(())
     }
 
-    /// Returns the requests for the hashes at fixed revisions.
+    /// Returns `HashKV` requests for the current revision, the compacted revision and the one after
+    /// it.
     fn whole_hashes(&self) -> Vec<Request> {
         let compacted = self.generator.compacted;
         let revisions = [0, compacted, compacted + 1];
         revisions.map(|revision| Request::HashKv(pb::HashKvRequest { revision })).to_vec()
     }
 
-    /// Waits until the last compaction is finished, and compares the hashes: those of both servers,
-    /// and ours with its own response from before the end.
+    /// Waits for the last compaction to finish, and then checks that our hashes match both the
+    /// reference's and the ones that we returned before the wait.
     async fn compacted(&mut self) {
         let requests = self.whole_hashes();
         let mut early = Vec::new();
@@ -225,15 +225,16 @@ impl Run {
         }
     }
 
-    /// After a restart, the reference no longer knows the hashes of earlier compactions, but our
-    /// server does. So this compares our response with the reference's response from before the
-    /// restart.
+    /// The reference forgets the hashes of earlier compactions when it restarts, while our server
+    /// keeps them. To compare them anyway, this saves the reference's responses, and after a
+    /// restart substitutes the saved one for `theirs`.
     fn remember(&mut self, request: &Request, ours: &Response, theirs: &mut Response) {
         let Request::HashKv(asked) = request else { return };
         if asked.revision > self.generator.compacted {
             return;
         }
-        // A remembered hash names the compaction before, because it was computed under that one.
+        // A cached compaction hash is recognizable by its `compact_revision`, which is that of the
+        // previous compaction.
         if let Response::HashKv(hash) = theirs
             && hash.compact_revision < asked.revision
         {
@@ -276,7 +277,7 @@ impl Run {
                     shorten(&terse(&format!("{request:?}")), 4_000)
                 );
                 if matches!(request, Request::HashKv(_)) {
-                    // If one server changes its response a moment later, that server was wrong.
+                    // Ask again as a diagnostic: a server whose answer changes was the wrong one.
                     tokio::time::sleep(Duration::from_millis(500)).await;
                     let (ours, theirs) =
                         tokio::join!(self.ours.ask(&request), self.theirs.ask(&request));
@@ -287,19 +288,17 @@ impl Run {
         response
     }
 
-    /// Compares the events of all watchers until now.
+    /// Waits for `streams` to catch up with the current revision, and compares their events.
     async fn sync_watches(&mut self, streams: Vec<usize>) {
-        // The last stream may have watchers that begin in the future, and then it gets no progress
-        // notice. So this makes a put that the stream's first watcher sees. All earlier events
-        // arrive before it.
+        // The last stream gets no progress notifications while it has a future watcher. As a
+        // marker, we write a key that every stream's sentinel watcher sees.
         let put = pb::PutRequest { key: "\0sentinel".into(), ..Default::default() };
         self.ask(Request::Put(put)).await;
         let (revision, compacted) = (self.generator.revision, self.generator.compacted);
         self.ask(Request::WatchSync { streams, revision, compacted }).await;
     }
 
-    /// Compares everything that can be read at the end of a part: all keys at several revisions,
-    /// and all leases.
+    /// Compares all keys and the hash at 21 evenly spaced revisions, and then the leases.
     async fn whole_store(&mut self) {
         let all =
             pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
@@ -329,13 +328,13 @@ impl Run {
         }
         if self.recalled > 0 {
             println!(
-                "accepted {} times: a restart takes the memory of compactions' hashes from the \
-                 reference; ours equals what it said before",
+                "accepted {} times: the reference forgets compaction hashes when it restarts; ours \
+                 match what it returned before",
                 self.recalled
             );
         }
         if self.differences > 0 {
-            println!("last words of the server:\n{}", self.ours.log_tail());
+            println!("end of the server's log:\n{}", self.ours.log_tail());
         }
         println!(
             "{} operations (seed {}) at {:.0} requests/s, {} of them rejected alike, {} watch \

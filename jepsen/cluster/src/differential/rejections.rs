@@ -1,9 +1,8 @@
-//! Sends bad requests one by one. Clients depend on the codes and messages of the rejections, so
-//! this file lists each of them.
+//! Sends a fixed list of invalid requests and checks the exact code and message of each rejection,
+//! because clients match on them.
 //!
-//! [`CASES`] holds the responses of etcd 3.7. Our server must give exactly these responses, and so
-//! must the reference. If an older reference is known to respond otherwise, its response is listed
-//! as well and must match exactly.
+//! [`cases`] holds the responses of etcd 3.7, which both servers must return. Where an older
+//! reference is known to respond differently, the case lists that response too.
 
 use anyhow::{Result, bail};
 use mainstay_proto::etcdserverpb::{self as pb, request_op};
@@ -13,29 +12,27 @@ use tonic::Code;
 use super::request::{Request, Response};
 use super::side::Side;
 
-/// What a server says to a request.
+/// The outcome of a request, reduced to what the cases check.
 #[derive(Clone, Debug, PartialEq)]
-enum Says {
-    /// A reply.
-    Yes,
-    /// An error.
-    No(Code, String),
-    /// A watch that was not created, or that was created and canceled at once: reason and compacted
-    /// revision.
+enum Outcome {
+    Success,
+    Error(Code, String),
+    /// A watch that was refused, or created and immediately canceled. Holds `cancel_reason` and
+    /// `compact_revision`.
     Canceled(&'static str, i64),
 }
 
 struct Case {
     what: &'static str,
     request: Request,
-    says: Says,
-    /// The response of references before this version, and the reason.
-    older: Option<((u32, u32, u32), Says, &'static str)>,
+    outcome: Outcome,
+    /// `(version, outcome, reason)`: what references older than `version` return instead.
+    older: Option<((u32, u32, u32), Outcome, &'static str)>,
     /// Our own response where it differs on purpose, and the reason.
-    ours: Option<(Says, &'static str)>,
+    ours: Option<(Outcome, &'static str)>,
 }
 
-/// Asks both servers, which must be fresh. Returns how many cases failed.
+/// Runs all cases against both servers, which must be empty. Returns the number of wrong responses.
 pub(crate) async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
     for request in set_up() {
         for side in [&mut *ours, &mut *theirs] {
@@ -48,7 +45,7 @@ pub(crate) async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
     let (mut wrong, mut older, mut on_purpose) = (0, 0, 0);
     let cases = cases();
     let count = cases.len();
-    for Case { what, request, says, older: known, ours: own } in cases {
+    for Case { what, request, outcome, older: known, ours: own } in cases {
         if matches!(&request, Request::Range(range)
             if range.sort_order > 2 || range.sort_target > 4)
             && theirs.version < (3, 6, 0)
@@ -58,17 +55,20 @@ pub(crate) async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
         }
         let wanted = match &own {
             Some((own, _)) => own.clone(),
-            None => says.clone(),
+            None => outcome.clone(),
         };
         on_purpose += usize::from(own.is_some());
         let before = known.filter(|(before, ..)| theirs.version < *before);
         older += usize::from(before.is_some());
-        let expected = before.map_or(says, |(_, says, _)| says);
+        let expected = before.map_or(outcome, |(_, outcome, _)| outcome);
         for (side, wanted) in [(&mut *ours, wanted), (&mut *theirs, expected)] {
-            let said = said(side.ask(&request).await);
-            if said != wanted {
+            let actual = outcome_of(side.ask(&request).await);
+            if actual != wanted {
                 wrong += 1;
-                println!("REJECTION of {what} by {}:\n    - {wanted:?}\n    + {said:?}", side.name);
+                println!(
+                    "REJECTION of {what} by {}:\n    - {wanted:?}\n    + {actual:?}",
+                    side.name
+                );
             }
         }
     }
@@ -79,21 +79,21 @@ pub(crate) async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
     Ok(wrong)
 }
 
-fn said(response: Response) -> Says {
+fn outcome_of(response: Response) -> Outcome {
     match response {
-        Response::Error(error) => Says::No(error.code, error.message),
-        Response::Watch(said) => match said.iter().find(|response| response.canceled) {
+        Response::Error(error) => Outcome::Error(error.code, error.message),
+        Response::Watch(messages) => match messages.iter().find(|response| response.canceled) {
             Some(response) => {
                 let reasons = [WATCH_DUPLICATE, WATCH_EMPTY, COMPACTED, ""];
                 let known = reasons.into_iter().find(|reason| *reason == response.cancel_reason);
                 match known {
-                    Some(reason) => Says::Canceled(reason, response.compact_revision),
-                    None => Says::No(Code::Unknown, response.cancel_reason.clone()),
+                    Some(reason) => Outcome::Canceled(reason, response.compact_revision),
+                    None => Outcome::Error(Code::Unknown, response.cancel_reason.clone()),
                 }
             }
-            None => Says::Yes,
+            None => Outcome::Success,
         },
-        _ => Says::Yes,
+        _ => Outcome::Success,
     }
 }
 
@@ -141,7 +141,7 @@ fn then(success: Vec<request_op::Request>) -> pb::TxnRequest {
     pb::TxnRequest { success: success.into_iter().map(op).collect(), ..Default::default() }
 }
 
-/// Returns a put that is nested this deep in txns.
+/// Returns a put wrapped in `levels` nested txns.
 fn nested(levels: usize) -> Request {
     use request_op::Request::{RequestPut, RequestTxn};
     let mut txn = then(vec![RequestPut(put("rejections/deep"))]);
@@ -165,7 +165,7 @@ fn sized(bytes: usize) -> pb::PutRequest {
 }
 
 fn case(what: &'static str, request: Request, code: Code, text: &str) -> Case {
-    Case { what, request, says: Says::No(code, text.to_owned()), older: None, ours: None }
+    Case { what, request, outcome: Outcome::Error(code, text.to_owned()), older: None, ours: None }
 }
 
 fn cases() -> Vec<Case> {
@@ -385,7 +385,7 @@ fn txns() -> Vec<Case> {
         Case {
             older: Some((
                 (3, 6, 0),
-                Says::No(NotFound, NO_LEASE.to_owned()),
+                Outcome::Error(NotFound, NO_LEASE.to_owned()),
                 "puts are checked before ranges",
             )),
             ..case(
@@ -396,7 +396,7 @@ fn txns() -> Vec<Case> {
             )
         },
         // etcd counts the operations of all levels.
-        Case { says: Says::Yes, ..case("txns 128 deep", nested(128), Code::Ok, "") },
+        Case { outcome: Outcome::Success, ..case("txns 128 deep", nested(128), Code::Ok, "") },
         case("txns 129 deep", nested(129), InvalidArgument, TOO_MANY),
     ]
 }
@@ -405,7 +405,7 @@ fn watches() -> Vec<Case> {
     let case = |what, request, reason, compacted| Case {
         what,
         request,
-        says: Says::Canceled(reason, compacted),
+        outcome: Outcome::Canceled(reason, compacted),
         older: None,
         ours: None,
     };
@@ -417,7 +417,7 @@ fn watches() -> Vec<Case> {
         Case {
             older: Some((
                 (3, 6, 0),
-                Says::Canceled("", COMPACT),
+                Outcome::Canceled("", COMPACT),
                 "a start below zero is one below the compaction",
             )),
             ..case("a watch from below zero", watch(-1, "", 774), COMPACTED, 0)

@@ -1,11 +1,11 @@
-//! One type for all requests and one for all responses, so that a stream of requests is plain data.
+//! Enums over all requests and responses, so that the test can generate, log and compare them as
+//! plain data.
 
 use std::fmt;
 
 use mainstay_proto::etcdserverpb as pb;
 
-/// A request to one server. Those about watches name the stream by its place in the list of
-/// streams.
+/// A request to one server. The watch variants identify their stream by index.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
 pub(crate) enum Request {
@@ -22,7 +22,8 @@ pub(crate) enum Request {
     LeaseLeases,
     HashKv(pb::HashKvRequest),
     Alarms,
-    /// `compacted` says that the start revision was compacted, so the server must cancel the watch.
+    /// `compacted` is set if the start revision has been compacted, in which case the server must
+    /// cancel the watch.
     WatchCreate {
         stream: usize,
         compacted: bool,
@@ -32,8 +33,8 @@ pub(crate) enum Request {
         stream: usize,
         watch: i64,
     },
-    /// All events of the streams' watchers up to `revision`. `compacted` is the compacted revision,
-    /// which has not changed since the last such request.
+    /// Collects the events of `streams` up to `revision`. `compacted` is the compacted revision,
+    /// which has been in effect since the previous sync.
     WatchSync {
         streams: Vec<usize>,
         revision: i64,
@@ -41,7 +42,7 @@ pub(crate) enum Request {
     },
 }
 
-/// The response to a request. The parts of a streamed response are put together.
+/// The response to a [`Request`]. The chunks of a streamed response are merged into one.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
 pub(crate) enum Response {
@@ -64,23 +65,22 @@ pub(crate) enum Response {
     Error(Error),
 }
 
-/// The messages of a stream's watchers since the last request for them.
+/// What a watch stream has delivered since its previous sync.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Synced {
-    /// The events of each watcher.
+    /// The events, by watch ID.
     pub events: std::collections::BTreeMap<i64, Vec<mainstay_proto::mvccpb::Event>>,
-    /// Broken promises of the protocol. None of them depends on timing.
+    /// Violations of the watch protocol. None of these checks depends on timing.
     pub broken: Vec<String>,
-    /// The revision of the progress notice that closed this part.
+    /// The revision of the progress notification that completed the sync, or 0 on the stream that
+    /// doesn't use them.
     pub progress: i64,
 }
 
-/// A rejection, from the view of the client.
+/// A gRPC status that, unlike `tonic::Status`, can be compared.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Error {
-    /// gRPC's code.
     pub code: tonic::Code,
-    /// The server's message.
     pub message: String,
 }
 
@@ -97,7 +97,7 @@ impl From<tonic::Status> for Error {
 }
 
 impl Request {
-    /// Returns a word for the statistics.
+    /// Returns the request's label in the statistics.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Request::Put(_) => "put",
@@ -121,7 +121,6 @@ impl Request {
 }
 
 impl Response {
-    /// Returns the response's header, if it has one.
     pub(crate) fn header_mut(&mut self) -> Option<&mut pb::ResponseHeader> {
         match self {
             Response::Put(response) => response.header.as_mut(),
@@ -142,7 +141,7 @@ impl Response {
 
     /// Returns the revision in the response's header; 0 without a header.
     pub(crate) fn revision(&self) -> i64 {
-        // The copy is cheap enough, because this runs only once for each request.
+        // The clone is affordable, because this runs once per request.
         self.clone().header_mut().map_or(0, |header| header.revision)
     }
 }

@@ -1,5 +1,4 @@
-//! One of the two servers: its process, its connection and its watch streams. It takes a request
-//! and returns the response.
+//! One of the two servers under comparison, with its process, connection and watch streams.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -23,18 +22,15 @@ use tonic::{Code, Streaming};
 
 use super::request::{Error, Request, Response, Synced};
 
-/// The longest time to wait for one response.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The id of the first watcher on every stream. It sees the puts that separate the parts of the
-/// run.
+/// The ID of the first watcher on every stream. It watches the key that we put before each sync.
 const SENTINEL: i64 = 1 << 50;
 
-/// One server and everything that is connected to it.
 pub(crate) struct Side {
     /// The name of the server in messages.
     pub name: String,
-    /// Its version, as `Status` tells.
+    /// As reported by the `Status` RPC.
     pub version: (u32, u32, u32),
     plan: Plan,
     process: Option<Process>,
@@ -47,11 +43,11 @@ struct Connected {
     lease: LeaseClient<Channel>,
     maintenance: MaintenanceClient<Channel>,
     streams: Vec<Stream>,
-    /// Whether the server sends a progress notice before the events that it covers: a bug of etcd
-    /// before 3.4.25 and 3.5.8.
-    patient: bool,
-    beats: mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>,
-    beaten: Streaming<pb::LeaseKeepAliveResponse>,
+    /// Set for etcd before 3.5.8, which may send a progress notification ahead of the events that
+    /// it covers (3.4.25 has the fix too).
+    progress_is_early: bool,
+    keep_alive_requests: mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>,
+    keep_alive_responses: Streaming<pb::LeaseKeepAliveResponse>,
 }
 
 impl Side {
@@ -87,13 +83,13 @@ impl Side {
         self.process = Some(process);
         let channel = self.plan.endpoint.connect(Duration::from_secs(5)).await?;
         let limit = usize::MAX;
-        let (beats, receiver) = mpsc::unbounded_channel();
+        let (keep_alive_requests, receiver) = mpsc::unbounded_channel();
         let mut lease = LeaseClient::new(channel.clone());
-        // The headers of the reply come with its first message, so a first request goes ahead.
-        beats.send(pb::LeaseKeepAliveRequest { id: i64::MAX })?;
-        let mut beaten =
+        // Queue a request first, because the response headers arrive only with the first message.
+        keep_alive_requests.send(pb::LeaseKeepAliveRequest { id: i64::MAX })?;
+        let mut keep_alive_responses =
             lease.lease_keep_alive(UnboundedReceiverStream::new(receiver)).await?.into_inner();
-        beaten.message().await?;
+        keep_alive_responses.message().await?;
         let mut streams = Vec::new();
         for _ in 0..self.streams {
             streams.push(Stream::open(channel.clone()).await?);
@@ -103,9 +99,9 @@ impl Side {
             lease,
             maintenance: MaintenanceClient::new(channel),
             streams,
-            patient: self.version < (3, 5, 8),
-            beats,
-            beaten,
+            progress_is_early: self.version < (3, 5, 8),
+            keep_alive_requests,
+            keep_alive_responses,
         });
         Ok(())
     }
@@ -121,7 +117,7 @@ impl Side {
         self.connect().await.with_context(|| format!("{} after kill -9", self.name))
     }
 
-    /// Sends a request. An error of the connection counts as a response as well.
+    /// Sends a request. Transport errors and timeouts are returned as [`Response::Error`] too.
     pub(crate) async fn ask(&mut self, request: &Request) -> Response {
         let connected = self.connected.as_mut().expect("connected between crashes");
         match timeout(TIMEOUT, connected.ask(request)).await {
@@ -134,7 +130,6 @@ impl Side {
         }
     }
 
-    /// The last lines of the server's log.
     pub(crate) fn log_tail(&self) -> String {
         self.process.as_ref().map(Process::log_tail).unwrap_or_default()
     }
@@ -159,10 +154,12 @@ impl Connected {
             Request::LeaseRevoke(revoke) => {
                 Response::LeaseRevoke(self.lease.lease_revoke(revoke).await?.into_inner())
             }
-            Request::LeaseKeepAlive(beat) => {
+            Request::LeaseKeepAlive(keep_alive) => {
                 let closed = || Error { code: Code::Unknown, message: "the stream ended".into() };
-                self.beats.send(beat).map_err(|_| closed())?;
-                Response::LeaseKeepAlive(self.beaten.message().await?.ok_or_else(closed)?)
+                self.keep_alive_requests.send(keep_alive).map_err(|_| closed())?;
+                Response::LeaseKeepAlive(
+                    self.keep_alive_responses.message().await?.ok_or_else(closed)?,
+                )
             }
             Request::LeaseTimeToLive(ask) => {
                 Response::LeaseTimeToLive(self.lease.lease_time_to_live(ask).await?.into_inner())
@@ -183,18 +180,19 @@ impl Connected {
             }
             Request::WatchCancel { stream, watch } => self.streams[stream].cancel(watch).await,
             Request::WatchSync { streams, revision, .. } => {
-                // Watchers of the last stream may begin in the future. Then the stream gets no
-                // progress notice.
+                // The last stream may have future watchers, which suppress its progress
+                // notifications.
                 let last = self.streams.len() - 1;
                 let all = streams.iter().map(|&stream| {
-                    self.streams[stream].sync(revision, stream != last, self.patient)
+                    self.streams[stream].sync(revision, stream != last, self.progress_is_early)
                 });
-                Response::Synced(together(all.collect()).await)
+                Response::Synced(join_all(all.collect()).await)
             }
         })
     }
 
-    /// Puts the chunks together, and checks that each has only the fields that it may have.
+    /// Merges the chunks of a `RangeStream` into one response, and checks that only the last chunk
+    /// has a header.
     async fn range_stream(&mut self, range: pb::RangeRequest) -> Result<Response, Error> {
         let mut chunks = self.kv.range_stream(range).await?.into_inner();
         let mut whole = pb::RangeResponse::default();
@@ -211,29 +209,30 @@ impl Connected {
     }
 }
 
-/// One watch stream. A task reads it and sorts the messages into `Heard`.
+/// A watch stream. A background task reads its responses into [`Inbox`].
 struct Stream {
     requests: mpsc::UnboundedSender<pb::WatchRequest>,
-    heard: Arc<(Mutex<Heard>, Notify)>,
+    inbox: Arc<(Mutex<Inbox>, Notify)>,
 }
 
 #[derive(Default)]
-struct Heard {
-    /// Responses to creations and cancellations.
+struct Inbox {
+    /// Responses to create and cancel requests, not yet consumed.
     controls: VecDeque<pb::WatchResponse>,
-    /// The newest progress notice of the whole stream.
+    /// The revision of the latest stream-wide progress notification.
     progress: i64,
     synced: Synced,
-    /// The revision each watcher has reached.
+    /// The revision of each watcher's latest event.
     reached: BTreeMap<i64, i64>,
-    /// The promise of a progress notice to each watcher: no events up to this revision will follow.
+    /// For each watcher, the revision up to which a progress notification has ruled out further
+    /// events.
     promised: BTreeMap<i64, i64>,
-    /// The watchers that asked for progress notices. Each gets one every ten minutes, so they
-    /// depend on timing.
+    /// The watchers created with `progress_notify`. Their notifications come from a ten-minute
+    /// timer, so we accept them but don't compare them.
     notified: BTreeSet<i64>,
-    /// Set by every message.
-    spoke: bool,
-    /// The watchers whose last response was a fragment.
+    /// Set by every message, and cleared by [`Stream::sync`] while it waits for silence.
+    got_message: bool,
+    /// Whether each watcher's latest response was a fragment.
     partial: BTreeMap<i64, bool>,
 }
 
@@ -251,33 +250,33 @@ impl Stream {
         requests.send(ask(RequestUnion::CreateRequest(first)))?;
         let mut responses =
             client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
-        let heard = Arc::new((Mutex::new(Heard::default()), Notify::new()));
-        let ear = heard.clone();
+        let inbox = Arc::new((Mutex::new(Inbox::default()), Notify::new()));
+        let reader_inbox = inbox.clone();
         tokio::spawn(async move {
             loop {
                 let message = responses.message().await;
-                let mut heard = lock(&ear.0);
+                let mut inbox = lock(&reader_inbox.0);
                 match message {
-                    Ok(Some(response)) => heard.note(response),
-                    Ok(None) => heard.synced.broken.push("the stream ended".into()),
-                    Err(status) => heard.synced.broken.push(format!("the stream broke: {status}")),
+                    Ok(Some(response)) => inbox.note(response),
+                    Ok(None) => inbox.synced.broken.push("the stream ended".into()),
+                    Err(status) => inbox.synced.broken.push(format!("the stream broke: {status}")),
                 }
                 let over =
-                    heard.synced.broken.last().is_some_and(|why| why.starts_with("the stream"));
-                drop(heard);
-                ear.1.notify_one();
+                    inbox.synced.broken.last().is_some_and(|why| why.starts_with("the stream"));
+                drop(inbox);
+                reader_inbox.1.notify_one();
                 if over {
                     return;
                 }
             }
         });
-        let mut stream = Self { requests, heard };
+        let mut stream = Self { requests, inbox };
         stream.control(Duration::from_secs(5)).await.context("no response to a first watch")?;
         Ok(stream)
     }
 
     fn send(&self, union: RequestUnion) {
-        // If the stream breaks, the missing messages show it.
+        // A broken stream is reported by the reader task.
         let _ = self.requests.send(ask(union));
     }
 
@@ -285,39 +284,39 @@ impl Stream {
     async fn wait<T>(
         &self,
         until: Instant,
-        mut look: impl FnMut(&mut Heard) -> Option<T>,
+        mut look: impl FnMut(&mut Inbox) -> Option<T>,
     ) -> Option<T> {
         loop {
-            if let Some(found) = look(&mut lock(&self.heard.0)) {
+            if let Some(found) = look(&mut lock(&self.inbox.0)) {
                 return Some(found);
             }
-            timeout_at(until, self.heard.1.notified()).await.ok()?;
+            timeout_at(until, self.inbox.1.notified()).await.ok()?;
         }
     }
 
     async fn control(&mut self, limit: Duration) -> Option<pb::WatchResponse> {
-        self.wait(Instant::now() + limit, |heard| heard.controls.pop_front()).await
+        self.wait(Instant::now() + limit, |inbox| inbox.controls.pop_front()).await
     }
 
     async fn create(&mut self, request: pb::WatchCreateRequest, compacted: bool) -> Response {
         let notify = request.progress_notify;
         self.send(RequestUnion::CreateRequest(request));
-        let mut said = Vec::new();
-        said.extend(self.control(TIMEOUT / 3).await);
-        let created = said.first().filter(|first| first.created && !first.canceled).cloned();
+        let mut responses = Vec::new();
+        responses.extend(self.control(TIMEOUT / 3).await);
+        let created = responses.first().filter(|first| first.created && !first.canceled).cloned();
         if let (true, Some(created)) = (notify, &created) {
-            lock(&self.heard.0).notified.insert(created.watch_id);
+            lock(&self.inbox.0).notified.insert(created.watch_id);
         }
         if let (true, Some(created)) = (compacted, created) {
-            said.extend(self.control(TIMEOUT / 3).await);
-            // A real client does the same. Until then, etcd sends no progress notices on the
-            // stream.
+            responses.extend(self.control(TIMEOUT / 3).await);
+            // Cancel the compacted watcher as a real client would. Until then, etcd sends no
+            // progress notifications on this stream.
             self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
                 watch_id: created.watch_id,
             }));
-            said.extend(self.control(TIMEOUT / 6).await);
+            responses.extend(self.control(TIMEOUT / 6).await);
         }
-        Response::Watch(said)
+        Response::Watch(responses)
     }
 
     async fn cancel(&mut self, watch: i64) -> Response {
@@ -325,16 +324,16 @@ impl Stream {
         Response::Watch(self.control(TIMEOUT / 3).await.into_iter().collect())
     }
 
-    /// Waits until all events up to `revision` have arrived. At this revision, there is a put that
-    /// the stream's first watcher sees. Where `progress` notices work, this asks for one.
-    /// Otherwise, it waits for that watcher's event and a short silence.
-    async fn sync(&self, revision: i64, progress: bool, patient: bool) -> Synced {
+    /// Waits for all events up to `revision`, which must be that of a put to the sentinel key, and
+    /// returns what has arrived since the last sync. With `progress`, we poll for a progress
+    /// notification. Without it, we wait for the sentinel's event and then for a short silence.
+    async fn sync(&self, revision: i64, progress: bool, progress_is_early: bool) -> Synced {
         let until = Instant::now() + TIMEOUT / 2;
-        let synced = |heard: &mut Heard| {
+        let synced = |inbox: &mut Inbox| {
             let at = if progress {
-                heard.progress
+                inbox.progress
             } else {
-                heard.reached.get(&SENTINEL).copied().unwrap_or(0)
+                inbox.reached.get(&SENTINEL).copied().unwrap_or(0)
             };
             (at >= revision).then_some(())
         };
@@ -347,25 +346,25 @@ impl Stream {
                 break;
             }
         }
-        if !progress || patient {
-            let quiet = Duration::from_millis(if patient { 300 } else { 40 });
+        if !progress || progress_is_early {
+            let quiet = Duration::from_millis(if progress_is_early { 300 } else { 40 });
             while self
-                .wait(Instant::now() + quiet, |heard| {
-                    std::mem::take(&mut heard.spoke).then_some(())
+                .wait(Instant::now() + quiet, |inbox| {
+                    std::mem::take(&mut inbox.got_message).then_some(())
                 })
                 .await
                 .is_some()
             {}
         }
-        let mut heard = lock(&self.heard.0);
-        let mut synced = std::mem::take(&mut heard.synced);
-        synced.progress = if progress { heard.progress } else { 0 };
+        let mut inbox = lock(&self.inbox.0);
+        let mut synced = std::mem::take(&mut inbox.synced);
+        synced.progress = if progress { inbox.progress } else { 0 };
         synced
     }
 }
 
 /// Runs futures concurrently on this task, and returns the results in order.
-async fn together<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
+async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
     let mut open: Vec<_> = futures.into_iter().map(|future| (Box::pin(future), None)).collect();
     std::future::poll_fn(move |context| {
         for (future, result) in open.iter_mut().filter(|(_, result)| result.is_none()) {
@@ -383,9 +382,9 @@ async fn together<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
     .await
 }
 
-impl Heard {
+impl Inbox {
     fn note(&mut self, response: pb::WatchResponse) {
-        self.spoke = true;
+        self.got_message = true;
         let (watch, revision) =
             (response.watch_id, response.header.map_or(0, |header| header.revision));
         if response.created || response.canceled {
@@ -409,7 +408,7 @@ impl Heard {
             } else if self.notified.contains(&watch) {
                 self.promised.insert(watch, revision);
             } else {
-                self.synced.broken.push(format!("watcher {watch}: a response about nothing"));
+                self.synced.broken.push(format!("watcher {watch}: an unsolicited empty response"));
             }
             return;
         }
@@ -443,7 +442,7 @@ impl Heard {
         }
         *reached = last;
         self.partial.insert(watch, response.fragment);
-        // The watchers that only keep the stream awake are left out.
+        // The sentinel's events are only markers, so we don't compare them.
         if watch != SENTINEL {
             self.synced.events.entry(watch).or_default().extend(response.events);
         }
@@ -454,6 +453,6 @@ fn ask(union: RequestUnion) -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(union) }
 }
 
-fn lock(heard: &Mutex<Heard>) -> MutexGuard<'_, Heard> {
-    heard.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(inbox: &Mutex<Inbox>) -> MutexGuard<'_, Inbox> {
+    inbox.lock().unwrap_or_else(PoisonError::into_inner)
 }

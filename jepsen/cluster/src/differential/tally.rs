@@ -1,5 +1,5 @@
-//! Counts requests and responses. A run without requests would find no difference either, so the
-//! counts prove that it tested something.
+//! Counts what the run exercised. "No difference" means little unless these counts show that the
+//! features were actually used.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,14 @@ use mainstay_proto::mvccpb;
 
 use super::request::{Request, Response};
 
-/// Counts by kind, by feature, by rejection.
+/// Counts of requests by kind, by feature used and by error.
 #[derive(Default)]
 pub(crate) struct Tally {
-    /// All requests.
     pub requests: u64,
-    /// Rejections.
     pub rejected: u64,
-    /// Events of watchers that were compared.
+    /// Watch events compared.
     pub events: u64,
-    /// Hashes of the whole keyspace that were compared.
+    /// `HashKV` responses compared.
     pub hashes: u64,
     kinds: BTreeMap<&'static str, u64>,
     features: BTreeMap<&'static str, u64>,
@@ -37,8 +35,8 @@ impl Tally {
                 *self.rejections.entry(text).or_default() += 1;
             }
             Response::HashKv(_) => self.hashes += 1,
-            Response::Watch(said) => {
-                for response in said.iter().filter(|response| response.canceled) {
+            Response::Watch(messages) => {
+                for response in messages.iter().filter(|response| response.canceled) {
                     let why = match (&response.cancel_reason[..], response.compact_revision) {
                         ("", 0) => continue,
                         ("", _) => "(no text, but the compacted revision)",
@@ -138,11 +136,10 @@ impl Tally {
         }
     }
 
-    /// Prints all of it.
     pub(crate) fn print(&self) {
         println!("\nrequests by kind:");
         self.kinds.iter().for_each(|(kind, count)| println!("  {count:>8} {kind}"));
-        println!("of what they asked for and were told, those inside txns included:");
+        println!("features of requests and responses, including those inside txns:");
         self.features.iter().for_each(|(feature, count)| println!("  {count:>8} {feature}"));
         println!("rejections:");
         self.rejections.iter().for_each(|(text, count)| println!("  {count:>8} {text}"));

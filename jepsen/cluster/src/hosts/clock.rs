@@ -1,17 +1,19 @@
-//! The clock of a host. libfaketime changes the times that the C library returns.
+//! Per-host clocks, implemented with libfaketime.
 //!
-//! Programs in Go do not ask the C library, so these clocks have no effect on them.
+//! libfaketime intercepts calls to the C library, which Go programs bypass, so these clocks have no
+//! effect on etcd.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-/// A clock that either jumps or drifts. It cannot do both, because a drift includes the monotonic
-/// clock, which never jumps.
+/// A clock that either jumps or drifts. It can't do both, because drift requires faking the
+/// monotonic clock too, and that one must never jump.
 pub(crate) struct Clock {
     /// libfaketime reads the offset from this file once per second.
     file: PathBuf,
-    /// The speed of all clocks in percent, for the next process on the host.
+    /// The clock rate in percent (100 is normal). Takes effect when the next process starts on the
+    /// host.
     pub speed: Option<u64>,
 }
 
@@ -33,14 +35,14 @@ impl Clock {
         Ok(clock)
     }
 
-    /// Lets the wall clock differ from the true time.
+    /// Offsets the wall clock from the real time.
     pub(crate) fn set_offset(&self, seconds: i64) -> Result<()> {
         let next = self.file.with_extension("next");
         std::fs::write(&next, format!("{seconds:+}\n"))?;
         Ok(std::fs::rename(next, &self.file)?)
     }
 
-    /// Returns the variables with which a process uses this clock.
+    /// Returns the environment variables that make a process use this clock.
     pub(super) fn environment(&self) -> Vec<String> {
         let Some(library) = Self::library() else { return Vec::new() };
         let preload = format!("LD_PRELOAD={library}");

@@ -1,8 +1,8 @@
 //! Gives each member a host: a network namespace with an address, a small file system, and a clock.
 //!
-//! The process that tests one cluster runs in a *sandbox*, which consists of new namespaces for
-//! mounts and for the network. All hosts are inside the sandbox. So the kernel removes them when
-//! the processes end, even after `kill -9`.
+//! The process that tests a cluster runs in a *sandbox* (fresh mount and network namespaces), and
+//! creates all hosts inside it. The kernel therefore cleans them up when the processes exit, even
+//! after `kill -9`.
 
 mod clock;
 mod network;
@@ -15,7 +15,7 @@ pub(crate) use clock::Clock;
 use harness::Disk;
 pub(crate) use network::{Link, Network, address};
 
-/// Runs the rest of the command line in a new sandbox.
+/// The command prefix that runs a program in a new sandbox.
 pub(crate) const SANDBOX: [&str; 4] = ["unshare", "--net", "--mount", "--propagation=private"];
 
 /// The hosts of one cluster, numbered from 0.
@@ -44,7 +44,7 @@ impl Hosts {
         })
     }
 
-    /// Returns the words that run the rest of a command line on a host.
+    /// Returns the command prefix that runs a program on `host`.
     pub(crate) fn launcher(&self, host: usize) -> Vec<String> {
         let enter = ["nsenter".into(), format!("--net=/run/netns/host{host}"), "env".into()];
         enter.into_iter().chain(self.clocks[host].environment()).collect()
@@ -53,7 +53,7 @@ impl Hosts {
 
 /// Creates a host's disk, whose image is in memory.
 fn disk(host: usize) -> Result<Disk> {
-    // etcd reserves two log segments of 64 MB at its start.
+    // Must fit the two 64 MB WAL segments that etcd preallocates at startup.
     const BYTES: u64 = 400 << 20;
     let root = Path::new("/run").join(format!("disk{host}"));
     Disk::with_options(&root.with_extension("img"), &root, BYTES, &["-m0", "-b4096", "-N2048"])

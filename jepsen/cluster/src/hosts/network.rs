@@ -1,9 +1,9 @@
-//! The network between the hosts. Each host has a TUN device, and threads of this process carry the
-//! IP packets between them.
+//! The network between the hosts. Each host has a TUN device, and threads of this process forward
+//! IP packets between the devices.
 //!
-//! So one mechanism cuts, delays and loses packets in each direction, and it needs neither a packet
-//! filter nor netem in the kernel. TCP is the kernel's own. The clients have a device too, and
-//! their links have no faults. So they reach both sides of a partition.
+//! This lets us partition, delay and drop packets per direction without needing netfilter or netem,
+//! while still using the kernel's real TCP stack. The clients have their own device, whose links
+//! are never faulty, so they can reach both sides of a partition.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,12 +18,12 @@ use anyhow::{Context, Result, ensure};
 
 use super::run;
 
-/// The faults of one direction between two hosts.
+/// The faults on a directed link between two hosts.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Link {
     /// The probability that a packet is lost.
     pub loss: f64,
-    /// The mean delay. Each packet has its own delay, so packets overtake each other.
+    /// The mean delay. Each packet draws its own, so packets get reordered.
     pub delay: Duration,
 }
 
@@ -32,10 +32,10 @@ impl Link {
     pub(crate) const CUT: Self = Self { loss: 1.0, delay: Duration::ZERO };
 }
 
-/// A handle to the network. Its threads run until the process ends.
+/// A handle to the network. The forwarding threads run until the process exits.
 #[derive(Clone)]
 pub(crate) struct Network {
-    /// The device of each host, and then that of the clients.
+    /// One device per host, followed by the clients' device.
     devices: Arc<[File]>,
     faulty: Arc<Mutex<BTreeMap<(usize, usize), Link>>>,
     disturbed: Arc<AtomicU64>,
@@ -65,17 +65,16 @@ impl Network {
             Self { devices: devices.into(), faulty: Arc::default(), disturbed: Arc::default() };
         for from in 0..=hosts {
             let network = network.clone();
-            tokio::task::spawn_blocking(move || network.carry(from));
+            tokio::task::spawn_blocking(move || network.forward(from));
         }
         Ok(network)
     }
 
-    /// Gives the faults of `link` to these directions. All other directions become healthy.
+    /// Applies `link` to each `(from, to)` in `directions`, and heals all other links.
     pub(crate) fn set(&self, directions: &[(usize, usize)], link: Link) {
         *self.faulty() = directions.iter().map(|direction| (*direction, link)).collect();
     }
 
-    /// Ends all faults.
     pub(crate) fn heal(&self) {
         self.faulty().clear();
     }
@@ -89,8 +88,8 @@ impl Network {
         self.faulty.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Carries the packets that one host sends.
-    fn carry(&self, from: usize) {
+    /// Forwards the packets sent by host `from`. Blocks until reading its device fails.
+    fn forward(&self, from: usize) {
         let mut buffer = vec![0; 1 << 16];
         while let Ok(length) = (&self.devices[from]).read(&mut buffer) {
             let packet = &buffer[..length];
@@ -114,7 +113,7 @@ impl Network {
     }
 
     fn deliver(&self, to: usize, packet: &[u8]) {
-        // If the kernel rejects the packet, TCP sends it again.
+        // A failed write is just another lost packet, which TCP will retransmit.
         let _ = (&self.devices[to]).write(packet);
     }
 }
@@ -122,7 +121,7 @@ impl Network {
 /// Creates a device that exists until its file is closed.
 fn open_device(name: &str) -> Result<File> {
     let file = File::options().read(true).write(true).open("/dev/net/tun")?;
-    // An `ifreq` consists of the name and the flags.
+    // Build a `struct ifreq` by hand: the interface name, followed by the flags.
     let mut request = [0; size_of::<libc::ifreq>()];
     request[..name.len()].copy_from_slice(name.as_bytes());
     let flags = i16::try_from(libc::IFF_TUN | libc::IFF_NO_PI)?;

@@ -1,7 +1,8 @@
-//! Injects faults. An *episode* consists of one fault, its repair, and the recovery of the cluster.
+//! Injects faults. In each *episode* we inject one fault, heal it and wait for the cluster to
+//! recover.
 //!
 //! After each episode, every member must serve a linearizable read and the cluster must accept
-//! writes. A member may end by itself only if its disk is full, or while it joins or leaves the
+//! writes. A member may exit on its own only if its disk is full, or while it joins or leaves the
 //! cluster.
 
 mod operator;
@@ -22,13 +23,12 @@ use super::load::eventually;
 use super::members::{Members, name};
 use super::outcome::Broken;
 
-/// The source of one cluster's faults.
 pub(crate) struct Nemesis<'a> {
     members: &'a mut Members,
     abilities: Abilities,
-    /// The server under test. The members may begin with an older one.
+    /// The binary under test. With `--upgrade-from`, the members start on an older one.
     server: &'a Path,
-    /// Records the compactions.
+    /// Sends the compactions, so that they appear in the history.
     client: Client,
     random: StdRng,
     /// The places whose disks are full in this episode.
@@ -36,7 +36,6 @@ pub(crate) struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// Creates a nemesis for a running cluster.
     pub(crate) fn new(
         members: &'a mut Members,
         abilities: Abilities,
@@ -54,11 +53,10 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Runs one episode.
     pub(crate) async fn episode(&mut self, fault: Fault) -> Result<()> {
         let places = self.victims(fault).await;
         self.inject(fault, &places).await?;
-        // Most faults last longer than an election and a lease.
+        // Usually long enough for an election to happen and for leases to expire.
         self.sleep(2_500..5_000).await;
         self.heal().await?;
         self.recover().await?;
@@ -66,7 +64,7 @@ impl<'a> Nemesis<'a> {
         self.check_processes()
     }
 
-    /// Returns the members in random order. The first one is the victim.
+    /// Returns the members in random order, with the victim first.
     async fn victims(&mut self, fault: Fault) -> Vec<usize> {
         let mut places = self.members.places();
         places.shuffle(&mut self.random);
@@ -113,7 +111,7 @@ impl<'a> Nemesis<'a> {
                     let speed =
                         self.random.random_range(100 - Clock::DRIFT_MAX..=100 + Clock::DRIFT_MAX);
                     self.hosts().clocks[*place].speed = Some(speed);
-                    self.restart_in_order(*place).await?;
+                    self.restart_gracefully(*place).await?;
                 }
             }
             DiskFull => {
@@ -127,8 +125,8 @@ impl<'a> Nemesis<'a> {
                 self.start(places)?;
             }
             HangThenPowerLoss => {
-                // If one of these members acknowledges an entry before its sync, the next leader
-                // lacks a committed entry.
+                // If one of these members acknowledges an entry before its fsync, the power cut
+                // loses that entry, and the majority elects a leader that lacks it.
                 let majority = &places[(places.len() - 1) / 2..];
                 majority.iter().try_for_each(|place| self.hosts().disks[*place].hang())?;
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -142,15 +140,15 @@ impl<'a> Nemesis<'a> {
             Defragment => self.defragment(places).await?,
             Certificates => self.rotate_certificates(places).await?,
             Upgrade => {
-                // This includes the vacant place, so members that join later have the new version.
+                // Include the vacant place, so that members that join later run the new version.
                 self.members.plans.iter_mut().for_each(|plan| plan.binary = self.server.to_owned());
                 for place in places {
-                    self.restart_in_order(*place).await?;
+                    self.restart_gracefully(*place).await?;
                     self.sleep(500..1_500).await;
                 }
             }
             Together => {
-                // A hanging disk comes last, because its member cannot be killed.
+                // Disk faults come last, because a member blocked on a frozen disk can't be killed.
                 let second = [Kill, KillAll, PowerLoss, ClockJump, Compact];
                 for kinds in [&Fault::LINKS[..], &second, &[Pause, DiskSlow, DiskHang, DiskFull]] {
                     let kinds: Vec<_> = kinds.iter().filter(|it| it.fits(self.abilities)).collect();
@@ -192,7 +190,6 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Ends all faults.
     async fn heal(&mut self) -> Result<()> {
         println!("{:.3?}: repair", self.client.recorder.now());
         let places = self.members.places();
@@ -203,17 +200,18 @@ impl<'a> Nemesis<'a> {
             self.hosts().disks[place].heal()?;
             self.hosts().clocks[place].set_offset(0)?;
             if self.hosts().clocks[place].speed.take().is_some() {
-                self.restart_in_order(place).await?;
+                self.restart_gracefully(place).await?;
             }
         }
         Ok(())
     }
 
-    /// Starts the members that are down, and waits until all of them serve and a write succeeds.
+    /// Restarts the members that are down, and waits until all of them serve reads and a write has
+    /// succeeded.
     async fn recover(&mut self) -> Result<()> {
         let (since, places) = (self.client.recorder.now(), self.members.places());
         let recovered = eventually(async || {
-            // Waiting does not help after these errors.
+            // These errors are permanent, so wrap them in `Ok` to stop the retries.
             if let Err(error) = self.check_processes().and_then(|()| self.start(&places)) {
                 return Ok(Err(error));
             }
@@ -232,7 +230,7 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Fails if a member has ended without a reason.
+    /// Fails if a member has exited on its own, unless we filled its disk.
     fn check_processes(&mut self) -> Result<()> {
         for (place, slot) in self.members.processes.iter_mut().enumerate() {
             if let Some(process) = slot.take_if(|process| !process.runs()) {

@@ -1,4 +1,4 @@
-//! The faults that an operator causes: changes of the members, maintenance, and orderly restarts.
+//! Operator actions that we treat as faults: membership changes, maintenance and graceful restarts.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::members::{Members, name};
 use crate::outcome::Broken;
 
 impl Nemesis<'_> {
-    /// Stops a member with SIGTERM, starts it, and waits for the cluster.
-    pub(super) async fn restart_in_order(&mut self, place: usize) -> Result<()> {
+    /// Stops a member with SIGTERM, restarts it, and waits for the cluster to recover.
+    pub(super) async fn restart_gracefully(&mut self, place: usize) -> Result<()> {
         self.check_processes()?;
         if let Some(mut process) = self.members.processes[place].take() {
             process.stop(Duration::from_secs(20)).await;
@@ -31,7 +31,7 @@ impl Nemesis<'_> {
         change(self.members, new, Goal::Learner).await?;
         join(self.members, new, Goal::Voter).await?;
         change(self.members, victim, Goal::Removed).await?;
-        // Clients can still reach the removed member, unless it ends by itself.
+        // Leave the removed member running for a moment, so that clients can still reach it.
         self.sleep(500..1_500).await;
         self.members.kill(victim);
         self.members.vacant = Some(victim);
@@ -64,7 +64,8 @@ impl Nemesis<'_> {
         Ok(())
     }
 
-    /// Tries a few times. The compaction may fail, because it can overlap with a partition.
+    /// Compacts up to the latest write. Gives up after three attempts, because a concurrent
+    /// partition may make it fail.
     pub(super) async fn compact(&mut self) {
         for _ in 0..3 {
             let Some(revision) = self.client.recorder.written_since(Duration::ZERO) else { return };
@@ -96,8 +97,8 @@ impl Nemesis<'_> {
             });
             presented.await.context(Broken("certificates"))?;
         }
-        // The restart makes the members connect to each other with the new certificates.
-        self.restart_in_order(places[0]).await
+        // Restart a member to force new peer connections, which use the new certificates.
+        self.restart_gracefully(places[0]).await
     }
 }
 
@@ -109,11 +110,11 @@ enum Goal {
     Removed,
 }
 
-/// Starts an added member, and waits until it serves in this role.
+/// Starts a member that has been added, and waits until it serves in the role `goal`.
 async fn join(members: &mut Members, place: usize, goal: Goal) -> Result<()> {
     members.join(place)?;
     let joined = eventually(async || {
-        // A new member of etcd ends if it asks a peer that has not applied its addition yet.
+        // A new etcd member exits if the peer that it contacts hasn't applied its addition yet.
         if let Some(ended) = members.processes[place].take_if(|process| !process.runs()) {
             println!("while joining, {} has ended:\n{}", name(place), ended.log_tail());
             members.restart(place)?;
@@ -132,8 +133,8 @@ async fn change(members: &Members, place: usize, goal: Goal) -> Result<()> {
         .context(Broken("membership"))
 }
 
-/// Reads the list of members first, because an earlier attempt without a response may have
-/// succeeded.
+/// Makes one attempt to reach `goal`. We list the members first, because an earlier attempt that
+/// timed out may have succeeded.
 async fn try_change(members: &Members, place: usize, goal: Goal) -> Result<()> {
     let (mut cluster, url) = (other_member(members, place).await?, &members.plans[place].peer_url);
     let list =

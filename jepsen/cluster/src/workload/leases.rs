@@ -1,6 +1,6 @@
 //! Leases, and a lock that is built from them. All keys with a lease are under `session/`.
 //!
-//! Left out: the `Lock` service, because it writes keys that the history would not explain.
+//! We don't use the `Lock` service, because it writes keys that wouldn't appear in the history.
 
 use std::time::Duration;
 
@@ -11,10 +11,11 @@ use rand::RngExt;
 use super::{equal, prefix, put, txn};
 use crate::client::Client;
 
-/// The TTL of all leases in seconds. It is the shortest one that etcd grants.
+/// The TTL of all leases, in seconds. This is the minimum that etcd grants.
 const TTL: i64 = 2;
 
-/// Attaches keys to a lease and renews it. Then it revokes the lease or lets it expire.
+/// Grants a lease, attaches keys and renews it a few times, and then either revokes it or lets it
+/// expire.
 pub(crate) async fn round(client: &mut Client) -> Option<()> {
     let id = grant(client).await?;
     // The shared key moves from one lease to the next.
@@ -23,7 +24,7 @@ pub(crate) async fn round(client: &mut Client) -> Option<()> {
         client.paced(put).await?;
     }
     while client.random.random_bool(0.7) {
-        // Some renewals arrive at about the time of the expiry.
+        // Sleep for up to slightly more than the TTL, so that some renewals race with the expiry.
         tokio::time::sleep(Duration::from_millis(client.random.random_range(0..2_200))).await;
         client.run(Operation::LeaseKeepAlive(op::LeaseKeepAlive { id })).await;
         client.paced(prefix("session")).await?;
@@ -34,10 +35,10 @@ pub(crate) async fn round(client: &mut Client) -> Option<()> {
     Some(())
 }
 
-/// Takes the lock and writes with a fencing token, which is the revision of the lock's key.
+/// Acquires the lock, and writes using the lock key's mod revision as a fencing token.
 ///
-/// Some holders sleep until their lease has expired. The checker replays each comparison, so it
-/// finds both a second holder and an accepted write with an old token.
+/// Some holders sleep past their lease's expiry. Since the checker replays every comparison, it
+/// detects both a second holder and a write accepted with a stale token.
 pub(crate) async fn lock_round(client: &mut Client) -> Option<()> {
     let (id, lock) = (grant(client).await?, Blob::from("session/lock"));
     let held_since = |revision| vec![equal(&lock, op::Target::Mod(revision))];

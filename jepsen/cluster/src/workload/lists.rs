@@ -1,8 +1,8 @@
-//! Appends unique numbers to lists. Each read shows the order of all earlier appends, so the search
-//! for cycles needs no revisions.
+//! The list-append workload. Each read of a list reveals the order of all earlier appends, so we
+//! can search for dependency cycles without trusting revisions.
 //!
-//! The API has no append. A client reads a list, and writes the longer list if the key has not
-//! changed.
+//! etcd has no append, so a client reads the list and writes back the longer one with a
+//! compare-and-swap.
 
 use std::collections::BTreeMap;
 
@@ -56,8 +56,8 @@ fn find(reply: &Reply, key: &Blob) -> op::KeyValue {
     found
 }
 
-/// Searches the transactions on lists for cycles, for lists that contradict each other, and for
-/// numbers that nobody appended.
+/// Checks the list transactions for dependency cycles, reads that disagree on the order, and
+/// elements that no client appended.
 pub(crate) fn check(records: &[Record]) -> Vec<Violation> {
     let (mut open, mut transactions) = (BTreeMap::new(), Vec::new());
     for (number, record) in records.iter().enumerate() {
@@ -92,8 +92,8 @@ fn list_operations(operation: &Operation, reply: Option<&Reply>) -> Vec<ListOp> 
             vec![ListOp::Read(range.key.clone(), numbers(&find(reply, &range.key).value))]
         }
         (Operation::Put(put), _) if is_list(&put.key) => {
-            // An acknowledged append proves that the list had this value, even if nobody reads it
-            // later.
+            // Also record a read, because an append that took effect proves that the list had this
+            // value, even if no client reads it later.
             let list = numbers(&put.value);
             let last = *list.last().expect("the client has appended a number");
             vec![ListOp::Append(put.key.clone(), last), ListOp::Read(put.key.clone(), list)]
@@ -102,7 +102,8 @@ fn list_operations(operation: &Operation, reply: Option<&Reply>) -> Vec<ListOp> 
     }
 }
 
-/// Parses a list. Damaged text becomes a number that nobody has appended.
+/// Parses a list. A malformed element becomes `u64::MAX`, which no client appends, so the check
+/// reports it.
 fn numbers(list: &Blob) -> Vec<u64> {
     let text = String::from_utf8_lossy(list);
     text.split_terminator(',').map(|number| number.parse().unwrap_or(u64::MAX)).collect()
@@ -113,7 +114,8 @@ mod tests {
     use super::*;
     use crate::workload::update;
 
-    /// Judges an append that ends in this way, and then a read that returns `list`.
+    /// Checks a history of one append with the outcome `end`, followed by a read that returns
+    /// `list`.
     fn is_accepted(end: What, list: &str) -> bool {
         let key = Blob::from("/list/0");
         let kvs = vec![op::KeyValue { key: key.clone(), value: list.into(), ..Default::default() }];

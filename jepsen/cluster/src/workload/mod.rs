@@ -1,8 +1,7 @@
-//! What the clients do. All workloads run at the same time on different keys, and they share one
-//! history.
+//! The client workloads. They all run concurrently on separate keys and share one history.
 //!
-//! A workload consists of *rounds*. A round ends at its first error, and the next round assumes
-//! nothing about it.
+//! A workload runs in *rounds*. A round is abandoned at its first error, and the next one makes no
+//! assumptions about how far it got.
 
 mod leases;
 pub(crate) mod lists;
@@ -29,8 +28,8 @@ pub(crate) enum Workload {
     Locks,
     Leases,
     Users,
-    /// Writes and reads at one place with a short deadline. So every member gets requests during
-    /// every fault, and the end of a pause is noticed soon.
+    /// Reads and writes through one fixed member, with a short deadline. This ensures that every
+    /// member gets requests during every fault, and that we notice quickly when writes resume.
     Probe(usize),
 }
 
@@ -42,8 +41,8 @@ impl Workload {
         general.chain((0..places).map(Probe)).chain([Gateway, Users]).collect()
     }
 
-    /// Runs rounds until the client must stop. Returns the broken promises that the history does
-    /// not show.
+    /// Runs rounds until `client.stop` is set. Returns the violations that the workload detected
+    /// itself.
     pub(crate) async fn run(self, mut client: Client) -> Vec<Finding> {
         client.gateway = self == Self::Gateway;
         if let Self::Probe(place) = self {
@@ -73,14 +72,13 @@ async fn probe(client: &mut Client, place: usize) -> Option<()> {
     client.paced(operation).await.map(drop)
 }
 
-/// Returns a read of all keys that begin with this name and a slash.
+/// Returns a read of all keys under `{name}/`.
 pub(crate) fn prefix(name: &str) -> Operation {
     let (key, range_end) = (format!("{name}/").into(), format!("{name}0").into());
     Operation::Range(op::Range { key, range_end, ..Default::default() })
 }
 
-/// Returns a write of a key that must still have this mod revision, in the form that Kubernetes
-/// uses.
+/// Returns a compare-and-swap on the key's mod revision, in the form that Kubernetes uses.
 pub(crate) fn update(key: &Blob, revision: i64, value: Blob) -> Operation {
     Operation::Txn(op::Txn {
         compare: vec![equal(key, op::Target::Mod(revision))],

@@ -1,9 +1,8 @@
-//! Reads, writes and compares registers, and adds to a set.
+//! Reads, writes and compare-and-swaps on registers, plus insertions into a set.
 //!
-//! Registers under `reg/` get all kinds of operations, and the checker judges them by their
-//! revisions. Registers under `plain/` get only the operations of a simple register: read, write,
-//! compare-and-set and delete. So the checker can also search for a valid order of their operations
-//! without looking at revisions.
+//! Registers under `reg/` get all kinds of operations, which the checker verifies using their
+//! revisions. Those under `plain/` get only read, write, compare-and-set and delete, so that the
+//! checker can also search for a linearization without trusting revisions.
 
 use checker::blob::Blob;
 use checker::op::{self, Operation, Reply};
@@ -12,7 +11,7 @@ use rand::RngExt;
 use super::{equal, prefix, put};
 use crate::client::Client;
 
-/// Sends a series of operations. Later ones compare with the replies to earlier ones.
+/// Sends up to 100 operations, basing compares on what earlier replies returned.
 pub(crate) async fn round(client: &mut Client) -> Option<()> {
     let mut registers = Registers { client, seen: None, seen_plain: None, newest: 0 };
     for _ in 0..100 {
@@ -25,9 +24,9 @@ pub(crate) async fn round(client: &mut Client) -> Option<()> {
 
 struct Registers<'a> {
     client: &'a mut Client,
-    /// A known revision of a register, so that some compares hold.
+    /// The last `reg/` key that we saw, with its mod revision, so that some compares succeed.
     seen: Option<(Blob, i64)>,
-    /// A plain register, and the value that the client saw there.
+    /// The last `plain/` key that we saw, with its value.
     seen_plain: Option<(Blob, Blob)>,
     newest: i64,
 }

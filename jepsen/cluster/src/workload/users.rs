@@ -1,8 +1,8 @@
-//! Users and permissions. When one member has acknowledged a change, every member must obey it.
+//! Users and permissions: once any member has acknowledged a change, every member must enforce it.
 //!
-//! Each round has a new user and a new role, so a change with an unknown outcome cannot affect a
-//! later round. The right response is therefore always known, and the workload judges it. The
-//! checker judges the reads and writes themselves.
+//! Each round uses a fresh user and role, so an indeterminate change can't affect later rounds. We
+//! therefore always know whether access should be allowed, and check that here. The reads and
+//! writes themselves go to the checker as usual.
 
 use harness::Channel;
 use http::HeaderValue;
@@ -16,9 +16,10 @@ use crate::outcome::Finding;
 
 const KEY: &str = "guarded";
 
-/// Creates a user, takes its access away in two ways, and deletes it.
+/// Creates a user, invalidates its access first by revoking its role and then by changing its
+/// password, and deletes it.
 pub(crate) async fn round(client: &mut Client) -> Option<()> {
-    client.move_on();
+    client.switch_member();
     let user = format!("user{}", client.unique());
     let name = || user.clone();
     let add = pb::AuthUserAddRequest { name: name(), password: "old".into(), ..Default::default() };
@@ -61,14 +62,15 @@ async fn admin(client: &mut Client) -> Option<AuthClient<Channel>> {
     client.connection().await.map(AuthClient::new)
 }
 
-/// Reads and writes with a token at a random member, directly after a change.
+/// Reads and writes with `token` through a random member, and reports a finding if the result
+/// contradicts `allowed`. `change` describes the preceding auth change.
 async fn access(
     client: &mut Client,
     token: &HeaderValue,
     allowed: bool,
     change: &str,
 ) -> Option<()> {
-    client.move_on();
+    client.switch_member();
     for (kind, operation) in
         [("read", get(&KEY.into())), ("write", put(KEY.into(), client.fresh()))]
     {
