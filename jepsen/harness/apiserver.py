@@ -1,7 +1,7 @@
-"""A small client for the apiserver that KUBECONFIG names. kubernetes.sh sets that variable, and
+"""A small client for the apiserver in KUBECONFIG. kubernetes.sh sets that variable, and
 puts this folder on PYTHONPATH.
 
-Each thread has its own connection. Unlike Kubernetes' own clients, `call` never repeats a request,
+Each thread has its own connection. Unlike the official Kubernetes clients, `call` never retries,
 so a test sees every failure.
 """
 
@@ -58,8 +58,8 @@ def call(method, path, body=None, kind="application/json", agent="harness"):
 
 
 def must(method, path, *arguments, **options):
-    """Returns the response to a request that must succeed. It waits while the apiserver fills the
-    cache of a new resource."""
+    """Returns the response, or raises OSError unless the status is 2xx. Retries on 429, which the
+    apiserver returns while it fills the cache of a new resource."""
     for _ in range(60):
         status, response = call(method, path, *arguments, **options)
         if status != 429:
@@ -71,7 +71,7 @@ def must(method, path, *arguments, **options):
 
 
 def watch(path, version, timeout=70):
-    """Yields the events after a resource version, until the apiserver ends the watch."""
+    """Yields the events after resource version `version`, until the apiserver closes the watch."""
     connection = _connect(timeout)
     connection.request("GET", f"{path}?watch=1&resourceVersion={version}")
     response = connection.getresponse()

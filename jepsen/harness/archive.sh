@@ -1,11 +1,11 @@
-# What the tests of archives share. Source it after harness.sh. The functions use the archive at the
-# URL $archive.
+# Helpers for the archive tests, which operate on the archive at the URL $archive. Source this file
+# after harness.sh.
 
 . "$repository/jepsen/harness/s3.sh"
 
 use_files() { archive=file://$dir/archive; }
-# use_s3 [FLAG…]: uses an encrypted archive in a new S3 server, whose key is in $dir/key. The flags
-# are those of `mc mb`.
+# use_s3 [FLAG…]: starts an S3 server and points $archive at an encrypted archive on it, with the
+# key in $dir/key. The flags are passed to `mc mb`.
 use_s3() {
     needs "S3" minio mc || return
     start_s3 "http://$net.9:$spare_port" "$@"
@@ -14,7 +14,8 @@ use_s3() {
     export MAINSTAY_ARCHIVE_KEY_FILE=$dir/key
     archive=s3://backups/one
 }
-# archiver NUMBER FLAG…: starts one. For `crash`, it has the number 10 + NUMBER.
+# archiver NUMBER FLAG…: starts an archiver in the background. To kill it, use `crash` with 10 +
+# NUMBER.
 archiver() {
     ${through:-} "$mainstayctl" --endpoints="${clients[$at]}" "${access[@]}" archive run \
         --to "$archive" "${@:2}" >>"$dir/archiver$1.log" 2>&1 &

@@ -41,7 +41,7 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
 
 
 def check(promise, holds, details=""):
-    """Prints whether a promise holds. `end` exits with 1 if one does not."""
+    """Prints the result of a check. If any check fails, `end` exits with 1."""
     global broken
     print(("ok: " if holds else "FAILED: ") + promise, details, flush=True)
     broken |= not holds
@@ -66,7 +66,7 @@ def certs(*arguments):
 
 
 def free_port():
-    """Returns an unused port, and notes it for other tests as harness.sh does."""
+    """Returns an unused port, and reserves it in TAKEN_PORTS like `take_port` in harness.sh."""
     while True:
         port = random.randrange(20000, 32000)
         with socket.socket() as probe, contextlib.suppress(FileExistsError):
@@ -76,7 +76,7 @@ def free_port():
 
 
 def member_command(port=None, scheme="http"):
-    """Returns the command for a cluster of one member. A flag that is added overrides the same flag
+    """Returns the command line for a single-member cluster. Flags appended to it override the ones
     here."""
     port = port or free_port()
     client, peer = f"{scheme}://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
@@ -105,7 +105,7 @@ def b64(value):
 
 
 class Member:
-    """A cluster of one member. It serves when the constructor returns."""
+    """A single-member cluster. The constructor blocks until it serves requests."""
 
     def __init__(self, *flags, tls=None, stderr=None, through=()):
         scheme = "https" if tls else "http"
@@ -124,7 +124,7 @@ class Member:
                 self.post("kv/range", {"key": b64("a")}, timeout=1)
                 return
             except OSError as error:
-                # A member that requires passwords serves, too.
+                # With authentication enabled, this error also proves that the member is up.
                 if (
                     isinstance(error, urllib.error.HTTPError)
                     and b"user name is empty" in error.read()
@@ -146,14 +146,14 @@ class Member:
         return urllib.request.urlopen(request, timeout=timeout, context=self.tls)
 
     def post(self, path, body, token="", timeout=30):
-        """Returns the response to a request. Errors are OSErrors."""
+        """Sends a request and returns the parsed response. Raises OSError on failure."""
         return json.load(self.open(path, body, token, timeout))
 
     def put(self, key, value="", token="", timeout=30):
         return self.post("kv/put", {"key": b64(key), "value": b64(value)}, token, timeout)
 
     def timed(self, *request):
-        """Returns how long a request took, and its error, which is empty if it succeeded."""
+        """Calls `post`, and returns (seconds taken, error message or "")."""
         began, error = time.time(), ""
         try:
             self.post(*request)
@@ -164,8 +164,8 @@ class Member:
         return time.time() - began, error
 
     def require_passwords(self, **users):
-        """Turns authentication on. Each user gets a password and may read and write the keys that
-        begin with a prefix."""
+        """Enables authentication. Each `name=(password, prefix)` creates a user who may read and
+        write the keys under that prefix."""
         self.post("auth/user/add", {"name": "root", "password": "root"})
         self.post("auth/user/grant", {"user": "root", "role": "root"})
         for name, (password, prefix) in users.items():
@@ -182,6 +182,5 @@ class Member:
         return self.post("auth/authenticate", {"name": name, "password": password})["token"]
 
     def resident_mb(self):
-        """Returns the member's resident memory."""
         with open(f"/proc/{self.process.pid}/status") as status:
             return next(int(line.split()[1]) for line in status if line.startswith("VmRSS")) // 1024

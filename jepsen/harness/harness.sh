@@ -1,9 +1,9 @@
 # The harness of the shell tests: checks, free ports, and members that run as real processes.
 #
-# A test sources this file, calls `setup "$@"`, and ends with `verdict`. So each test runs as `TEST
-# [DIR]`, where DIR has Mainstay's programs (default: target/release). These variables change a run:
+# A test sources this file, calls `setup "$@"`, and ends with `verdict`. It is run as `TEST [DIR]`,
+# where DIR contains Mainstay's binaries (default: target/release). Environment variables:
 #   SERVER=PROGRAM    tests another server, such as etcd
-#   ETCDCTL=PROGRAM   uses another etcdctl than the one from scripts/etcd
+#   ETCDCTL=PROGRAM   overrides the etcdctl from scripts/etcd
 #   NO_SKIP=1         turns each skipped check into a failure
 #   KEEP=1            keeps the test's directory with its logs
 
@@ -22,8 +22,8 @@ like() {
     checks=$((checks + 1))
     [[ $3 =~ $2 ]] || fail "$1" "~ $2" "$3"
 }
-# soon WHAT REGEX COMMAND…: the command's output must match within half a minute. $got is its last
-# output.
+# soon WHAT REGEX COMMAND…: retries the command for up to 30 s until its output matches. Leaves the
+# last output in $got.
 soon() {
     local what=$1 regex=$2 end=$((SECONDS + 30))
     shift 2
@@ -37,7 +37,7 @@ fail() {
     failures=$((failures + 1))
     printf 'FAILED: %s\n  expected: %q\n  got:      %q\n' "$1" "$2" "$3"
 }
-# die WHAT: ends a test that cannot continue.
+# die WHAT: aborts the test, printing the end of each log.
 die() {
     echo "FAILED: $1"
     tail -n 3 "$dir"/*.log | cut -c1-400
@@ -80,8 +80,8 @@ until_true() {
 
 # -- The test's environment
 
-# setup [DIR]: finds the programs, and changes to the new directory $dir. All processes and files of
-# the test end with it.
+# setup [DIR]: locates the binaries and changes to a new temporary directory, $dir. On exit, all
+# background jobs are killed and $dir is removed.
 setup() {
     script=$(realpath "$0")
     here=$(dirname "$script")
@@ -97,7 +97,8 @@ setup() {
     mkdir -p "$TAKEN_PORTS"
 }
 cleanup() {
-    # NB: A subshell that is killed right after its start may still have the trap of its parent.
+    # A subshell that is killed right after it forks may still have its parent's EXIT trap, and must
+    # not clean up for the parent.
     [ "$BASHPID" = "$owner" ] || return
     exec 2>/dev/null
     kill -KILL $(jobs -p)
@@ -105,7 +106,7 @@ cleanup() {
     awk -v below="$dir/" 'index($2, below) == 1 { print $2 }' /proc/mounts | xargs -r umount --lazy
     if [ -n "${KEEP:-}" ]; then echo "kept $dir"; else rm -rf "$dir"; fi
 }
-# isolate: runs the test again with its own network and mounts. Call it right after `setup`.
+# isolate: reruns the test in new network and mount namespaces. Call it right after `setup`.
 isolate() {
     if [ -n "${ISOLATED:-}" ]; then
         ip link set lo up
@@ -125,10 +126,11 @@ certs() {
     "$repository/jepsen/harness/certs" "$dir" "$@" >/dev/null || die "jepsen/harness/certs $*"
 }
 
-# take_port PORT: fails if the port is in use. Tests that run at the same time note their ports in
-# the folder $TAKEN_PORTS, because a server does not listen before its start or during a restart.
+# take_port PORT: reserves a port, or fails if it is taken. Probing alone isn't enough, because
+# another test's server doesn't listen before it starts or while it restarts, so concurrent tests
+# also record their ports in the directory $TAKEN_PORTS.
 take_port() { ! (: >"/dev/tcp/127.0.0.1/$1") && mkdir "$TAKEN_PORTS/$1"; } 2>/dev/null
-# free_port: prints an unused port below the range that the kernel hands out.
+# free_port: reserves and prints a port below the kernel's ephemeral range.
 free_port() {
     local port
     for _ in {1..1000}; do
@@ -141,20 +143,19 @@ free_port() {
 
 # -- Members
 #
-# A member's ID is a number or a word. Member 2 has the name m2 and belongs to the test's cluster. A
-# member with a word as its ID has that name and is a cluster of its own. Each member has the data
-# directory $dir/NAME.etcd, and keeps its ports across restarts. $dir/NAME.log is the log of its
-# last start, and $dir/NAME.old.log has the earlier ones.
+# A member's ID is either a number or a word. Numbered members form the test's cluster (member 2 is
+# named m2), whereas a word names a standalone single-member cluster. Each member keeps its data in
+# $dir/NAME.etcd and its ports across restarts. $dir/NAME.log is the log since its last start, and
+# $dir/NAME.old.log collects the earlier ones.
 #
-# Without an ID, a function acts on the current member. That is the member that was launched last or
-# chosen with `use`.
+# Where the ID is optional, it defaults to the current member: the one most recently launched or
+# selected with `use`.
 
 declare -A clients=() peers=() metrics=() pids=()
 initial= cluster_flags=() access=()
 
 name_of() { if [[ $1 == [0-9]* ]]; then echo "m$1"; else echo "$1"; fi; }
-# use ID: makes a member the current one. $client and $peer are then its URLs, and $pid is its
-# process.
+# use ID: makes a member the current one, and sets $client, $peer and $pid to its URLs and PID.
 use() { member=$1 client=${clients[$1]:-} peer=${peers[$1]:-} pid=${pids[$1]:-}; }
 # e ARGUMENT… runs etcdctl, and c ARGUMENT… runs mainstayctl. They use member $at, or else $client.
 e() { "$etcdctl" --command-timeout 10s --dial-timeout 10s --endpoints "$(endpoint)" "${access[@]}" \
@@ -162,9 +163,9 @@ e() { "$etcdctl" --command-timeout 10s --dial-timeout 10s --endpoints "$(endpoin
 c() { "$mainstayctl" --endpoints="$(endpoint)" "${access[@]}" "$@"; }
 endpoint() { if [ -n "${at:-}" ]; then echo "${clients[$at]}"; else echo "$client"; fi; }
 
-# reserve ID…: gives URLs to members that have none yet. $scheme and $peer_scheme default to http.
-# With $net, member N has the address $net.N. With $with_metrics, members get a third URL for
-# metrics.
+# reserve ID…: allocates URLs for the members that have none yet. $scheme and $peer_scheme default
+# to http. If $net is set, member N gets the address $net.N. If $with_metrics is set, each member
+# also gets a metrics URL.
 reserve() {
     local id host=127.0.0.1
     for id; do
@@ -174,15 +175,14 @@ reserve() {
         [ -z "${with_metrics:-}" ] || : "${metrics[$id]:=${scheme:-http}://$host:$(free_port)}"
     done
 }
-# initial_cluster ID…: lists these members in $initial, which numbered members get as
-# --initial-cluster.
+# initial_cluster ID…: sets $initial, the --initial-cluster of all numbered members.
 initial_cluster() {
     local id
     reserve "$@"
     initial=
     for id; do initial+=${initial:+,}m$id=${peers[$id]}; done
 }
-# spawn ID COMMAND…: runs any command as the process of a member.
+# spawn ID COMMAND…: runs any command in the background, and tracks it like a member.
 spawn() {
     local log
     log=$dir/$(name_of "$1")
@@ -192,8 +192,8 @@ spawn() {
     pids[$1]=$!
     use "$1"
 }
-# launch ID FLAG…: starts $server and does not wait. A flag overrides the same flag of the harness.
-# $through is a command that runs the server.
+# launch ID FLAG…: starts $server without waiting for it. The flags override the harness's own.
+# $through is an optional command prefix, such as `setpriv …`.
 launch() {
     local id=$1 name own
     shift
@@ -210,16 +210,15 @@ launch() {
         --listen-peer-urls "${peers[$id]}" --initial-advertise-peer-urls "${peers[$id]}" \
         ${metrics[$id]:+--listen-metrics-urls "${metrics[$id]}"} "${own[@]}"
 }
-# ready [ID]: waits until a member serves. Fails if the member ends first, or after two minutes.
-# This is the only readiness check.
-# It reads the log, because that works for etcd too, and needs neither a certificate nor a password.
+# ready [ID]: waits up to two minutes for a member to serve, and fails if it exits first. We watch
+# the log, because that also works for etcd and needs no certificate or password.
 ready() {
     local id=${1:-$member} announced
     announced=(grep -q 'ready to serve client requests' "$dir/$(name_of "$id").log")
     until_true 120 eval '"${announced[@]}" || ! alive "$id"'
     "${announced[@]}"
 }
-# await ID…: ends the test unless these members get ready.
+# await ID…: aborts the test unless all these members become ready.
 await() {
     local id
     for id; do ready "$id" || die "member $id does not serve"; done
@@ -241,8 +240,8 @@ cluster() {
 }
 
 alive() { kill -0 "${pids[${1:-$member}]}"; } 2>/dev/null
-# ended [ID]: waits for a member's end, and kills it after a minute. $code is its exit code (128 + N
-# after the signal N).
+# ended [ID]: waits for a member to exit, and sets $code to its exit code (128 + N for signal N).
+# After a minute, records a failure and kills it.
 ended() {
     local id=${1:-$member}
     until_true 60 eval '! alive "$id"' || {
@@ -251,12 +250,12 @@ ended() {
     }
     wait "${pids[$id]}"
     code=$?
-    # A killed process leaves the files of libfaketime behind, and they would stop a later process
-    # with the same pid.
+    # A killed process leaves libfaketime's shared memory files behind, which would break a later
+    # process with the same PID.
     rm -f /dev/shm/*faketime_s?m_"${pids[$id]}"
     unset "pids[$id]"
 } 2>/dev/null
-# stop_with SIGNAL [ID…]: signals all these members at once, and waits for their end.
+# stop_with SIGNAL [ID…]: signals all these members, and then waits for them to exit.
 stop_with() {
     local id signal=$1
     shift
@@ -266,8 +265,8 @@ stop_with() {
 stop() { stop_with TERM "$@"; }
 crash() { stop_with KILL "$@"; }
 
-# rejects WHAT CODE REGEX FLAG…: a server with these flags must end by itself, with this exit code
-# and a matching message.
+# rejects WHAT CODE REGEX FLAG…: checks that a server refuses to start with these flags, exiting
+# with CODE and a message that matches REGEX.
 rejects() {
     local member client peer pid
     launch rejected "${@:4}"
@@ -283,9 +282,9 @@ rejects() {
 
 # -- Tests with several cases
 
-# cases FUNCTION…: runs the cases at the same time, because they mostly wait. $ONLY selects some of
-# them. Each case has its own directory, its own loopback addresses $net.N, and one $spare_port. Its
-# members serve metrics, and clients use member 1.
+# cases FUNCTION…: runs the cases concurrently, since they spend most of their time waiting. $ONLY
+# selects a subset. Each case gets its own directory, loopback addresses ($net.N) and $spare_port.
+# Its members serve metrics, and `c` and `e` talk to member 1.
 cases() {
     local name number=0 failed=0 running=() block=$((1 + RANDOM % 250))
     for name in ${ONLY:-$@}; do
@@ -307,7 +306,7 @@ cases() {
 member_cert() {
     certs "$1" --subject /CN=member --names "IP:127.0.0.1,IP:$net.1,IP:$net.2,IP:$net.3" "${@:2}"
 }
-# use_tls: lets a case use mutual TLS. $tls has the flags for its members.
+# use_tls: switches a case to mutual TLS, and sets $tls to the flags for its members.
 use_tls() {
     certs
     member_cert server
@@ -318,8 +317,8 @@ use_tls() {
         --peer-cert-file "$dir/peer.crt" --peer-key-file "$dir/server.key" --peer-trusted-ca-file
         "$dir/ca.crt")
 }
-# shifted OFFSET: prints a command that runs another one with a wrong clock. Files keep their true
-# times.
+# shifted OFFSET: prints a command prefix that shifts the wall clock with libfaketime. File
+# timestamps aren't shifted.
 shifted() {
     echo "env LD_PRELOAD=$(faketime \
         -m now printenv LD_PRELOAD) FAKETIME=$1 FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1"

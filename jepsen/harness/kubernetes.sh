@@ -1,22 +1,18 @@
-# A real Kubernetes control plane on $server, with kubeadm's certificates and flags. It has no
-# nodes, so pods stay pending.
-# It listens on free loopback ports and needs no root. The programs of Kubernetes come from $K8S_BIN
-# or from PATH.
+# A real Kubernetes control plane on top of $server, with kubeadm's certificates and flags. It
+# listens on free loopback ports, needs no root, and has no nodes, so pods stay pending. The
+# Kubernetes binaries come from $K8S_BIN or PATH.
 #
-#   . "$(dirname "$0")/../../harness/kubernetes.sh"      this includes harness.sh
+#   . "$(dirname "$0")/../../harness/kubernetes.sh"   also sources harness.sh
 #   setup "$@"
-#   needs_kubernetes                                     ends the test with a skip if a program is
-#                                                 missing
-#   apiserver_flags=(--event-ttl=15s)                    also member_flags, controllers_flags and
-#                                                 scheduler_flags
-#   control_plane 3                                      three members, then apiserver, controllers
-#                                                 and scheduler
-#   control_plane 1 apiserver                            or only these parts
+#   needs_kubernetes                     skips the test if a binary is missing
+#   apiserver_flags=(--event-ttl=15s)    also member_flags, controllers_flags and scheduler_flags
+#   control_plane 3                      three members, then apiserver, controllers and scheduler
+#   control_plane 1 apiserver            or only the listed parts
 #
 # After that, kubectl, "$mainstayctl" and "$etcdctl" work without options, and Python can import
-# apiserver.py. `c` and `e` use all members, or member $at. The members have the IDs 1 to 3. The
-# other parts have their names as IDs, so `alive scheduler` and `crash apiserver` work, and their
-# logs are $dir/NAME.log. `start ID` starts a member again, and `start_part NAME` another part.
+# apiserver.py. `c` and `e` use all members, or member $at. The members have the IDs 1 to 3, and the
+# other parts use their names as IDs, so `alive scheduler` and `crash apiserver` work and their logs
+# are in $dir/NAME.log. Restart a member with `start ID`, and another part with `start_part NAME`.
 . "$(dirname "${BASH_SOURCE[0]}")/harness.sh"
 
 PATH=${K8S_BIN:+$(realpath -m "$K8S_BIN"):}$PATH
@@ -39,8 +35,8 @@ control_plane() {
     for part in "${parts[@]}"; do start_part "$part"; done
 }
 
-# kubeadm_files: lets kubeadm make the certificates in $pki, and a kubeconfig for the administrator
-# and for each part.
+# kubeadm_files: runs kubeadm to generate the certificates in $pki, and kubeconfigs for the
+# administrator and for each part.
 kubeadm_files() {
     pki=$dir/pki apiserver_port=$(free_port)
     cat >"$dir/kubeadm.yaml" <<END
@@ -62,8 +58,8 @@ END
     sed -i "s|https://$advertised:|https://127.0.0.1:|" "$dir"/*.conf
     export KUBECONFIG=$dir/super-admin.conf KUBECACHEDIR=$dir/kubectl-cache
 }
-# Kubernetes refuses to advertise a loopback address. This one is reserved for documentation, and
-# nobody connects to it.
+# Kubernetes refuses to advertise a loopback address, so we use one from TEST-NET-1. Nothing ever
+# connects to it.
 advertised=192.0.2.1
 
 # start_store SIZE: starts the members as kubeadm's static pods do.
@@ -82,13 +78,14 @@ start_store() {
         ETCDCTL_KEY=$pki/etcd/healthcheck-client.key
     for id in $(seq "$1"); do ETCDCTL_ENDPOINTS+=${ETCDCTL_ENDPOINTS:+,}${clients[$id]}; done
 }
-# The tools reject a flag if its variable is set too. So these replace the functions of harness.sh.
+# Override the functions of harness.sh, because the tools reject --endpoints when ETCDCTL_ENDPOINTS
+# is set too.
 e() { ETCDCTL_ENDPOINTS=$(endpoint) "$etcdctl" --command-timeout 10s --dial-timeout 10s "$@"; }
 c() { ETCDCTL_ENDPOINTS=$(endpoint) "$mainstayctl" "$@"; }
 endpoint() { if [ -n "${at:-}" ]; then echo "${clients[$at]}"; else echo "$ETCDCTL_ENDPOINTS"; fi; }
 
-# start_part NAME: starts apiserver, controllers or scheduler, and ends the test unless the part
-# works within three minutes.
+# start_part NAME: starts apiserver, controllers or scheduler, and aborts the test unless it works
+# within three minutes.
 start_part() {
     local part=$1 member client peer pid works
     case $part in
@@ -131,11 +128,11 @@ start_part() {
         ;;
     *) die "a control plane has no part called $part" ;;
     esac
-    # Each call of kubectl takes CPU time from the part that starts, hence the longer pause.
+    # Poll slowly, because each kubectl call takes CPU away from the part that is starting.
     until_true 180 eval '[ -n "$(dead_parts)" ] || "${works[@]}" || ! sleep 0.5' &&
         [ -z "$(dead_parts)" ] || die "the $part did not start"
 }
-# dead_parts: prints the IDs of the members and other parts that have ended by themselves.
+# dead_parts: prints the IDs of the members and other parts that have exited unexpectedly.
 dead_parts() {
     local id
     for id in "${!pids[@]}"; do alive "$id" || echo "$id"; done

@@ -1,12 +1,11 @@
-# A real S3 server for tests. It needs `minio` and its client `mc`, which are minio-server and
-# minio-client on conda-forge.
-# The server has the bucket `backups`. $s3_through is a command that runs the programs, for example
-# in another network.
+# A real S3 server for tests, with a bucket called `backups`. Requires `minio` and `mc`
+# (minio-server and minio-client on conda-forge). $s3_through is an optional command prefix for
+# both, for example to enter a network namespace.
 
 s3_password=not-a-secret
 
-# start_s3 URL [FLAG…]: starts the server. The flags are those of `mc mb`. With https, $dir/s3-certs
-# has public.crt and private.key.
+# start_s3 URL [FLAG…]: starts the server, and passes the flags to `mc mb`. For https, put
+# public.crt and private.key in $dir/s3-certs.
 start_s3() {
     s3_url=$1
     rm -rf "$dir/s3"
@@ -21,8 +20,8 @@ s3() {
     no_proxy='*' MC_HOST_s3=${s3_url/:\/\//://${s3_as:-operator}:$s3_password@} ${s3_through:-} mc \
         --config-dir "$dir/mc" --insecure --quiet "$@"
 }
-# s3_user NAME ACTION…: adds a user who may list and get objects, and has these further rights, such
-# as PutObject.
+# s3_user NAME ACTION…: adds a user who may list and get objects, and perform the given actions
+# (such as PutObject).
 s3_user() {
     jq -n '{Version: "2012-10-17", Statement: [{Effect: "Allow", Action: ($ARGS.positional | map("s3:" + .)),
         Resource: ["arn:aws:s3:::backups", "arn:aws:s3:::backups/*"]}]}' --args ListBucket GetObject "${@:2}" >"$dir/policy"

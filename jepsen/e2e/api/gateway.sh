@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
-# The JSON gateway beside etcd's: both get the same requests by curl, and must give the same status
-# and the same JSON.
+# Sends the same curl requests to our JSON gateway and to etcd's, and compares the status and the
+# JSON of each response.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 
-# Each line has the path below /v3/ and the body. A stream also has the number of lines to read,
-# after a colon.
-# `! REASON` in the next line means that the responses are not compared.
+# Each line is a path below /v3/ and a body. For a stream, `PATH:N` reads only N lines. A following
+# line `! REASON` excludes the request from the comparison.
 requests='kv/put {"key":"YQ==","value":"Yg=="}
 kv/put {"key":"YQ==","value":"Yw==","prev_kv":true}
 kv/range {"key":"YQ=="}
@@ -83,13 +82,12 @@ ask() {
         [ "$path" != "!" ] || continue
         count=${path#*:}
         [ "$count" != "$path" ] || count=100
-        # A stream that goes on is cut after the lines that were asked for, and the status is then
-        # unknown.
+        # An open stream is cut off after the requested lines, so its status isn't recorded.
         { curl -sN --max-time 5 -w '\n%{http_code}\n' "$client/v3/${path%:*}" -d "$body" |
             head -n "$count"; } >"$dir/$1/$number" 2>/dev/null
     done <<<"$requests"
 }
-# normal FILE PATH: prints a response without the values that no two servers have in common.
+# normal FILE PATH: prints a response without the fields that differ between any two servers.
 normal() {
     local ids='walk(if type == "object" then del(.cluster_id, .member_id, .raft_term) else . end)'
     local names='walk(if type == "object" then del(.ID?, .name?, .peerURLs?, .clientURLs?) else . end)'
@@ -102,14 +100,14 @@ normal() {
 
 start ours
 ask ours
-# post PATH: the first bytes of a response that no two servers have in common.
+# post PATH: prints the start of a response, for those that can't be compared with etcd's.
 post() { curl -sN --max-time 5 "$client/v3/$1" -d '{}' | head -c 1000 | tr -d '\0'; }
 like "maintenance/status" '"version":"3\.7\.' "$(post maintenance/status)"
 like "maintenance/hashkv" '"hash":[0-9]+' "$(post maintenance/hashkv)"
 like "maintenance/snapshot" '^\{"result":\{.*"blob":"' "$(post maintenance/snapshot)"
 like "auth/status" '"authRevision":"[0-9]+"' "$(post auth/status)"
 stop
-# Without a reference, these responses must be right.
+# Sanity checks that don't depend on the reference.
 same "a key that was written" '"Yw=="' "$(head -n 1 "$dir/ours/3" | jq '.kvs[0].value')"
 like "an unknown path" '"code":5' "$(cat "$dir/ours/"*)"
 

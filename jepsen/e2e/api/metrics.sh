@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Compares /metrics with the names that dashboards and alerts use, and with the page of a running
-# etcd: names, types, labels, buckets, and the values after the same requests.
+# Checks that /metrics has the names that dashboards and alerts use, and compares it with a running
+# etcd's: names, types, labels, buckets, and the values after the same requests.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -56,7 +56,7 @@ shape() {
         sed -E 's/ [^ ]+$//; s/="[^"]*"/=/g; s/[{}]/ /g; s/=//g; s/_bucket ([^ ]*,)?le/_bucket \1le/' | sort -u
     grep -oE '^[a-z_]+_bucket\{.*le="[^"]*"' "$1" | sed -E 's/\{.*le="/ le /; s/"$//' | sort -u
 }
-# use_it: sends the same requests to both servers.
+# use_it: sends a fixed set of requests to the current server.
 use_it() {
     local i watch
     for i in 1 2 3 4 5; do e put "key$i" "value$i" >/dev/null; done
@@ -77,8 +77,8 @@ use_it() {
     until_true 10 eval 'page | grep -q "^etcd_debugging_mvcc_watcher_total 0"'
     curl -s "$client/health" >/dev/null
     for path in livez readyz; do curl -s "$client/$path" >/dev/null; done
-    # Compact before the newest revision, because releases of etcd treat a delete at the compacted
-    # revision differently.
+    # Don't compact at a delete, because etcd releases differ in how they treat a delete at the
+    # compacted revision.
     e put key5 again >/dev/null
     e compaction 10 >/dev/null
     until_true 15 eval 'page | grep -q "^etcd_debugging_mvcc_db_compaction_last [1-9]"'
@@ -87,8 +87,7 @@ use_it() {
     post maintenance/hash '{}' >/dev/null
     post maintenance/alarm '{"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}' >/dev/null
 }
-# invalid PATH: begins a stream with a message of one byte that is no valid request. Prints the
-# status of the response.
+# invalid PATH: opens a gRPC stream with a malformed one-byte message, and prints the grpc-status.
 invalid() {
     printf '\0\0\0\0\1\377' | curl -sD- --max-time 3 --http2-prior-knowledge \
         -H 'content-type: application/grpc' -H 'te: trailers' \

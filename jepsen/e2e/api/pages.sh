@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests the HTTP pages that probes and scripts read, and the log lines that tools wait for. The
-# expected strings are those of etcd 3.7, so the script also passes with an etcd as SERVER.
+# Tests the HTTP endpoints that probes and scripts read, and the log lines that tools wait for. The
+# expected strings are etcd 3.7's, so the script also passes with SERVER set to etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -26,7 +26,8 @@ done
 same "/livez/serializable_read" 'ok  200' "$(page /livez/serializable_read)"
 same "/livez/nothing" '404 page not found  404' "$(page /livez/nothing)"
 same "/nothing" '404 page not found  404' "$(page /nothing)"
-# An etcd that forwards a request takes a 404 to mean that the lease or member is gone.
+# These must not return 404, which a forwarding etcd would take to mean that the lease or member
+# doesn't exist.
 for path in /leases /leases/internal /members/promote/1; do
     like "$path at the peer port" ' (405|503)$' "$(client=$peer page $path)"
 done
@@ -105,7 +106,7 @@ logged pages 'starting an etcd server' 'Running: ' 'Initialize and start etcd se
     'now serving peer/client/metrics' 'updated cluster version' \
     "server has stopped; stopping cluster version's monitor" \
     'stopped serving peer traffic'
-# Searches in logs use the fields of these lines, too.
+# Log queries depend on the fields of these lines too.
 fields() {
     like "log: the fields of $1" "\"msg\":\"$1\".*$2" \
         "$(grep "\"msg\":\"$1\"" "$dir/${3:-pages}.log")"

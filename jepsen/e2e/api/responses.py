@@ -1,13 +1,13 @@
-"""Sends the requests of a file to one server, and compares the responses with those of another one.
+"""Sends the requests in a file to a server, and compares the responses with another server's.
 
-Use: responses.py ask REQUESTS CLIENT-URL PEER-URL         prints the responses as JSON, one line
-                                                  for each request
-     responses.py compare KNOWN VERSION OURS THEIRS        compares two such files; KNOWN lists the
-                                                  expected differences
+Use: responses.py ask REQUESTS CLIENT-URL PEER-URL
+         prints the responses as JSON, one line per request
+     responses.py compare KNOWN VERSION OURS THEIRS
+         compares two such outputs; KNOWN lists the expected differences
 
-The top of `responses.requests` explains its lines. A response is stored as a table from the place
-(`status`, `header allow`, `body .message`) to the value. Ids, tokens, ports and sizes have no equal
-on another server, so only their presence counts.
+The request format is described at the top of `responses.requests`. Each response is flattened to a
+map from place (`status`, `header allow`, `body .message`) to value. IDs, tokens, ports and sizes
+always differ between servers, so we compare only their presence.
 """
 
 import fnmatch
@@ -49,7 +49,7 @@ def flat(value, place, out):
             flat("…" if key in BLANK else inner, f"{place}.{key}", out)
     elif isinstance(value, list):
         out[place or "."] = f"[{len(value)}]"
-        # Members are in the order of their ids.
+        # Members are listed by ID, which differs between servers, so sort learners last.
         for number, inner in enumerate(
             sorted(value, key=lambda it: isinstance(it, dict) and it.get("isLearner", False))
         ):
@@ -59,8 +59,8 @@ def flat(value, place, out):
 
 
 def plain(text):
-    """A string without ports and ids. The JSON library of etcd varies the kind and the number of
-    blanks."""
+    """Masks ports and IDs, and normalizes spaces, which etcd's JSON library varies in kind and
+    number."""
     text = re.sub(r"(127\.0\.0\.1|localhost):\d+", r"\1:PORT", text)
     return re.sub(
         r"[ \u00a0]+", " ", re.sub(r"\b[0-9a-f]{12,16}\b|\b\d{12,}\b", "ID", text)
@@ -68,8 +68,8 @@ def plain(text):
 
 
 class Server:
-    """One server, and the names that later requests use: `{self}`, `{added}`, and `{alice}` for the
-    token of this user."""
+    """One server, and the values of the placeholders that later requests use: `{self}`, `{added}`,
+    and `{alice}` for that user's token."""
 
     def __init__(self, client, peer):
         self.ports = {"": client, "peer:": peer}
@@ -90,7 +90,7 @@ class Server:
             path, body = path.replace(name, value), body.replace(name, value)
             headers = {header: text.replace(name, value) for header, text in headers.items()}
         body = re.sub(r"\{A\*(\d+)\}", lambda it: "A" * int(it[1]), body)
-        # NB: A stream does not end by itself, so the request says how many lines to read.
+        # A stream may stay open forever, so `METHOD:N` says how many lines to read.
         method, _, lines = method.partition(":")
         port = "peer:" if path.startswith("peer:") else ""
         connection = http.client.HTTPConnection(urlsplit(self.ports[port]).netloc, timeout=30)
@@ -111,14 +111,14 @@ class Server:
                 )
         text = raw.decode(errors="replace")
         if reply.status == 301:
-            # Programs of older releases of Go redirect with this status.
+            # Binaries built with older Go releases redirect with 301 instead of 307.
             response["status"], text = 307, text.replace("Moved Permanently", "Temporary Redirect")
         try:
             values = (
                 [json.loads(part) for part in text.splitlines()] if lines else [json.loads(text)]
             )
         except ValueError:
-            # The checks of a probe come in any order.
+            # A verbose health probe lists its checks in arbitrary order.
             text = "".join(sorted(text.splitlines(keepends=True))) if "[+]" in text else text
             response["body"] = "…" if path.startswith("/metrics") else plain(text)
             return response
@@ -151,8 +151,8 @@ def ask(requests, client, peer):
 
 
 def compare(known, version, ours, theirs):
-    """Prints each difference that no row of `known` expects, and each row that expected none of
-    them. Returns success."""
+    """Prints the differences that `known` doesn't allow, and the unused rows of `known`. Returns
+    True if there are neither."""
     rows = []
     for line in open(known, encoding="utf-8"):
         if line.strip() and not line.startswith("#"):

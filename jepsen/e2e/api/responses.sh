@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Sends the requests of `responses.requests` to Mainstay and to etcd: auth, members, the JSON
-# gateway and the other pages. Each response must have etcd's status, headers and body.
+# Sends `responses.requests` (auth, membership, the JSON gateway and other HTTP endpoints) to
+# Mainstay and to etcd, and compares the status, headers and body of each response.
 # `responses.known` lists the allowed differences.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"

@@ -1,8 +1,7 @@
-// The capacity benchmark finds the largest load that one member carries in a memory limit.
+// The capacity benchmark finds the largest load that one member sustains within a memory limit.
 //
-// The load comes from etcd's Go client, over TLS. It grows by a quarter in each step, until a
-// request fails or is retried, a client reconnects, or the server dies. scripts/long/capacity runs
-// it.
+// The load comes from etcd's Go client over TLS, and grows by 25% per step until a request fails or
+// is retried, a client reconnects, or the server dies. scripts/long/capacity runs it.
 package main
 
 import (
@@ -49,7 +48,8 @@ func main() {
 				if *isChild {
 					search(program, megabytes, load)
 				}
-				// The Go client takes minutes to close many watchers, so each search has a process.
+				// Run each search in a child process that simply exits, because the Go client takes
+				// minutes to close many watchers.
 				child := exec.Command(os.Args[0], "-child", "-directory", *directory,
 					"-megabytes", limit, "-only", load.name, fmt.Sprint("-check=", *check), program)
 				child.Stderr = os.Stderr
@@ -65,7 +65,7 @@ func main() {
 	os.Exit(code)
 }
 
-// search prints the largest load without an error, and ends the process.
+// search prints the largest load that caused no error, and exits.
 func search(program string, megabytes int, load workload) {
 	size, most := load.first*megabytes/128, load.most
 	if *check {

@@ -24,7 +24,7 @@ import (
 // The deadline of each request.
 const deadline = 30 * time.Second
 
-// A member is a server in a cgroup, with its clients. Its context ends at the first error.
+// A member is a server in a cgroup, with its clients. Its context is canceled by the first error.
 type member struct {
 	context.Context
 	fail              context.CancelCauseFunc
@@ -99,7 +99,8 @@ func (m *member) stop() {
 	os.RemoveAll(m.data)
 }
 
-// connect makes a client that reports the errors which it would otherwise hide by a retry.
+// connect creates a client that fails the member on any error or reconnect, which the client's own
+// retries would otherwise hide.
 func (m *member) connect(user string) (*clientv3.Client, error) {
 	var opened sync.Map
 	once := func(what string) {
@@ -134,7 +135,7 @@ func (m *member) connect(user string) (*clientv3.Client, error) {
 	})
 }
 
-// each does the work for the numbers in [from, to), with this many workers.
+// each calls work for every number in [from, to), using the given number of goroutines.
 func (m *member) each(from, to, workers int, work func(int) error) error {
 	var next atomic.Int64
 	var all sync.WaitGroup
@@ -159,7 +160,8 @@ func (m *member) each(from, to, workers int, work func(int) error) error {
 	return context.Cause(m)
 }
 
-// verify checks after a step that the member still accepts a write, and that it sends the events.
+// verify checks, after a step that returned err, that the member still accepts a write and delivers
+// its event to every watcher.
 func (m *member) verify(err error) error {
 	if err == nil {
 		_, err = m.admin.Put(m, "config", "")

@@ -10,12 +10,12 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
-// The benchmark needs a descriptor and a port for each connection.
+// Bounded by the file descriptors and ports that the benchmark itself needs.
 const connectionsMax = 16000
 
 type workload struct {
 	name string
-	// The first step and the load for -check, both for 128 MB, and the last step.
+	// The initial size and the size for -check (both per 128 MB of memory), and the maximum size.
 	first, checked, most int
 	// Whether each step gets a new member.
 	restarts bool
@@ -34,7 +34,7 @@ var workloads = []workload{
 	{"long-keys", 4000, 8000, 4000000, true, deletion(1000)},
 }
 
-// join adds clients until there are `to`. Each one then does its first work.
+// join adds clients until there are `to`, and calls work once for each new one.
 func (m *member) join(to, workers int, user string, work func(int, *clientv3.Client) error) error {
 	from := len(m.clients)
 	m.clients = append(m.clients, make([]*clientv3.Client, to-from)...)
@@ -59,7 +59,7 @@ func (m *member) watch(client *clientv3.Client, key string) (clientv3.WatchChan,
 	return watcher, nil
 }
 
-// fill writes keys with random values under "/keys/". The padding makes each name longer.
+// fill writes keys with random values under "/keys/", appending padding random bytes to each key.
 func (m *member) fill(keys, padding, valueBytes int) error {
 	return m.each(0, (keys+99)/100, 4, func(batch int) error {
 		var puts []clientv3.Op
@@ -114,7 +114,7 @@ func sessions(m *member, _, to int) error {
 	})
 }
 
-// All clients list the same 240 KB at the same moment, each on its own connection.
+// All clients concurrently list the same 240 KB, each on its own connection.
 func lists(m *member, from, to int) (err error) {
 	const keys = 1000
 	if from == 0 {
@@ -129,7 +129,7 @@ func lists(m *member, from, to int) (err error) {
 	}))
 }
 
-// All clients connect and log in at the same moment.
+// All clients connect and log in concurrently.
 func logins(m *member, _, to int) (err error) {
 	must(m.admin.UserAdd(m, "root", "root"))
 	must(m.admin.RoleAdd(m, "root"))
@@ -140,7 +140,7 @@ func logins(m *member, _, to int) (err error) {
 	return m.join(to, to, "root", m.get)
 }
 
-// One request deletes all keys. The compaction makes the member write that to its store.
+// One request deletes all keys, and a physical compaction then forces the deletion into the store.
 func deletion(padding int) func(*member, int, int) error {
 	return func(m *member, _, to int) error {
 		if err := m.fill(to, padding, 30); err != nil {

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Runs etcdctl against one server and compares the output with etcd's. Works with etcdctl 3.4 to
-# 3.7. Where their output differs, a pattern must match.
+# Runs etcdctl (3.4 to 3.7) against one server, and checks that it prints what it would against
+# etcd. Output that varies between etcdctl versions is matched with a pattern.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 start single --serving-threads 8
 
-rejected() { # WHAT REGEX command…: exits non-zero and says so
+rejected() { # WHAT REGEX ARGUMENT…: etcdctl must fail with a matching message
     local what=$1 regex=$2 out
     shift 2
     if out=$(e "$@" 2>&1); then
@@ -75,8 +75,7 @@ put $p/t 3
 
 "
 
-# Watches: first from a past revision with the previous value, then a prefix with its deletes as
-# they happen.
+# Watches: first from a past revision with --prev-kv, then a live watch on a prefix.
 from=$(($(revision) + 1))
 e put $p/w/a 1 >/dev/null
 e put $p/w/a 2 >/dev/null
@@ -98,8 +97,8 @@ watched() {
 same "watch --rev --prev-kv" \
     "$(lines PUT $p/w/a 1 PUT $p/w/a 1 $p/w/a 2 DELETE $p/w/a 2 $p/w/a "")" \
     "$(watched 13 $p/w/ --prefix --rev "$from" --prev-kv)"
-# etcdctl does not report when a watch has begun. So this repeats the writes until the watch has
-# seen a put and a delete.
+# etcdctl doesn't report when a watch is established, so repeat the writes until it has seen a put
+# and a delete.
 (while sleep 0.3; do
     e put $p/live/b 1
     e put $p/other 1

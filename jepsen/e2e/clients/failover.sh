@@ -1,24 +1,25 @@
 #!/usr/bin/env bash
-# A client's program beside three members with TLS and authentication. Use: failover.sh DIR PROGRAM
-# [ARGUMENT]…
+# Runs a client test program against three members with TLS and authentication.
 #
-# The program must authenticate, start a watch, keep a lease alive and write, while `$KILL_ALL`
-# kills each member and starts it again, the leader first. So the watch and the lease must change to
-# another member, whichever one they used.
-# Its environment: ENDPOINTS, CA, CERT, KEY; APP_USER and APP_PASSWORD, who may only use keys with
-# the prefix `app/`; KILL_ALL.
+# Use: failover.sh DIR PROGRAM [ARGUMENT]…
+#
+# The program must authenticate, watch, keep a lease alive and write while `$KILL_ALL` kills and
+# restarts each member in turn, starting with the leader. Its watch and lease therefore have to fail
+# over, whichever member they started on.
+#
+# The program's environment has ENDPOINTS, CA, CERT, KEY, KILL_ALL, and the credentials APP_USER and
+# APP_PASSWORD, which give access only to keys under `app/`.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 shift
 
 certs
-# The JSON gateway rejects certificates with a common name while authentication is on. Java reads
-# only keys of the form PKCS 8.
+# The key is in PKCS #8, the only format that Java reads. The certificate has no common name,
+# because the JSON gateway rejects those when authentication is enabled.
 openssl pkcs8 -topk8 -nocrypt -in client.key -out app.key
 certs app --subject /O=operators --usage clientAuth
-# A member forgets its simple tokens when it stops, and not every client authenticates again. Signed
-# tokens stay valid.
+# Use JWTs, because simple tokens are lost on a restart and not every client logs in again.
 openssl ecparam -name prime256v1 -genkey -noout -out token.key
 openssl ec -in token.key -pubout -out token.pub 2>/dev/null
 
@@ -53,8 +54,8 @@ kill_all() {
     done
 }
 
-# The members are children of this shell. So $KILL_ALL only asks for the kills, and waits until its
-# request is gone.
+# The members are children of this shell, so $KILL_ALL can't restart them itself. It creates a
+# request file and waits for the loop below to remove it.
 lines '#!/bin/sh' "touch '$dir/request'" "while [ -e '$dir/request' ]; do sleep 0.1; done" \
     >"$KILL_ALL"
 chmod +x "$KILL_ALL"

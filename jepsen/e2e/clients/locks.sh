@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Takes locks and wins elections with etcdctl and mainstayctl, one against the other, and compares
-# the output and the exit codes with etcdctl's.
+# Has etcdctl and mainstayctl compete for locks and elections, and checks that both have etcdctl's
+# usual output and exit codes.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -26,7 +26,7 @@ signal() {
 like "lock NAME CMD" "^$p/c/[0-9a-f]+ [0-9]+\$" \
     "$("${ctl[@]}" lock $p/c -- sh -c 'echo "$ETCD_LOCK_KEY $ETCD_LOCK_REV"')"
 same "the key goes with the command" 0 "$(keys $p/c)"
-# Until version 3.4, etcdctl has its own exit code instead.
+# etcdctl 3.4 exits with 1 instead of passing on the command's exit code.
 case $("${ctl[@]}" version) in *"version: 3.4."*) code=1 ;; *) code=7 ;; esac
 "${ctl[@]}" lock $p/c -- sh -c 'exit 7' 2>"$dir/err"
 same "the command's exit code" $code $?
@@ -85,7 +85,7 @@ same "an observer ends without an error" 0 "$code"
 "${ctl[@]}" elect $p/e 2>/dev/null
 same "elect without a proposal" 128 $?
 
-# The services themselves, through the JSON gateway.
+# The Lock and Election services, through the JSON gateway.
 b64() { printf %s "$1" | base64 -w0; }
 post() { curl -s "$client/v3/$1" -d "$2"; }
 key=$(post lock/lock "{\"name\":\"$(b64 $p/j)\"}" | sed 's/.*"key": *"\([^"]*\)".*/\1/')

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Lints the Helm chart, and installs it on a real API server. There are no nodes, so no hook can
-# run.
-# `scripts/long/kubeadm-check chart` runs the pods, and tools/setup.sh the commands of the hooks.
+# Lints the Helm chart and installs it on a real API server. With no nodes, neither pods nor hooks
+# can run: `scripts/long/kubeadm-check chart` tests the pods, and tools/setup.sh tests the hooks'
+# commands.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What people do with kubectl, on a real control plane with three members. lists.py checks the
-# apiserver's promises about versions.
+# Everyday kubectl operations on a real control plane with three members. lists.py additionally
+# checks the apiserver's resource version guarantees.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -12,8 +12,8 @@ control_plane 3
 k() { kubectl -n shop "$@"; }
 count() { k get "$@" -o name | wc -l; }
 keys() { c get --prefix --keys-only "$1" | grep "${2:-.}" | wc -l; }
-# eventually WHAT EXPECTED COMMAND…: like `soon`, with the time that controllers need on a busy
-# machine.
+# eventually WHAT EXPECTED COMMAND…: like `soon`, but compares for equality and allows two minutes,
+# because controllers are slow on a busy machine.
 eventually() {
     local end=$((SECONDS + 120))
     until

@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# Faults of three members under a real control plane, while witness.py checks each write, list and
-# watch event.
-# A rolling restart must not fail any request. A killed leader may fail some, but must not lose any
-# write.
+# Restarts and kills members under a real control plane, while witness.py checks every write, list
+# and watch event. A rolling restart must not fail any request. Killing the leader may fail some,
+# but must not lose a write.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -16,7 +15,8 @@ progress() {
     until_true 90 eval '[ "$(acks)" -ge $goal ] || ! alive witness' && alive witness ||
         die "the writes continue"
 }
-# witnessed FAULT: runs this function under a witness. $code is the exit code of the witness.
+# witnessed FAULT: runs the function FAULT while a witness is running, and sets $code to the
+# witness's exit code.
 witnessed() {
     spawn witness python3 "$here/witness.py" "${1//_/-}"
     progress
@@ -24,7 +24,8 @@ witnessed() {
     stop witness
     echo "$1: $(grep '^summary' witness.log)"
 }
-# survived WHAT: no promise is broken, and the controllers and the scheduler have kept their leases.
+# survived WHAT: checks that the witness found no violation and that no part has exited, which the
+# controllers and the scheduler do if they lose their leases.
 survived() {
     same "$1: the exit code of the witness" 0 "$code"
     same "$1: broken promises" "" "$(grep -vE '^(ack|failed|summary)' witness.log | head)"
@@ -73,7 +74,7 @@ killed_leader() {
 witnessed killed_leader
 survived "a killed leader"
 
-# The witness must be able to fail.
+# Negative control: the witness must notice a write that we delete behind its back.
 lost_write() { c del /registry/configmaps/lost-write/w0-0 >/dev/null; }
 witnessed lost_write
 same "a lost write: the exit code of the witness" 1 "$code"

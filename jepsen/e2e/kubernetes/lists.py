@@ -1,5 +1,5 @@
-"""Lists, watches and conflicts of a custom resource, as the apiserver promises them. everyday.sh
-runs this."""
+"""Checks the apiserver's guarantees for lists, watches and conflicts on a custom resource. Run by
+everyday.sh."""
 
 import itertools
 import time
@@ -28,8 +28,8 @@ def at(version, match="Exact"):
 
 
 def before_compaction(read):
-    """The apiserver compacts every ten seconds here, so a slow machine can lose an old version and
-    must try again."""
+    """Calls `read`, retrying on 410 Gone. The apiserver compacts every ten seconds here, so on a
+    slow machine an old version can disappear mid-test."""
     for attempt in range(5):
         try:
             return read(attempt)
@@ -40,8 +40,8 @@ def before_compaction(read):
 
 
 def pages(attempt):
-    """Returns the objects, the first page and all pages. An object on the last page is deleted in
-    between."""
+    """Returns a full list, the first page of a paginated one, and the items of all its pages. An
+    object on the last page is deleted after the first page is read."""
     whole = must("GET", PATH)["items"]
     page = first = must("GET", PATH + "?limit=50")
     must("DELETE", f"{PATH}/t{110 + attempt}")

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# The tools take kubectl's names, and a CustomResourceDefinition comes back with its objects.
+# Checks that mainstayctl accepts kubectl's resource names, and that `undelete` restores a
+# CustomResourceDefinition together with its objects.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# scripts/kubernetes as a newcomer uses it: its advice works, and nothing keeps running after Ctrl-C
-# or the death of a part.
+# Runs scripts/kubernetes as a newcomer would. The commands that it prints must work, and no process
+# may be left behind after Ctrl-C or after a component dies.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -8,8 +8,8 @@ needs_kubernetes
 export MAINSTAY_BIN=$server TMPDIR=$dir/tmp
 mkdir tmp
 
-# begin TEXT [ARGUMENT…]: starts the script in a process group of its own, as a terminal does, and
-# waits for this text.
+# begin TEXT [ARGUMENT…]: starts the script in its own process group, as a terminal would, and waits
+# until it prints TEXT.
 begin() {
     local text=$1
     spawn trial env --default-signal=INT setsid "$repository/scripts/kubernetes" "${@:2}"
@@ -20,7 +20,7 @@ ctrl_c() {
     kill -INT -- -"$pid"
     ended trial
 }
-# running [REGEX]: prints the processes of the trial.
+# running [REGEX]: prints the PIDs of the processes that the script has started.
 running() {
     grep -lszE -- "${1:-}$TMPDIR/mainstay-kubernetes[.]" /proc/[0-9]*/cmdline | cut -d/ -f3
 }
@@ -33,7 +33,7 @@ like "without Kubernetes: advice" "missing: kube-apiserver.*micromamba create.*k
     "$output"
 
 begin "Ctrl-C stops"
-# The printed commands, but for `top`, which does not end.
+# Extract the printed commands, except for `top`, which never exits.
 sed -n '/^  [.] /,/--keys-only/p' trial.log >advice
 like "the printed commands work" "deployment.apps/web created" "$(bash -e advice 2>&1)"
 soon "mainstayctl sees the pods" "(/registry/pods/default/web-.*){3}" bash \

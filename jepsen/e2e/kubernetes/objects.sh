@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# mainstayctl on the objects of a real control plane: `--decode`, `du` and `undelete`. Custom
-# resources are stored as CBOR, and ConfigMaps are encrypted. Leases are in a second cluster.
-# STAY=SECONDS is the time after the last `undelete` for which objects must stay (default: 0; it
-# waits 10 s itself).
+# Tests `--decode`, `du` and `undelete` of mainstayctl on the objects of a real control plane, which
+# stores custom resources as CBOR, encrypts ConfigMaps and keeps Leases in a second cluster.
+#
+# STAY=SECONDS waits that much longer before checking that restored objects still exist (default: 0,
+# since `undelete` itself watches them for 10 s).
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -26,8 +27,7 @@ start_part apiserver
 start_part controllers
 k() { kubectl -n shop "$@"; }
 revision() { c get a -w json | jq .header.revision; }
-# uids ARGUMENT…: lists the objects that `kubectl get` finds, each with its UID and the time of its
-# deletion.
+# uids ARGUMENT…: lists the objects that `kubectl get` finds, with their UID and deletionTimestamp.
 uids() {
     kubectl get "$@" -o json | jq \
         -r '.items[] | "\(.kind) \(.metadata | "\(.name) \(.uid) \(.deletionTimestamp)")"' | sort
@@ -86,7 +86,7 @@ soon "the rollout has begun" '^5$' eval 'k get pods -o name | wc -l'
 
 # -- Deleting
 
-# Nobody removes this finalizer, so the deletion of the namespace never ends.
+# No controller removes this finalizer, so the namespace stays in Terminating.
 k patch thing first --type merge -p '{"metadata": {"finalizers": ["example.com/held"]}}' >/dev/null
 inside=$(uids -n shop $kinds) others=$(uids deployments,replicasets,pods) intact=$(revision)
 kubectl delete clusterrolebinding revoked >/dev/null
@@ -121,8 +121,8 @@ like "without a terminal, it needs --yes" \
     "$(c undelete --namespace shop 2>&1 </dev/null)"
 like "at a terminal, it asks" 'Put back [0-9]+ objects\? .y/N.*nothing was changed' \
     "$(echo n | script -qec "'$mainstayctl' undelete --namespace shop" /dev/null)"
-# A namespace is created again while the question is open. It has another prefix, so that no
-# controller interferes.
+# Recreate a namespace while `undelete` waits at its prompt. We use a different key prefix so that
+# no controller interferes.
 answer_late() {
     until_true 30 grep -q 'y/N' late.out
     c put /elsewhere/namespaces/late "$(late 2 '')" >/dev/null
@@ -139,7 +139,7 @@ like "an outdated plan is not carried out" 'plan is outdated.*"uid":"2"' "$(
 )"
 same "nothing was written yet" 0 "$(k get secrets -o name | wc -l)"
 
-# -- Putting back
+# -- Restoring
 
 c undelete --namespace shop --yes >shop.out 2>&1 &
 shop=$!
@@ -173,11 +173,11 @@ like "a revoked binding stays deleted" NotFound "$(kubectl get clusterrolebindin
 like "a repetition changes nothing" 'No object of revision [0-9]+ is missing' \
     "$(c undelete --namespace shop --at "$intact" 2>&1)"
 
-# The next two commands run at the same time, because each waits for its check.
+# Run the next two undeletes concurrently, because each spends a while watching its result.
 k delete thing first --wait=false >/dev/null
 c undelete /registry/example.com/things/shop/first >thing.out 2>&1 &
 thing=$!
-# The Job is finished and has no time to live, so its controller deletes it each time.
+# The Job is finished and has a TTL of 0, so its controller deletes it whenever it appears.
 kubectl apply -f "$here/objects/job.yaml" >/dev/null
 soon "the job is gone" NotFound kubectl get job brief
 c undelete /registry/jobs/default/brief >job.out 2>&1
@@ -189,7 +189,8 @@ code=$?
 same "the deletion of one object is stopped" "0 " \
     "$code $(k get thing first -o 'jsonpath={.metadata.deletionTimestamp}')"
 
-# This time the deletion ends, and the history is compacted, so only the archive has the objects.
+# This time the deletion completes and the history is compacted, so only the archive still has the
+# objects.
 spawn archiver "$mainstayctl" archive run --to "file://$dir/archive" --interval 200ms
 k patch thing first --type merge -p '{"metadata": {"finalizers": null}}' >/dev/null
 until_true 30 c archive status --from "file://$dir/archive" || die "there is no archive"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Moves a control plane from etcd to Mainstay, back, and to Mainstay again. Only the program
-# changes, and a witness writes and watches all the time. $FROM lists the releases of etcd, and
-# $SIZES the numbers of members. scripts/long/kubeadm-check tests the same with static pods.
+# Moves a control plane from etcd to Mainstay, back, and to Mainstay again, changing only the
+# binary, while witness.py continuously writes and watches. $FROM lists the etcd releases to test
+# and $SIZES the cluster sizes. scripts/long/kubeadm-check tests the same with static pods.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -63,7 +63,8 @@ for release in ${FROM:-3.5 3.7}; do
         echo "== etcd $release, members: $size"
         ids=$(seq "$size")
         server=$old/etcd start_store "$size"
-        # The leader comes last, as the guide advises. etcd drops writes when its leader stops.
+        # Make the last member to be replaced the leader, as the guide advises, because etcd drops
+        # writes when its leader stops.
         e move-leader "$(e member list | grep ", m$size," | cut -d, -f1)" >/dev/null
         start_part apiserver
         spawn witness python3 "$here/witness.py" replacement 0.2

@@ -1,15 +1,15 @@
 """Writes, lists and watches through the apiserver until SIGTERM, and checks every response.
 
-Use: witness.py NAMESPACE [PAUSE]     PAUSE is the number of seconds between two objects of a writer
+Use: witness.py NAMESPACE [PAUSE]     each writer waits PAUSE seconds between objects
 
-Each writer creates a config map, updates it, and deletes every second one. These are the promises:
+Each writer creates a ConfigMap, updates it, and deletes every second one. We check that:
 - After a write, a consistent list is at least as new as that write, and shows it.
 - The watch has each acknowledged write once and in order, and its events lead to the final list.
 - At the end, the store has the last acknowledged version of each object.
 
-A failed write may or may not have happened, so the writer leaves that object alone. Each line of
-the output starts with `ack`, `failed` (a request, or the watch), `WRONG` (a broken promise) or
-`summary`. The exit code is 1 if a promise is broken.
+A failed write may or may not have been applied, so the writer abandons that object. Each output
+line starts with `ack`, `failed` (a request or the watch), `WRONG` (a violation) or `summary`. The
+exit code is 1 if there was a violation.
 """
 
 import http.client
@@ -31,7 +31,7 @@ acknowledged = []  # (version, type of the event, name); a deletion returns no v
 expected = {}  # the last version of each object whose state is certain, or None if it was deleted
 events = []  # as in `acknowledged`
 watched = {}  # the version of each object according to the watch
-gaps = []  # ranges of versions that the apiserver no longer had for the watch
+gaps = []  # ranges of versions that the watch missed because of 410 Gone
 failures, errors, times = [], [], []
 
 
@@ -66,8 +66,7 @@ def request(method, path, body=None):
     times.append(time.monotonic() - began)
     if 200 <= status < 300:
         return response
-    # Nobody else writes these objects, so a conflict or a missing object means that the store has
-    # lost a write.
+    # Each object has a single writer, so a conflict or a 404 means that the store lost a write.
     require(method not in ("PUT", "DELETE") or status not in (404, 409), method, path, status)
     failed(method, path, status, response.get("message"))
     time.sleep(0.2)
@@ -106,8 +105,7 @@ def writer(number):
 
 
 def follow(version):
-    """Watches as an informer does: it resumes after an error, and lists again if its version is
-    gone."""
+    """Watches like an informer: resumes after an error, and relists on 410 Gone."""
     while True:
         try:
             for event in watch(PATH, version, timeout=600):
@@ -152,7 +150,7 @@ def check_the_end():
     )
     seen = set(events)
     for version, kind, name in acknowledged:
-        # The comparison with the final list covers a deletion that may lie in a gap.
+        # A deletion has no version, so any gap excuses it. The final list still covers it.
         is_excused = any(version is None or version in gap for gap in gaps)
         require(
             (version, kind, name) in seen or is_excused,

@@ -1,7 +1,9 @@
-// Load keeps requests in flight with etcd's Go client, which spreads them over all endpoints.
+// Load generates a closed-loop load with etcd's Go client, which spreads requests over all
+// endpoints.
 //
-// The benchmark runs this program. It prints "begin" after a warm-up, "end" when the time is over,
-// and then the latency of each response in between, in microseconds. Any error ends it.
+// The benchmark runs this program. It prints "begin" after the warm-up and "end" after the
+// measurement, followed by the latency of each measured request in microseconds. It exits on any
+// error.
 package main
 
 import (
@@ -52,7 +54,8 @@ func newValue() string {
 	return string(value)
 }
 
-// prepare returns the request of one worker. The request reports whether its response was right.
+// prepare returns a function that sends one request for this worker, and reports whether the
+// response was correct.
 func prepare(ctx context.Context, client *clientv3.Client, worker int) func(context.Context) bool {
 	key, value := fmt.Sprint("/registry/workers/", worker), newValue()
 	revision := must(client.Put(ctx, key, value)).Header.Revision
@@ -80,7 +83,7 @@ func prepare(ctx context.Context, client *clientv3.Client, worker int) func(cont
 	case "linearizable get":
 		return get()
 	case "serializable get":
-		// Every member has to apply the put first.
+		// Give every member time to apply the put.
 		time.Sleep(100 * time.Millisecond)
 		return get(clientv3.WithSerializable())
 	case "lease renewal":
@@ -95,7 +98,8 @@ func prepare(ctx context.Context, client *clientv3.Client, worker int) func(cont
 
 func main() {
 	flag.Parse()
-	// The heap is tiny, so the default would spend the servers' CPUs on constant collections.
+	// With our tiny heap, the default GC target would collect constantly and take CPU from the
+	// servers.
 	debug.SetGCPercent(1000)
 	config := clientv3.Config{Endpoints: flag.Args(), Logger: zap.NewNop()}
 	if *ca != "" {

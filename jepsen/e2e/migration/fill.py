@@ -1,5 +1,5 @@
-"""Fills a store over the JSON gateway. Writes large transactions, so that a million keys take about
-a minute.
+"""Fills a store through the JSON gateway, using large transactions so that a million keys take
+about a minute.
 
 Use: fill.py URL KEYS
 Each key is `k/` and eight digits. Every tenth key is written twice and every hundredth one is

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Takes over the data directory of a real etcd member, and continues with the same flags. All keys,
-# revisions, leases, users and alarms must be there, and etcd must not start on the old files any
-# more.
+# Takes over the data directory of a real etcd member and starts with the same flags. All keys,
+# revisions, leases, users and alarms must survive, and etcd must then refuse to start on the old
+# files.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 import() { "$mainstayutl" import --data-dir "$dir/data" "$@" 2>&1; }
 initial_cluster 1
 cluster_flags=(--data-dir "$dir/data" --bcrypt-cost 4)
-# facts USER: everything that a client can see, without times and terms
+# facts FLAG…: prints everything that a client can see, except remaining TTLs and Raft terms.
 facts() {
     e "$@" get "" --prefix -w json | sed 's/"raft_term":[0-9]*//'
     e "$@" get "" --prefix --rev=$old -w json | sed 's/"raft_term":[0-9]*//; s/"revision":[0-9]*//'

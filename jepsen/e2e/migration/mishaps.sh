@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Lets each step of the way in and of the way back fail. One of the two servers must then serve all
-# data, and the error must say which. Also replays what installers do with the data directory.
+# Makes each step of the migration and of the rollback fail. After each failure, either etcd or
+# Mainstay must serve all the data, and the error must say which. Also replays what installers do
+# with the data directory.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -10,7 +11,7 @@ data=$dir/disk/data
 initial_cluster 1
 cluster_flags=(--data-dir "$data" --max-txn-ops 1000 --heartbeat-interval 20 --election-timeout 200)
 mkdir disk small && mount -t tmpfs -o size=400m none disk && mount -t tmpfs -o size=64k none small
-# Without these capabilities, permissions apply to root too.
+# Drop the capabilities that let root bypass file permissions.
 unprivileged="setpriv --bounding-set=-dac_override,-dac_read_search"
 
 state() { e get "" --prefix -w json | jq -c '[.header.revision, .kvs]' | sha256sum; }

@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
-# Replaces the members of a running etcd cluster as an operator does: asks `mainstayctl
-# replace-etcd` before each step, and does what it says. Also tries what must be rejected: steps
-# that could cost the majority, and a member of Mainstay with an empty directory beside members of
-# etcd.
+# Replaces the members of a running etcd cluster as an operator would, following the advice of
+# `mainstayctl replace-etcd` at each step. Also tries what must be rejected: steps that could lose
+# the quorum, and a Mainstay member with an empty data directory among etcd members.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 
-# is_rejected WHAT REGEX FLAG…: member 3 must end by itself with an empty directory, and its last
-# lines must match.
+# is_rejected WHAT REGEX FLAG…: checks that member 3 refuses to start on an empty data directory,
+# and that the end of its log matches.
 is_rejected() {
     launch 3 --data-dir "$dir/empty" "${@:3}"
     ended
@@ -19,7 +18,7 @@ running() {
     local n
     for n in 1 2 3; do alive $n && echo; done | wc -l
 }
-# says TEXT: waits until the guide says it.
+# says TEXT: succeeds if the output of `replace-etcd` contains TEXT.
 says() { [[ $(next) == *"$1"* ]]; }
 
 echo "== before"

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Moves a store with many keys from etcd to Mainstay and back, by backups and by an import. The
-# hash, an old revision, leases, users and permissions must be the same after each step. Use:
-# round_trip.sh [DIR [KEYS]]
+# Moves a large store from etcd to Mainstay and back, via backups and via an import. The hash, an
+# old revision, leases, users and permissions must be unchanged after each step.
+#
+# Use: round_trip.sh [DIR [KEYS]]
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -82,7 +83,7 @@ both "snapshot save from etcd" "$mainstayctl" --endpoints "$client" "${access[@]
 stop
 both "snapshot status" "$mainstayutl" snapshot status "$dir/by-them" -- "$etcdutl" snapshot status \
     "$dir/by-them"
-# etcd 3.5 counts the rows of more tables.
+# Ignore the key count, for which etcd 3.5 includes more buckets.
 same "both tools name the same hash and revision" "$(cut -d, -f1-2 "$dir/output")" \
     "$(cut -d, -f1-2 <<<"$said")"
 both "snapshot restore of etcd's backup" "$mainstayutl" snapshot restore "$dir/by-them" \
@@ -92,8 +93,8 @@ serve "$server" "$dir/ours"
 is_same "a member of Mainstay from etcd's backup"
 
 echo "== and back"
-# The new cluster has Mainstay's version. As with etcd, a downgrade must come before a backup for an
-# older release. etcd 3.5 does not look.
+# The restored cluster has Mainstay's version, so as with etcd we must downgrade before taking a
+# backup for an older release. etcd 3.5 doesn't check the version.
 release=$("$etcd" --version | sed -n 's/^etcd Version: \(3\.[0-9]*\).*/\1/p')
 if [ "$release" = 3.6 ]; then
     like "downgrade enable" 'success' "$(e downgrade enable "$release" 2>&1)"
@@ -103,7 +104,7 @@ fi
 both "snapshot save from Mainstay" "$mainstayctl" --endpoints "$client" "${access[@]}" snapshot \
     save "$dir/back" \
     -- "$etcdctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/back-by-them"
-# This token's index must be beyond the log of the restored etcd.
+# Log in repeatedly, so that the last token's Raft index is beyond the restored etcd's log.
 for i in {1..30}; do
     token=$(curl -s "$client/v3/auth/authenticate" -d '{"name":"anna","password":"pw"}' |
         jq -r .token)

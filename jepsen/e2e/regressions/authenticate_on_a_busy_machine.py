@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Other programs of the machine keep all CPUs busy while clients authenticate with a password. The
-median authentication may take twice its time on the idle machine and a second more."""
+"""Password logins must not starve while other processes keep all CPUs busy: the median may be at
+most twice that on the idle machine, plus one second."""
 
 import multiprocessing
 import os

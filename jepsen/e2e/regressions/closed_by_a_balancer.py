@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A balancer stands before a member that is down for two seconds. It accepts each connection and
-closes it at once. A put that begins meanwhile must succeed when the member is back."""
+"""A load balancer whose backend is down for two seconds accepts each connection and immediately
+closes it. A put that starts during that time must succeed once the member is back."""
 
 import socket
 import subprocess

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""The alarm CORRUPT names a member while a watch there waits for its slow client. The watch
-requires a leader, as those of Kubernetes do. It must end with the error, and not go on with the
-member's data."""
+"""A CORRUPT alarm is raised for a member while one of its watches is blocked on a slow client. The
+watch requires a leader, like those of Kubernetes, so it must fail with the error instead of
+continuing to deliver the member's data."""
 
 import http.client
 import json

@@ -18,12 +18,12 @@ for at in range(0, len(keys), 100):
     member.post("kv/txn", {"success": puts})
 expected = member.post("kv/range", everything)["kvs"]
 member.stop()
-# A defragmentation moves the recent changes of the index into its pages.
+# Defragment to flush the recent index changes into the index's pages.
 member = Member(*flags)
 member.post("maintenance/defragment", {})
 member.stop()
 
-# Only the index has the keys in their order.
+# Corrupt a key in the index, which is the only place where keys are adjacent in sorted order.
 path = pathlib.Path(*glob.glob(f"{dir}/m/member/store/*/data.mdb"))
 first, second = (key[10:].encode() for key in sorted(keys)[500:502])
 content, count = re.subn(b"(?s)%b(?=.{,80}%b)" % (first, second), b"x" * 30, path.read_bytes())

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A CA has expired, but a certificate that it signed has not. The server must reject a client with
-# this certificate, also if the CA file has a new CA beside the old one, as after a rotation.
+# The server must reject a client certificate that is still valid but whose CA has expired, even if
+# the CA file also contains a new CA, as it does after a rotation.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

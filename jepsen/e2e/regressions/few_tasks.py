@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""An operator limits the number of tasks (TasksMax=, pids.max). With any limit, a member either
-runs with all of its threads or ends with the remedy."""
+"""Under any task limit (TasksMax=, pids.max), a member must either start all its threads or exit
+with a message that says how to raise the limit."""
 
 import os
 import subprocess
@@ -9,8 +9,8 @@ from harness import check, end, member_command, skip
 
 
 def run(tasks, *command):
-    """Runs a command until it ends, or for five seconds. The limit counts the tasks of a user, and
-    does not apply to root."""
+    """Runs a command for up to five seconds with RLIMIT_NPROC set to `tasks`. We switch to an
+    unused UID, because the limit is per user and doesn't apply to root."""
     user = [
         "setpriv",
         f"--reuid={40000 + os.getpid() % 20000}",
@@ -30,7 +30,7 @@ if [run(tasks, "sh", "-c", "true & wait").returncode == 0 for tasks in (1, 2)] !
 
 TIMED_OUT = 124
 command = member_command()
-# The log needs the second thread.
+# Start at 2, because logging needs a thread of its own.
 for tasks in range(2, 1000):
     ended = run(tasks, *command)
     if ended.returncode != 1 or "TasksMax=" not in ended.stderr or "panicked" in ended.stderr:

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Two members allow only the common name "good" for peers. The third one has a certificate of the
-# same CA with the name "bad".
-# It must get no data and must not count for the quorum, whoever opens the connection.
+# Two members allow only peers with the common name "good", and the third has a certificate from the
+# same CA with the name "bad". It must neither receive data nor count towards the quorum, regardless
+# of which side opens the connection.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Nobody reads the member's standard error any more, and the pipe is full when the member has a
-line to write. It must serve its clients, and end when it is asked to."""
+"""A member whose stderr is a full pipe that is never read must still serve clients and exit on
+SIGTERM."""
 
 import os
 import subprocess
@@ -12,7 +12,7 @@ read, write = os.pipe()
 member = Member(stderr=write)
 revision = member.put("a", "a")["header"]["revision"]
 time.sleep(1)
-# This opens the pipe once more, so the member's own end still blocks.
+# Reopen the pipe, so that O_NONBLOCK doesn't affect the member's file description.
 filler = os.open(f"/proc/self/fd/{write}", os.O_WRONLY | os.O_NONBLOCK)
 try:
     while True:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Somebody forgot the "s" of https://. The server closes the connection. Its log must say who called
-# and why it was rejected.
+# When a client uses http:// on a TLS port, the server closes the connection, and must log the
+# client's address and the reason.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

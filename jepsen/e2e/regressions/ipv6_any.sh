@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A member that listens on 0.0.0.0 must also serve clients that come over IPv6, because Go opens one
-# socket for both. The script runs in a network of its own.
+# A member that listens on 0.0.0.0 must also accept IPv6 clients, as etcd does (Go opens a
+# dual-stack socket). The script runs in its own network namespace.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A client lists the leases and counts keys while another one revokes a lease with many keys. The
-lease and its keys must go at the same moment."""
+"""Revoking a lease with many keys must be atomic: a concurrent reader must never see the lease
+without its keys, or the keys without their lease."""
 
 import threading
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""An ordinary user keeps 150,000 keys on one lease. It asks for the list of leases 40 times at
-once, and sends one transaction of 128 puts on the lease. Other clients must wait for at most a
-second."""
+"""An unprivileged user with 150,000 keys on one lease must not delay other clients by more than a
+second, whether it lists the leases 40 times concurrently or sends a transaction of 128 puts on that
+lease."""
 
 import threading
 import time
@@ -21,8 +21,8 @@ def puts(first, count):
 
 
 def beside(load, *request):
-    """Four clients repeat a request from a second before `load` until it is done. Returns whether
-    nobody waits for more than a second and nothing fails, and the details."""
+    """Runs `load` while four clients repeat `request`, starting a second earlier. Returns (ok,
+    details), where ok means that nothing failed and no request took more than a second."""
     waits, errors, stop = [], [], threading.Event()
 
     def client():

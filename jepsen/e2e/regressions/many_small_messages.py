@@ -1,15 +1,15 @@
 #!/usr/bin/env python3
-"""One client keeps 20,000 leases alive, or starts as many watches. Like the Go client, it sends
-each request in a frame of its own, faster than the member responds. Another client has sent many
-frames for calls that had already ended, as after deadlines. The connection must last, and every
-request must get its response."""
+"""A client sends 20,000 lease renewals or watch creations on one stream, one per DATA frame like
+the Go client, faster than the member responds. In the last case it first sends many frames for
+streams that are already closed, as happens after timeouts. The connection must stay open, and every
+request must get a response."""
 
 import socket
 import struct
 
 from harness import Member, check, end
 
-# All requests fit into the window of their stream.
+# Few enough that all requests fit into the stream's flow-control window.
 COUNT = 20000
 DATA, HEADERS, SETTINGS, GOAWAY, WINDOW_UPDATE = 0, 1, 4, 7, 8
 WINDOW = 1 << 30
@@ -20,8 +20,8 @@ def frame(kind, flags, stream, payload):
 
 
 def responses(method, request, ended_calls):
-    """Sends a request many times on one stream. Returns the number of responses, and the reason for
-    an early end."""
+    """Sends `request` COUNT times on one stream. Returns the number of responses, and the reason if
+    the connection closed early."""
     fields = {
         ":method": "POST",
         ":scheme": "http",
@@ -40,7 +40,7 @@ def responses(method, request, ended_calls):
         )
         incoming, body, count = connection.makefile("rb"), b"", 0
         try:
-            # The member's first frame has its settings. They count from the acknowledgement on.
+            # Read the member's SETTINGS frame, which takes effect once we acknowledge it.
             incoming.read(int.from_bytes(incoming.read(9)[:3], "big"))
             stream = 2 * ended_calls + 1
             connection.sendall(frame(SETTINGS, 1, 0, b"") + frame(HEADERS, 4, stream, headers))

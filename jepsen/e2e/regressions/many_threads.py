@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A member moves to a machine with many CPUs, and keeps its limit of 1,024 open files. Its threads
-need some of them. Idle clients must still leave enough to the log."""
+"""With many serving threads and a limit of 1,024 open files, the threads' own descriptors must be
+accounted for, so that idle clients can't use up the ones that the WAL needs."""
 
 import http.client
 import json
@@ -19,7 +19,7 @@ idle = []
 for _ in range(1024):
     idle.append(socket.create_connection(("127.0.0.1", member.port)))
     idle[-1].sendall(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n")
-# These puts fill more than one segment of the log.
+# Write enough to make the WAL open a new segment.
 put, written, most = json.dumps({"key": b64("a"), "value": b64(bytes(900_000))}), 0, 0
 try:
     for _ in range(100):

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A password has leaked, so the administrator deletes the user and makes it again. The old user's
-signed token must not read keys any more, whichever request it is for."""
+"""After a password leak, the administrator deletes and recreates the user. The old user's JWT must
+no longer be able to read keys through any RPC."""
 
 import os
 import subprocess

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# A backup is restored into the root of a fresh volume, which has the directory "lost+found", and
-# its log into another volume.
-# Both directories exist and cannot be replaced.
+# Restores a backup into the root of a fresh volume (which contains "lost+found"), and with the WAL
+# on a second volume. Being mount points, these directories already exist and can't be replaced.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A program puts keys with a client certificate whose common name is its user. The administrator
-adds and deletes other roles meanwhile. No put may fail."""
+"""Puts that authenticate by the client certificate's common name must not fail while the
+administrator concurrently adds and deletes unrelated roles."""
 
 import os
 import ssl
@@ -11,7 +11,7 @@ from harness import Member, certs, check, ctl, dir, end
 
 certs()
 certs("app", "--usage", "clientAuth")
-# The gateway takes no client certificate with a common name, so the administrator's has none.
+# The gateway rejects client certificates with a common name, so the administrator's has none.
 certs("admin", "--subject", "/O=admin", "--usage", "clientAuth")
 
 

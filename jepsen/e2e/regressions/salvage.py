@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
-"""The only member of a cluster has lost files, or they were copied at different times. Each failed
-start names a command.
-That command must give back the keys, the leases and the users, and must not change the
-directory."""
+"""The only member of a cluster has lost files, or has files that were copied at different times.
+Each failed start must suggest a command that recovers the keys, leases and users without modifying
+the damaged directory."""
 
 import glob
 import json
@@ -57,8 +56,8 @@ check(
 
 
 def salvage(what, keys, harm):
-    """Lets `harm` change a copy of the directory and return more flags. Then follows the advice of
-    the rejection."""
+    """Damages a copy of the data directory with `harm`, which may return extra server flags. Then
+    runs the command that the failed start suggests, and checks the result."""
     data = f"{dir}/{what}"
     shutil.copytree(original, data)
     flags = harm(f"{data}/member") or []

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# A member cannot reach another one, because nobody listens at its URL or because its certificate is
-# of another CA. The member's own log must name the URL and the reason.
+# When a member can't reach a peer, because the connection is refused or the peer's certificate is
+# from another CA, its log must name the URL and the reason.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 warned() { grep -E '"level":"(warn|error)"' "$1" | grep -qE "$2"; }
-# A log that never names the reason prints its warnings.
+# names WHAT LOG REGEX: waits for a matching warning. On failure, shows the warnings that were
+# logged.
 names() {
     until_true 15 warned "$2" "$3"
     same "$1" yes "$(warned "$2" "$3" && echo yes || grep -E '"level":"(warn|error)"' "$2" |

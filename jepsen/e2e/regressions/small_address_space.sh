@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Some ARM kernels give a process 512 GiB of addresses, and service managers may give it less. The
-# member must take what there is, also for the second store that a defragmentation fills.
+# Some ARM kernels limit a process's address space to 512 GiB, and service managers may lower that
+# further. The member must work within the limit, even while a defragmentation maps a second store.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

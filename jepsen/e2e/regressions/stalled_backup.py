@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A client that reads a backup has stalled half way. A physical compaction, as maintenance jobs run
-it, must still get a response."""
+"""A physical compaction must complete even while a client has stalled halfway through downloading a
+backup."""
 
 import os
 import socket

@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
-"""400 programs watch through the JSON gateway, half of them by WebSocket, and hang. Another client
-writes 60 values of 1 MB.
-The member's memory may grow by 500 MB at most."""
+"""400 clients watch through the JSON gateway (half of them over WebSocket) and stop reading, while
+another writes 60 values of 1 MB. The member's memory may grow by at most 500 MB."""
 
 import os
 import socket
@@ -17,12 +16,12 @@ UPGRADE = (
 
 
 def watch(by_websocket):
-    """Creates a watch, reads until it exists, and nothing after that."""
+    """Creates a watch, and stops reading once the server has confirmed it."""
     connection, response = socket.socket(), b""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     connection.settimeout(20)
     connection.connect(("127.0.0.1", member.port))
-    # A WebSocket message is one frame with an empty mask.
+    # Over WebSocket, the request is one text frame with an all-zero masking key.
     begin, create = (
         (UPGRADE, bytes([0x81, 0x80 | len(CREATE), 0, 0, 0, 0]) + CREATE)
         if by_websocket

@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# Tests a server on bad disks: full, read-only, with another member's data, and damaged. The server
-# must report the problem, and must end or continue as it should. It must lose nothing that it has
-# acknowledged. Some parts mount a tmpfs as a small file system. Without the permission to mount,
-# they are skipped with a message.
+# Tests a server on disks that are full, read-only, damaged or hold another member's data. In each
+# case it must report the problem, exit or continue as appropriate, and lose no acknowledged write.
+# The parts that need a small tmpfs are skipped if we aren't allowed to mount one.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -75,8 +74,8 @@ else
     same "reads go on after a restart on the full disk" "$(lines b/1 kept)" "$(e get b/1)"
     sleep 1
     alive || fail "the restarted server goes on" "a process" "none: $(tail -2 "$dir/filling.log")"
-    # There is some space, but not enough. With this flag, the alarm stays until an operator removes
-    # it.
+    # Free some space, but not enough. With --auto-disarm-nospace=false, the alarm stays until an
+    # operator disarms it.
     truncate -s -50M "$small/ballast"
     until_true 10 eval 'e alarm list | grep -q NOSPACE' ||
         fail "the alarm is on" NOSPACE "$(e alarm list 2>&1)"
@@ -89,7 +88,7 @@ else
     stop
 
     echo "-- a write that fails nonetheless"
-    # The disk reports free space but has none. A limit on the size of files has this effect.
+    # Use a file size limit to make writes fail even though the disk reports free space.
     rm -rf "$small/etcd"
     trap '' XFSZ
     through="prlimit --fsize=$((80 << 20))" start lied --data-dir "$small/etcd"
@@ -133,9 +132,9 @@ same "and the alarm is off" "" "$(e alarm list)"
 stop
 
 echo "-- whose directory"
-# Only two of three members run. The third one is never started, so its directory belongs to nobody.
+# Start only m1 and m2, so that we can try various data directories as m3.
 initial_cluster 1 2 3
-# At first, a member of another cluster is at its address. That cluster has no majority.
+# First, a member of another cluster (which has no quorum) runs at m3's address.
 launch 3 --initial-cluster-token another --data-dir "$dir/foreign.etcd"
 until_true 20 grep -q 'serving peer traffic' "$dir/m3.log"
 launch 2
@@ -166,7 +165,7 @@ alive || fail "the new member waits" "a process" "$(tail -1 "$dir/m3.log")"
 crash
 start 3
 use 1
-# A member can be removed only after the others have been connected for some seconds.
+# Retry, because a removal is refused until the peers have been connected for a few seconds.
 soon "member remove" 'removed from cluster' e member remove "$(e member list | grep ', m3,' |
     cut -d, -f1)"
 ended 3
@@ -251,8 +250,8 @@ echo "-- damage"
 start hurt
 same "put" OK "$(e put kept yes)"
 stop
-# damaged NAME: copies that directory; $segment is its log, and $batches the place where the log's
-# batches begin.
+# damaged NAME: copies hurt.etcd to NAME.etcd, and sets $segment to the copy's last WAL segment and
+# $batches to the offsets of the batches in it.
 damaged() {
     rm -rf "$dir/$1.etcd"
     cp -a "$dir/hurt.etcd" "$dir/$1.etcd"
@@ -293,13 +292,13 @@ truncate -s 12288 "${data/hurt.etcd/short.etcd}"
 rejects "the end of the store cut off" 1 \
     'data.mdb is cut off: the file has 12288 bytes instead of [0-9]+' --data-dir "$dir/short.etcd"
 
-# After a kill in the middle of a write, half a batch follows the last synced one.
+# Simulate a torn write: part of a batch follows the last one that was synced.
 start hurt
 for n in 1 2 3; do e put "kept$n" yes >/dev/null; done
 sleep 1
 crash
 damaged torn
-# The file ends with the seal that the last orderly stop has written.
+# The last marker in the file is the seal from the previous clean shutdown.
 scribble "${batches[-2]}" 30
 start torn
 like "half a batch at the end is cut, and that is said" 'cut a torn tail off the log' \

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests mistakes at the command line and requests beyond the limits. Each must get a clear error,
-# with the same exit code, status code and message as in etcd, if etcd has one.
+# Tests command-line mistakes and requests that exceed the limits. Each must produce a clear error,
+# with etcd's exit code, status code and message where etcd has one.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -38,7 +38,7 @@ echo "-- directories and ports"
 : >"$dir/file"
 rejects "a data directory that is a file" 1 'Not a directory|File exists' --data-dir "$dir/file"
 mkdir -m 500 "$dir/closed"
-# Root may write everywhere. So another user runs the server, from a place that this user can reach.
+# Root ignores permissions, so run a copy of the server as an unprivileged user.
 chmod 711 "$dir"
 install "$server" "$dir/server"
 through=$([ "$(id -u)" != 0 ] || echo setpriv --reuid 65534 --clear-groups) server=$dir/server \

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Three members and an archiver move to a new CA without a restart: both CAs in the file, new
-# certificates, only the new CA.
+# Rotates the CA of three members and an archiver without restarts, in three steps: trust both CAs,
+# switch to new certificates, and trust only the new CA.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -68,7 +68,8 @@ soon "the metrics show the end of the new CA" not_after changed
 c put a third >/dev/null
 soon "an open connection of the old CA continues" third cat watcher.log
 
-# Open connections prove nothing. This makes the other two members and the archiver connect again.
+# Existing connections don't use the new CA. Restart m3 to force its peers and the archiver to
+# reconnect.
 stop 3
 launch 3
 ready 3 || die "the other members connect with the new CA"

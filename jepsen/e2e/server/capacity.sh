@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# A member with 128 MB must carry each load of the capacity benchmark, at a size near etcd's limit.
+# A member limited to 128 MB must sustain each workload of the capacity benchmark, at a size close
+# to etcd's limit.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# A store that fits its quota only because it is compressed: its warning, a crash, its backup, and
-# damage.
-# Then a store near its quota, with values that do not compress.
+# Tests a store that fits its quota only thanks to compression: the warning about it, a crash,
+# backup and restore, and damage. Then tests a store near its quota with incompressible values.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -31,7 +30,7 @@ same "an old revision" "7 $object" "$(c get /objects/7 --rev 20 --print-value-on
 like "its row is cached" '^[0-9]{5,}$' "$(metric mainstay_store_cache_bytes)"
 
 c snapshot save "$dir/backup.db" >/dev/null 2>&1
-# etcdutl writes to the file.
+# Use a copy, because etcdutl modifies the file.
 cp "$dir/backup.db" "$dir/copy.db"
 same "etcd's tool reads the backup" "$expected" \
     "$("$etcdutl" hashkv "$dir/copy.db" -w json 2>/dev/null | jq .hash)"

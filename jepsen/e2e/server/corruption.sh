@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Changes a value in the store of one of three members. The others must name this member, it must
-# stop serving, and a requested rebuild must repair it. repair.sh tests the automatic one.
-# The program `jepsen` must be beside the server.
+# Corrupts a value in the store of one of three members. The cluster must raise an alarm for that
+# member, it must stop serving, and a manual rebuild must repair it (repair.sh tests the automatic
+# rebuild). The `jepsen` binary must be in the same directory as the server.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 alarms() { at=1 e alarm list; }
 id() { at=3 e endpoint status -w json | grep -oE '"member_id":[0-9]+' | head -1 | cut -d: -f2; }
 
-# trial NAME FLAG…: the same scenario with each of the two checks.
+# trial NAME FLAG…: runs the scenario with the corruption check that the flags enable.
 trial() {
     local name=$1
     shift
@@ -22,12 +22,12 @@ trial() {
     stop 3
     like "$name: a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
     start 3
-    # The check of all keys may find out before the member is asked for its value.
+    # The periodic full check may detect the corruption before we read the value.
     local wrong='^value21$'
     [ "$name" = compactions ] || wrong+='|the data of this member is corrupt'
     like "$name: the member has another value than the others" "$wrong" \
         "$(at=3 e get --consistency=s --print-value-only key20 2>&1)"
-    # The second check needs a compaction that includes the changed value.
+    # The compaction hash check needs a compaction that covers the changed value.
     at=1 e compact 10 >/dev/null
     at=1 e compact 21 >/dev/null
     until_true 30 eval '[ -n "$(alarms)" ]'

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Tests how the members of a new cluster find one another with an etcd cluster that is already
-# running. The expected responses are those of etcd 3.7, so the script also passes with an etcd as
-# SERVER.
+# Tests v3 discovery, in which the members of a new cluster find each other through an existing etcd
+# cluster. The expected responses are etcd 3.7's, so the script also passes with SERVER set to etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Tests everything that needs DNS: members whose certificates have only a wildcard name, members
-# that find one another by SRV records, and clients that find the members in the same way. It needs
-# root, because it runs in a network of its own, with its own DNS server. The expected responses are
-# those of etcd 3.7, so the script also passes with an etcd as SERVER.
+# Tests everything that depends on DNS: peer certificates with only a wildcard name, and SRV
+# discovery by members and by clients. It needs root, because it runs its own DNS server in a
+# network namespace. The expected responses are etcd 3.7's, so the script also passes with SERVER
+# set to etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 isolate
 
-# Each member has an address. 10.9.0.8 and 10.9.0.9 belong to other machines.
+# 10.9.0.1 to 10.9.0.3 are the members, and 10.9.0.8 and 10.9.0.9 play other machines.
 for n in 1 2 3 8 9; do ip address add "10.9.0.$n/32" dev lo; done
 echo "nameserver 127.0.0.1" >"$dir/resolv.conf"
 echo "127.0.0.1 localhost" >"$dir/hosts"
@@ -26,7 +26,8 @@ echo "PTR 10.9.0.9 m9.other.svc.cluster.local" >>"$dir/records"
 spawn dns python3 "$here/dns_server.py" 127.0.0.1 "$dir/records"
 until_true 10 grep -q listening "$dir/dns.log"
 
-# A certificate as an operator of Kubernetes makes it. No name and no address of a member is in it.
+# A wildcard certificate like those that Kubernetes operators issue, with no member's own name or
+# IP.
 certs ca
 certs peer --names "DNS:*.$domain" --usage serverAuth,clientAuth
 tls=(--peer-cert-file "$dir/peer.crt" --peer-key-file "$dir/peer.key" --peer-trusted-ca-file
@@ -47,8 +48,8 @@ await 1 2 3
 same "three members find one another" "m1 m2 m3" "$(e member list 2>&1 | cut -d, -f3 | sort |
     xargs)"
 same "a write" OK "$(e put a b 2>&1)"
-# visit FROM: the HTTP code that a machine with the right certificate gets from a member's peer
-# port.
+# visit FROM: prints the HTTP status that m1's peer port returns to a client with a valid
+# certificate and the source address FROM.
 visit() {
     curl -s --http1.1 -o /dev/null -w '%{http_code}' --interface "$1" --cacert "$dir/ca.crt" \
         --cert "$dir/peer.crt" --key "$dir/peer.key" \
@@ -62,7 +63,7 @@ like "the log names the reason" "10.9.0.9.* does not match any of DNSNames .*\*\
 echo "PTR 10.9.0.8 m8.$domain" >>"$dir/records"
 same "the same machine with a new name in DNS" 200 "$(visit 10.9.0.8)"
 sed -i /10.9.0.8/d "$dir/records"
-# The member keeps an answer for six times as long as the lookup took.
+# The member caches a DNS answer for six times as long as the lookup took.
 is_rejected() { [ "$(visit 10.9.0.8)" = 000 ]; }
 until_true 10 is_rejected
 same "the same machine without the name again" 000 "$(visit 10.9.0.8)"

@@ -1,8 +1,8 @@
-"""A DNS server for tests. It responds from a list of records, and every other name does not exist.
+"""A DNS server for tests. It answers from a list of records, and with NXDOMAIN for other names.
 
 Use: dns_server.py ADDRESS FILE
 Each line of the file is a record: `A NAME ADDRESS`, `PTR ADDRESS NAME` or `SRV NAME PORT HOST`. The
-file is read for each question, so a test can change the records.
+file is reread for each query, so a test can change the records.
 """
 
 import ipaddress

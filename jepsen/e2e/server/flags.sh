@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests what flags do, and not only that the server accepts them. The expected responses are those
-# of etcd 3.7, so the script also passes with an etcd as SERVER.
+# Tests that flags have their effect, not just that the server accepts them. The expected responses
+# are etcd 3.7's, so the script also passes with SERVER set to etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -18,7 +18,7 @@ like "--max-txn-ops: 2 of 2" '^SUCCESS' "$(puts 2 | e txn 2>&1)"
 like "--max-txn-ops: 3 of 2" 'too many operations in txn request' "$(puts 3 | e txn 2>&1)"
 like "--max-request-bytes" 'request is too large' "$(head -c 1100 /dev/zero | tr '\0' x |
     e put big 2>&1)"
-# An HTTP/2 server begins with its settings. Number 3 is the limit on streams.
+# Prints the server's HTTP/2 SETTINGS frame in hex. Setting 3 is MAX_CONCURRENT_STREAMS.
 settings() {
     exec 3<>"/dev/tcp/127.0.0.1/${client##*:}"
     printf 'PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0' >&3
@@ -76,7 +76,7 @@ like "--memory-mlock" '^([1-9][0-9]*|no permission)$' "$locked"
 stop
 
 echo "-- TLS"
-# get FLAG…: the response of a client that does not check the certificate.
+# get FLAG…: fetches /health without verifying the server's certificate.
 get() { curl -sk "$@" "$client/health"; }
 start modern --auto-tls --tls-min-version TLS1.3 --self-signed-cert-validity 3
 like "--tls-min-version: a new client" '"health":"true"' "$(get)"
@@ -122,7 +122,7 @@ same "a learner serves local reads" "$(lines kept yes)" "$(e get kept --consiste
 like "a learner rejects other requests" 'rpc not supported for learner' "$(e put kept no 2>&1)"
 like "a learner is not ready" '\[-\]non_learner failed: not supported for learner' \
     "$(curl -s "$client/readyz")"
-# has URL METRIC: the metric must be on the page soon.
+# has URL METRIC: waits for the metric to appear on /metrics.
 has() {
     checks=$((checks + 1))
     until_true 15 eval "curl -s $1/metrics | grep '^$2[{_]'" || fail "$2" "on the page" "not there"
@@ -134,7 +134,7 @@ first_leads() {
     at=2 e move-leader "$first_id"
     curl -s "${clients[1]}/metrics" | grep '^etcd_server_is_leader 1'
 }
-# The leader counts failed promotions. The restart of m2 may have caused an election.
+# Only the leader counts failed promotions, and restarting m2 may have changed the leader.
 until_true 15 first_leads
 like "a promotion of nobody" 'member not found' "$(e member promote 1234 2>&1)"
 has "${clients[1]}" etcd_server_learner_promote_failures
@@ -145,8 +145,8 @@ like "log: promote member" "\"promoted-member-id\":\"$learner\"" \
     "$(grep 'promote member' "$dir/m1.log")"
 like "log: added member" "\"added-peer-id\":\"$learner\".*\"added-peer-is-learner\":true" \
     "$(grep 'added member' "$dir/m1.log")"
-# The leader stands still, so a write that another member has sent to it is lost. The member sends
-# it to the next leader.
+# Freeze the leader, so that a write forwarded to it is lost. The follower must resend that write to
+# the next leader.
 until_true 15 eval "curl -s ${clients[3]}/readyz | grep ok"
 use 3
 kill -STOP "${pids[1]}"
@@ -161,7 +161,7 @@ like "log: removed member" "\"removed-remote-peer-id\":\"$learner\"" \
     "$(grep 'removed member' "$dir/m2.log")"
 stop 3
 for metric in success inflights_total total_duration_seconds; do has "${clients[1]}" "etcd_network_snapshot_send_$metric"; done
-# The first member must lead again, because the rest of this part is about its stop.
+# Make m1 the leader again, because we next test the leadership transfer when it stops.
 until_true 15 first_leads
 for metric in active_peers peer_sent_bytes_total peer_received_bytes_total \
     peer_round_trip_time_seconds; do has "$client" "etcd_network_$metric"; done
@@ -178,7 +178,7 @@ like "without a quorum, a write ends after 7 s" '"code":4,.*"message":"context d
 like "and not earlier" '^([6-9]|1[0-9])$' "$((SECONDS - from))"
 crash
 
-# A cluster moves to TLS one member at a time.
+# Mixed http and https peers, as when a cluster moves to TLS one member at a time.
 certs
 peer_scheme=http reserve 4
 initial_cluster 4 5

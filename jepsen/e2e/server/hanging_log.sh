@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The writes to one member's log hang. The member still serves current reads, and its store does not
-# get ahead of its log.
+# While one member's WAL writes hang, that member must still serve linearizable reads, and its store
+# must not get ahead of its WAL.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -17,7 +17,7 @@ strace -o /dev/null true 2>/dev/null || {
 
 cluster 3 --backend-batch-interval=100ms
 soon "a put before" OK c put key old
-# This lets the last entries of the start pass.
+# Let the member finish writing its startup entries.
 sleep 1
 strace -f -p "${pids[3]}" -P "$dir"/m3.etcd/member/raft/*1.raft -o /dev/null -e trace=pwrite64 \
     -e inject=pwrite64:delay_enter=600s 2>"$dir/strace" &

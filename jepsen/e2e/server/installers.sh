@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
-# Starts one member with the settings, certificates and probes of each installer of Kubernetes, and
-# writes and reads a key.
-# The settings are the files in the server's folder `installers`: flags, variables or a
-# configuration file.
+# For each Kubernetes installer, starts one member with that installer's settings and certificates,
+# runs its probes, and writes and reads a key. The settings (flags, environment variables or a
+# configuration file) come from the `installers` directory under src/.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 settings=$(dirname "$(find "$repository/src" -path '*/installers/probes.tsv')")
 
-# Installers give the member a certificate for localhost and for the address of the machine, here
+# Installers issue a certificate for localhost and for the machine's own address, which here is
 # 127.0.0.2.
 ip=127.0.0.2
 for kind in rsa ec; do
@@ -21,7 +20,7 @@ for kind in rsa ec; do
     for name in ca server client; do mv $kind/$name.{crt,pem}; done
 done
 
-fill() { # replaces the names and ports in the standard input
+fill() { # substitutes the placeholders and ports in stdin
     sed -e "s|{pki}|$dir/$kind|g; s|{data}|$dir/$installer.etcd|g; s|{ip}|$ip|g; s|0\.0\.0\.0|$ip|g" \
         -e "s|:2379\b|:${ports[0]}|g; s|:2380\b|:${ports[1]}|g; s|:2381\b|:${ports[2]}|g; s|:2382\b|:${ports[3]}|g"
 }
@@ -61,7 +60,7 @@ for installer in $(cut -f1 <<<"$probes" | uniq); do
     same "$installer: a write" OK "$(e put /registry/a b)"
     same "$installer: a read" b "$(e get --print-value-only /registry/a)"
     page=(curl -s --max-time 30 --cacert "$kind/ca.pem" "https://$ip:${ports[0]}/version")
-    # These have their pages for clients on another port.
+    # k3s and RKE2 serve HTTP on a separate port from gRPC.
     [ "$installer" = k3s ] || [ "$installer" = rke2 ] ||
         like "$installer: a client with a certificate" etcdserver \
             "$("${page[@]}" --cert "$kind/client.pem" --key "$kind/client.key")"

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# A member has 500 MB of data in a cgroup of 256 MB. A list of 1.5 MB, whose rows are spread over
-# the whole file, must read little more than that from the disk.
+# With 500 MB of data in a 256 MB cgroup, listing 1.5 MB of keys whose rows are scattered over
+# `data.mdb` must read only a few MB from disk.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
-# The default directory may be in memory, where nothing is read from a disk.
+# The default directory may be a tmpfs, which would show no disk reads.
 TMPDIR=$repository/target setup "$@"
 
 if [ -w /sys/fs/cgroup/memory/cgroup.procs ]; then

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Two of three members are lost forever. The third one continues alone with `--force-new-cluster`
-# and has all data. Then it gets a new member.
+# After two of three members are lost for good, the third must continue alone with
+# `--force-new-cluster`, keep all data, and accept a new member.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

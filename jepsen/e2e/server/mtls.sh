@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Starts three members with mTLS, and uses etcdctl with the right certificate, without one, and
-# with one of another CA.
+# Starts three members with mTLS, and connects with a valid client certificate, with none, and with
+# one from another CA.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -48,8 +48,8 @@ curl -sf --cacert "$dir/certs/ca.crt" --cert "$dir/certs/client.crt" --key "$dir
 curl -sf --cacert "$dir/certs/ca.crt" https://127.0.0.1:${ports[0]}/health >/dev/null 2>&1 &&
     die "curl without a certificate was served"
 
-# With authentication, the common name in the certificate (alice) is the user, except for the JSON
-# gateway.
+# With authentication enabled, the certificate's common name (alice) is the user. The JSON gateway
+# rejects such certificates instead.
 client=https://127.0.0.1:${ports[0]} access=("${right[@]}")
 {
     e user add root:x

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Tests whether the server notifies the service manager. A listener on NOTIFY_SOCKET plays systemd
-# for a unit of
-# Type=notify, with a path and with an abstract name.
+# Tests the sd_notify messages of a Type=notify unit. A listener on NOTIFY_SOCKET stands in for
+# systemd, once with a path and once with an abstract socket name.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Members with lost, damaged or wrong data repair themselves, over mutual TLS and without a
-# supervisor. The program `jepsen` must be beside the server.
+# Tests that members with lost, damaged or diverged data repair themselves, over mutual TLS and
+# without a supervisor to restart them. The `jepsen` binary must be in the same directory as the
+# server.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -21,14 +22,15 @@ three() {
     cluster 3 "${tls[@]}" "$@"
     fill
 }
-# whole: three voters must have the data.
+# whole: waits until the cluster has three voters that all have the key.
 whole() {
     local id
     soon "three voters" '^3$' eval 'c member list | grep -c ", started, .*false$"'
     for id in 1 2 3; do soon "m$id has the data" '^value$' value_at $id; done
 }
 
-# As with kubeadm, the flags of each member name only the members before it.
+# grow: adds m2 and m3. As with kubeadm, each member's --initial-cluster lists only itself and the
+# earlier members.
 grow() {
     local id
     for id in 2 3; do
@@ -93,7 +95,8 @@ restore() {
     launch "$1"
 }
 
-# An operator restores one member after the other, with the old flags.
+# An operator restores the members one at a time, with the old flags. The first one restored must
+# not undo that by rejoining the old cluster.
 restored_directory() {
     local old id
     three
@@ -188,7 +191,7 @@ corrected_directories() {
     whole
 }
 
-# The first member returns to the time when it was alone, so it commits without the others.
+# m1 is rolled back to when it was the only voter, so it could commit without the others.
 rolled_back_sole_voter() {
     use_tls
     cluster 1 "${tls[@]}"
@@ -236,7 +239,7 @@ new_cluster() {
     whole
 }
 
-# The member has another peer URL than the one in --initial-cluster.
+# The member's peer URL has changed and no longer matches --initial-cluster.
 moved_member() {
     three
     stop 3
@@ -247,7 +250,8 @@ moved_member() {
     whole
 }
 
-# The members that an operator has given up run again. They lack the later writes.
+# After --force-new-cluster, the abandoned members come back. They lack the later writes, so they
+# must not be used as the source of a repair.
 forced_cluster() {
     local id
     three
@@ -274,7 +278,7 @@ forced_cluster() {
     )"
 }
 
-# The ids of the cluster come from another token than the one in the flags.
+# The restored cluster's IDs derive from a different token than the one in the members' flags.
 restored_with_another_token() {
     local id
     three --initial-cluster-token own
@@ -288,7 +292,8 @@ restored_with_another_token() {
     whole
 }
 
-# A sole member is its own quorum, so a new token must not let it serve beside its cluster.
+# A wiped first member would be its own quorum. Even with a new token, it must rejoin instead of
+# starting a second cluster.
 first_member_with_a_new_token() {
     use_tls
     cluster 1 "${tls[@]}"
@@ -301,7 +306,7 @@ first_member_with_a_new_token() {
     whole
 }
 
-# The volume of the store is missing for one start, and that of the WAL is not.
+# The store's volume is missing for one start, while the WAL's volume is present.
 one_volume_returns() {
     three
     stop 3
@@ -315,7 +320,7 @@ one_volume_returns() {
     whole
 }
 
-# The file of the store can be read, but no write to it becomes durable.
+# `data.mdb` is readable, but every fdatasync on it fails with EIO.
 unwritable_store() {
     local through earlier
     needs "an unwritable store" strace || return

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# A new password ends etcdctl's open watches, and a revoked member is cut off in both directions.
+# Tests that revoking a peer certificate cuts that member off in both directions, and that changing
+# a password terminates the watches opened with the old one.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 certs
-# revoke NAME: writes a list with this certificate.
+# revoke NAME: replaces list.crl with a CRL that revokes only this certificate.
 revoke() {
     local ca=(openssl ca -config ca.conf -name own -md sha256 -cert ca.crt -keyfile ca.key)
     lines '[own]' database=index >ca.conf

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""The disk damages the store and the log beneath a warm page cache. The scrub finds it, and a
-single member repairs itself."""
+"""Corrupts the store and the WAL on disk, underneath a warm page cache. The scrub must find the
+damage, and the only member must repair itself."""
 
 import glob
 import mmap
@@ -12,7 +12,7 @@ import sys
 import time
 import urllib.request
 
-# The mount ends with this namespace.
+# Rerun in a private mount namespace, so that the loop mount disappears when we exit.
 if (
     os.geteuid() == 0
     and "SCRUB_HAS_NAMESPACE" not in os.environ
@@ -65,12 +65,12 @@ def files():
 
 
 def damage(key):
-    """Writes a value, and changes each copy of it on the disk. Returns the files of the log and the
-    store."""
+    """Writes a value and flips bits in every copy of it in the disk image. Returns the paths of the
+    WAL and store files."""
     values[key] = os.urandom(3000)
     member.put(key, values[key])
     await_scrubs(3)
-    # Otherwise, this could also damage the files that a quick repair writes.
+    # Pause the member, or we might also corrupt the new files of a repair that has already begun.
     member.process.send_signal(signal.SIGSTOP)
     damaged = files()
     with open(image, "r+b") as file, mmap.mmap(file.fileno(), 0) as sectors:

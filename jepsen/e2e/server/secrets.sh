@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Passes passwords, tokens and private keys to the server in every possible way, right and wrong, at
-# the log level debug. Then it searches everything that the server and its tools have printed and
-# served.
+# Checks that secrets don't leak. We pass valid and invalid passwords, tokens and private keys to
+# the server in every supported way with debug logging on, and then search everything that the
+# server and its tools printed or served.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -12,7 +12,7 @@ declare -A secret=()
 new() { secret[$1]="s3cret-$1-$RANDOM$RANDOM"; }
 for name in root user changed wrong number flag variable foreign file jwt key; do new "$name"; done
 secret[number]=77$RANDOM$RANDOM$RANDOM
-# seen NAME command…: keeps the output of a command, and ignores its exit code.
+# seen NAME COMMAND…: appends the command's output to seen/NAME, ignoring its exit code.
 seen() {
     local name=$1
     shift

@@ -1,21 +1,20 @@
 #!/usr/bin/env bash
-# Archives of real clusters: random restore points, damage, retention, and the history of keys.
-# SERVER may be an etcd. archive_encryption.sh has the tests with an S3 server, and the loss of all
-# machines.
-# ONLY=kills kills real archivers a thousand times.
+# Tests archives of real clusters: random restore points, damage, retention and key history. SERVER
+# may be etcd. ONLY=kills runs an extra case that kills archivers a thousand times. The tests with
+# S3, including the loss of all machines, are in archive_encryption.sh.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 . "$repository/jepsen/harness/archive.sh"
 setup "$@"
 
-# equals FLAG: the restore point, as a backup, must have the hash that the cluster has for its
-# revision, $restored.
+# equals FLAG: restores the point that FLAG selects as an etcd backup, sets $restored to its
+# revision, and checks that its hash matches the cluster's at that revision.
 equals() {
     rm -f "$dir/restored.db"
     restored=$(restore "$1" --format etcd --output "$dir/restored.db" -w json 2>"$dir/error" |
         jq .revision)
-    # On a busy machine, the archiver may not have seen the cluster for a second. Then it rejects
-    # that time.
+    # On a busy machine the archiver may lose sight of the cluster for a second, and a restore to a
+    # time in that gap is then refused.
     ! grep -q 'no exact time' "$dir/error" || return 1
     same "the hash of $1$(cat "$dir/error")" "$(hash_at "${restored:-0}")" \
         "$("$mainstayutl" hashkv "$dir/restored.db" -w json | jq .hash)"
@@ -162,7 +161,7 @@ old_losses() {
             --no-init 2>&1)"
 }
 
-# What a restore must not take from the cluster, and what it must not miss.
+# A restore must drop the alarms in the base, and must pick up the new TTL of a regranted lease.
 leases_and_alarms() {
     use_files
     cluster 1
@@ -388,8 +387,9 @@ mistakes() {
     crash 13
 }
 
-# A source goes back to a snapshot and passes the archive's revision, whose last events are the same
-# in both histories.
+# The source cluster is restored from an older snapshot and then overtakes the archive's revision.
+# The archiver must notice the divergence, even though the last events are the same in both
+# histories.
 restored_source() {
     local compacts
     use_files
@@ -453,7 +453,8 @@ restored_source() {
     like "one without the cluster" 'match the hash.*does not respond.*exit 0' "$(verify)"
 }
 
-# Each compaction changes the hash that a starting archiver has to compare.
+# A starting archiver compares hashes with the cluster, and must succeed even though constant
+# compactions keep changing them.
 frequent_compactions() {
     local i
     use_files
@@ -493,7 +494,7 @@ failing_bases() {
     crash 11
 }
 
-# Release 0.2.0 has written this archive. Release 0.1.0 has the same format.
+# first-archive was written by release 0.2.0, whose format is the same as that of 0.1.0.
 upgrade() {
     use_files
     cp -r "$here/first-archive" "$dir/archive"

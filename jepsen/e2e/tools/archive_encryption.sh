@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Encrypted archives in a real S3 server: the loss of all machines, what the bucket reveals,
-# forgery, keys, and object lock.
-# It needs minio, its client mc, age and zstd. SERVER may be an etcd.
+# Tests encrypted archives on a real S3 server: losing all machines, what the bucket reveals,
+# forgery, key rotation and object lock. Requires minio, mc, age and zstd. SERVER may be etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 . "$repository/jepsen/harness/archive.sh"
@@ -17,8 +16,8 @@ without_key() (
     unset MAINSTAY_ARCHIVE_KEY_FILE
     "$@"
 )
-# outcome ARGUMENT…: runs mainstayctl, and prints its exit code too. An archiver that goes on has
-# the code 124.
+# outcome ARGUMENT…: runs mainstayctl, and prints its output and exit code. An archiver that keeps
+# running is stopped after a minute, with exit code 124.
 outcome() {
     timeout 60 "$mainstayctl" --endpoints="${clients[1]}" "${access[@]}" "$@" 2>&1
     echo "exit $?"
@@ -34,8 +33,8 @@ has_bases() { [ "$(bases | wc -l)" -ge "$1" ]; }
 # restored_value KEY: reads a key from a restore of the latest state.
 restored_value() { c get "$1" --at "$(revision)" --archive "$archive" --print-value-only 2>&1; }
 
-# secrets PATH: prints the secrets that the names and the objects of an archive show, also in any
-# zstd frame at any offset.
+# secrets PATH: prints the secrets that appear in an archive's object names or contents, including
+# inside zstd frames at any offset.
 secrets() {
     local file offset
     download "$1"
@@ -47,7 +46,7 @@ secrets() {
         LC_ALL=C grep -aoE 'secret-(key|value)-(early|late)|secret-user|\$2[aby]\$04\$' |
         sed 's/^\$2.*/password hash/' | sort -u
 }
-# more_writes COUNT: waits until the steady client has made this many further writes.
+# more_writes COUNT: waits until the `steady` client has made COUNT more writes.
 more_writes() {
     local wanted=$(($(wc -l <"$dir/acknowledged") + $1))
     until_true 60 eval '[ "$(wc -l <"$dir/acknowledged")" -ge $wanted ]' || die "the writes go on"
@@ -57,7 +56,8 @@ archived_compaction() {
     restore --format etcd --output "$dir/now.db" >/dev/null 2>&1 &&
         "$mainstayutl" hashkv "$dir/now.db" -w json | jq .compactRevision
 }
-# compact_at_a_deletion: etcd's releases differ in what they keep of such a revision.
+# compact_at_a_deletion: compacts at the revision of a delete, a case in which etcd releases differ
+# in what they keep.
 compact_at_a_deletion() {
     local deletion
     c put doomed yes >/dev/null
@@ -88,7 +88,7 @@ lost_cluster() {
         -d '{"name": "root", "password": "password"}' | jq -r .token) \
         steady 300 100 1000 >"$dir/acknowledged" &
     more_writes 50
-    # The first base begins with such a compaction, and another one follows it.
+    # Compact at a delete before the first base. `compact_at_a_deletion` does it again afterwards.
     c put doomed yes >/dev/null
     c compaction --physical "$(c del doomed -w json | jq .header.revision)" >/dev/null
     for i in 1 2 3; do at=$i archiver $i; done
@@ -129,7 +129,7 @@ lost_cluster() {
         END { printf "%d of %d acknowledged writes are missing, those of the last %.2f s", missing, NR, missing ? last - first : 0 }' "$dir/acknowledged")
     echo "$archive: $got"
     like "even on a busy machine, little is lost" 'last [0-3]\.' "$got"
-    # Only the test can still ask the old members.
+    # Briefly start the "lost" members from their saved directories to get the expected hash.
     for i in 1 2 3; do launch $i --data-dir "$dir/burnt/m$i.etcd"; done
     await 1
     expected=$(hash_at "$restored")
@@ -213,7 +213,7 @@ keys() {
     like "the removed key does not" "$failure" \
         "$(with_key "$dir/a" outcome archive restore --from "$archive" --data-dir "$dir/never")"
 
-    # Standard tools turn a base into a backup of etcd.
+    # A base can be turned into an etcd backup with only age and zstd.
     before=$(bases | wc -l)
     archiver 1 --new-base
     until_true 60 has_bases $((before + 1))
@@ -231,8 +231,8 @@ keys() {
     same "etcd serves it" third "$(at=2 c get key --print-value-only)"
 }
 
-# The forger can write to the bucket and knows the public key. The forger's cluster even has the
-# right id.
+# The attacker can write to the bucket, knows the public key, and even runs a cluster with the same
+# ID.
 forgery() {
     local public kind scope file \
         rejected="(forged|damaged|not encrypted|none of the keys).*$failure"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests backups: takes one from a running member, looks at it, and starts a member from it. The
-# responses are those of etcd 3.7, so the script also passes with etcd and etcdutl.
+# Takes a backup from a running member, inspects it, and starts members from it. The expected
+# responses are etcd 3.7's, so the script also passes with etcd and etcdutl.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -17,7 +17,7 @@ like "snapshot status" '^[0-9a-f]+, 5, [0-9]+, [0-9.]+ [kM]B, 3\.[67]\.0$' \
     "$("$mainstayutl" snapshot status "$dir/backup")"
 like "snapshot status -w json" '"revision":5,.*"version":"3\.[67]\.0"' \
     "$("$mainstayutl" snapshot status "$dir/backup" -w json)"
-# NB: etcdutl writes into the file that it hashes. The backup could not be restored afterwards.
+# Hash a copy, because etcdutl modifies the file and the backup could then no longer be restored.
 cp "$dir/backup" "$dir/hashed"
 same "hashkv" "$hash" "$("$mainstayutl" hashkv "$dir/hashed" --timeout 5s | cut -d, -f1)"
 same "completion bash" "" "$("$mainstayutl" completion bash | bash -n 2>&1)"
@@ -26,7 +26,7 @@ like "completion of another shell" 'invalid argument "x" for "[a-z]+utl completi
 like "version" '^etcdutl version: 3\.7\.' "$("$mainstayutl" version)"
 like "help" 'hashkv' "$("$mainstayutl" help)"
 
-# restored NAME FLAG…: makes a member of the backup and starts it.
+# restored NAME FLAG…: restores a backup as member NAME, and starts it.
 restored() {
     local name=$1 url
     shift
@@ -49,7 +49,7 @@ same "--bump-revision keeps the keys" "$(lines key2 value2)" "$(e get key2)"
 like "--bump-revision" '"revision":10[0-9][0-9]' "$(e get key2 -w json)"
 like "--mark-compacted" 'required revision has been compacted' "$(e get key1 --rev 5 2>&1)"
 stop
-# A file that was copied out of a data directory has no hash at its end.
+# Strip the trailing SHA-256, which a file copied out of a data directory doesn't have.
 head -c -32 "$dir/backup" >"$dir/copy"
 if restored rejected "$dir/copy"; then
     fail "a file without a hash" "a rejection" "a member"

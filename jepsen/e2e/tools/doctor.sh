@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# Causes faults in real clusters while a client writes. For each fault in $cured, the script runs
-# all commands that `mainstayctl doctor` prints, literally and in their order. Then the doctor must
-# be silent, and every member must have every acknowledged write. The cases in $named only check the
-# report, because their remedy needs a person or new hardware.
-# With Mainstay, the members' logs must name the fault too. SERVER may be an etcd, and SHOW=1 prints
+# Tests `mainstayctl doctor` by injecting faults into real clusters while a client writes. For each
+# case in $cured, we run the commands that the doctor prints, verbatim and in order. Afterwards it
+# must report nothing, and every member must have every acknowledged write. The cases in $named only
+# check the report, because their remedy needs a person or new hardware.
+#
+# With Mainstay, the members' logs must name the fault too. SERVER may be etcd, and SHOW=1 prints
 # the reports.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 PATH=$bin:$PATH
 
-# -- Stand-ins for the machine of member $machine. Its /etc is below $dir/mN.
+# -- Fake system commands, which act on member $machine and redirect its /etc to $dir/mN/etc
 
 machine=
 tee() {
@@ -28,7 +29,7 @@ systemctl() {
         boot "$machine"
         ready "$machine"
     } ;;
-    # Like systemd, this wakes a stopped process, so that it can end.
+    # Like systemd, send SIGCONT too, so that a stopped process can handle SIGTERM.
     stop) ! runs || {
         kill -CONT "${pids[$machine]}"
         stop "$machine"
@@ -39,7 +40,7 @@ systemctl() {
     *) return 1 ;;
     esac
 }
-# boot ID FLAG…: starts a member with the variables and the limit of its machine.
+# boot ID FLAG…: starts a member with the environment and LimitNOFILE from its fake /etc.
 boot() {
     local variables files
     variables=$(cat "$dir/m$1"/etc/default/* 2>/dev/null)
@@ -49,8 +50,8 @@ boot() {
     [ -z "$files" ] || [ "$files" -le "$(ulimit -Hn)" ] || files=$(ulimit -Hn)
     through="env $variables ${files:+prlimit --nofile=$files}" launch "$@"
 }
-# join ID: starts a new member with the settings that the last command has printed. They become
-# flags, to override the harness.
+# join ID: starts a new member with the ETCD_* settings that the last command printed. We convert
+# them to flags so that they override the harness's.
 join() {
     rm -rf "$dir/m$1.etcd"
     boot "$1" $(tr -d '"' <"$dir/obeyed" |
@@ -59,13 +60,13 @@ join() {
     await "$1"
 }
 
-# -- The doctor and its patient
+# -- Running the doctor
 
 doctor() {
     c doctor "$@"
     echo "exit $?"
 }
-# finds WHAT REGEX FLAG…: the report must match. It is then in $got.
+# finds WHAT REGEX FLAG…: waits until the doctor's report matches, and leaves it in $got.
 finds() {
     soon "$1" "$2" doctor "${@:3}"
     [ -z "${SHOW:-}" ] || printf '### %s\n%s\n' "$1" "$got"
@@ -75,8 +76,8 @@ finds() {
         like "$1: a runbook" 'Runbook: /usr/share/doc/mainstay/runbooks/' "$got"
 }
 silent() { soon "$1" '^exit 0$' doctor "${@:2}"; }
-# obey [REGEX]: runs the commands of the last report. A step that begins with "If" only runs if it
-# matches. Each command must succeed, unless it matches $in_vain.
+# obey [REGEX]: runs the commands in the last report. A conditional step ("If …") runs only if it
+# matches REGEX. Every command must succeed, unless it matches $in_vain.
 obey() {
     local line instruction= machine count=0 outcome
     while IFS= read -r -u 3 line; do
@@ -85,11 +86,10 @@ obey() {
             continue
         }
         [[ $instruction != '  If '* || $instruction =~ ${1:-^$} ]] || continue
-        # Without a list of the members, the doctor has a URL instead of a name.
+        # If the doctor couldn't list the members, it identifies them by URL instead of by name.
         machine=$(sed -nE 's/.*\[at (m|http.*\.)([0-9])(:[0-9]+)?\]:$/\2/p' <<<"$instruction")
         [[ $line != *'>'*/etc/* ]] || die "the stand-ins cannot redirect this: $line"
-        # A cluster rejects changes of the membership for some seconds after its members have
-        # connected.
+        # Retry, because membership changes are refused for a few seconds after members connect.
         for _ in {1..100}; do
             eval "${line:6}" >"$dir/obeyed" 2>&1
             outcome=$?
@@ -102,7 +102,7 @@ obey() {
     done 3<<<"$got"
     like "the doctor prints a command" '^[1-9]' $count
 }
-# write: starts a client that writes until the case ends, and notes what was acknowledged.
+# write: starts a background writer that logs its acknowledged puts to $dir/acknowledged.
 write() {
     (for ((n = 1; ; n++)); do
         c --command-timeout=2s put "acknowledged/$n" $n &&
@@ -119,8 +119,8 @@ patient() {
     # also advise to finalize it.
     ! is_mainstay || until_true 20 eval '[ "$(c upgrade status -w json | jq .cluster_level)" != 1 ]'
 }
-# recovered FLAG…: the doctor must be silent, writes must work, and no member may lack an
-# acknowledged one.
+# recovered FLAG…: checks that the doctor reports nothing, that writes succeed, and that every
+# member has every acknowledged write.
 recovered() {
     local id before
     silent "the doctor is content" "$@"
@@ -134,7 +134,7 @@ recovered() {
             'at=$id c get --prefix acknowledged/ | paste -d" " - - | grep -vxFf - "$dir/acknowledged"'
     done
 }
-# logs WHAT MEMBER REGEX: a warning of Mainstay must match, and say since when the problem exists.
+# logs WHAT MEMBER REGEX: with Mainstay, waits for a matching warning that has a "since" field.
 logs() {
     local got
     ! is_mainstay || soon "$1" '"since":"20' grep -E "\"level\":\"warn\".*$3" "$dir/m$2.log"
@@ -381,7 +381,7 @@ forgotten_alarm() {
 
 # -- Certificates
 
-# age FILE DAYS: the certificate of the members' key was made that many days ago, for a year.
+# age FILE DAYS: replaces FILE with a one-year member certificate that was issued DAYS days ago.
 age() {
     cp "$dir/server.key" "$dir/old.key"
     member_cert old --from "$2 days ago" --until "$((365 - $2)) days"
@@ -514,7 +514,7 @@ foreign_backup() {
         "$("$mainstayutl" snapshot status twin.db.[0-9]*)"
 }
 
-# -- Faults that the doctor only names
+# -- Faults that the doctor reports but can't cure
 
 split_cluster() {
     local id
@@ -533,7 +533,7 @@ split_cluster() {
 
 forced_cluster() {
     cluster 3
-    # The others would exit if they reached it, because it has removed them.
+    # Move m3 to another port, because the others would exit on learning that it has removed them.
     stop 3
     start 3 --force-new-cluster --listen-peer-urls "http://$net.3:$spare_port"
     finds "a forced cluster beside the old one" "${clients[3]} belongs to another cluster.*exit 2"
@@ -584,13 +584,13 @@ slow_disk() {
         'WARNING \[disk\] The disk of m3 takes [2-4][0-9][0-9]ms for a sync.*ionice' \
         --election-timeout=1s
     is_mainstay || return
-    # The sync must outlast the case. Between two shorter ones, the doctor would report a slow disk
-    # instead.
+    # The fsync must outlast the case. Between two shorter ones, the doctor would report a slow disk
+    # rather than a hung one.
     crash 3
     delay 600s:when=30+
     finds "a disk that hangs" 'ERROR \[disk\] The disk of m3 has not finished a write'
     logs "the log names the disk" 3 'slow disk of the log'
-    # The killed member would linger until strace has ended the delay.
+    # Kill strace too, or the member would linger until the injected delay is over.
     kill -KILL "${pids[3]}" $(awk '$1 == "TracerPid:" && $2 > 0 { print $2 }' \
         "/proc/${pids[3]}/status")
 }
@@ -646,7 +646,8 @@ cured=(flapping_leader frozen_member crashed_member lost_disk different_backups 
 named=(slow_disk split_cluster forced_cluster unchecked lost_certificate only_grpc
     no_quorum_to_authenticate)
 
-# With all cases at once, the members would starve each other, and the doctor would rightly say so.
+# Run 12 cases at a time. With more, the members would starve each other of CPU, and the doctor
+# would rightly report that.
 left=(${ONLY:-${cured[@]} ${named[@]}}) result=0
 for ((first = 0; first < ${#left[@]}; first += 12)); do ONLY= cases "${left[@]:first:12}" ||
     result=1; done

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# `mainstayctl du` counts the same exact bytes with Mainstay and with etcd, before and after a
-# compaction.
+# `mainstayctl du` must report the same exact byte counts for Mainstay and for etcd, before and
+# after a compaction.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

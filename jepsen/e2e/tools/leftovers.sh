@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What backups and restores leave on the disk: nothing after a signal, and nothing that other users
-# can read.
+# Backups and restores must leave no files behind when interrupted by a signal, and must create none
+# that other users can read.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -23,12 +23,12 @@ clean() {
     mkdir -p out/{tmp,volume/lost+found}
 }
 left() { find out -mindepth 1 | grep -vxE 'out/(tmp|volume|volume/lost\+found)' | xargs; }
-# interrupt SIGNAL PATTERN COMMAND…: sends a signal as soon as a file matches. $child is the
-# command's child at that time.
+# interrupt SIGNAL PATTERN COMMAND…: runs the command, and signals it as soon as a file matches the
+# glob PATTERN. Sets $child to the PID of its child process at that moment.
 interrupt() {
     local signal=$1 pattern=$2
     shift 2
-    # On a busy machine, the command may finish first.
+    # Retry, because on a busy machine the command may finish before we signal it.
     for _ in {1..10}; do
         clean
         spawn command "$@"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Maintenance by an operator with etcdctl, mainstayctl and mainstayutl: defragmentation while the
-# member serves and while it is stopped, a check of the cluster, a stop that loses nothing from the
-# store, and the replacement of a dead member.
+# Tests routine maintenance with etcdctl, mainstayctl and mainstayutl: online and offline
+# defragmentation, `check datascale`, a clean shutdown that flushes the store, and replacing a dead
+# member.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -62,7 +62,8 @@ like "a member that responds is not replaced" "it is not dead" "$(replace m3)"
 crash 3
 like "a dry run" "^The next step removes member" "$(replace m3 --dry-run)"
 same "changes nothing" 3 "$(e member list | wc -l)"
-# A member that has just connected makes the cluster count as unhealthy for five seconds.
+# Restart m2 first. The replacement must cope with the cluster counting as unhealthy for five
+# seconds after a member connects.
 crash 2
 start 2
 client=${clients[1]},${clients[2]}

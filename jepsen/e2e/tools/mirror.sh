@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `mainstayctl make-mirror` copies keys from Mainstay to an etcd, while both end and start again.
+# Tests `mainstayctl make-mirror` from Mainstay to etcd, including crashes and restarts of both.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -11,7 +11,7 @@ mirror() {
     spawn "$1" "$mainstayctl" --endpoints "${clients[source]}" make-mirror "${@:2}" \
         "${clients[there]#*://}"
 }
-# arrives WHAT EXPECTED command…: the output must become this one.
+# arrives WHAT EXPECTED COMMAND…: waits until the command prints EXPECTED.
 arrives() {
     local what=$1 expected=$2
     shift 2
@@ -59,7 +59,7 @@ arrived() { [ -n "$(t get "$1")" ]; }
 until_true 30 arrived again/0001
 s del many/0000 >/dev/null
 s put many/0001 new >/dev/null
-# Compacts a revision that the first copy still reads.
+# Compact away the revision that the initial copy is still reading.
 s compact "$(s put many/new 1 -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')" >/dev/null
 arrives "the first copy begins again" "$(s get many/0 many/f | sed 's/^many/again/')" t get \
     again/0 again/f

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# The first steps of a new user: `setup`, its later changes, `member sync`, and a restore.
+# Follows a new user's first steps: `mainstayctl setup`, rerunning it to change the cluster, `member
+# sync`, and a restore.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

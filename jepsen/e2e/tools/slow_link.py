@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
-"""Relays connections at a limited rate. Use: slow_link.py HOST:PORT TARGET_HOST:PORT
-BYTES_PER_SECOND"""
+"""A TCP proxy with limited bandwidth.
+
+Use: slow_link.py HOST:PORT TARGET_HOST:PORT BYTES_PER_SECOND
+"""
 
 import contextlib
 import socket

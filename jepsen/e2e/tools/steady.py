@@ -2,9 +2,9 @@
 """Puts keys at a steady rate through the JSON gateway, until the time is up or the server fails.
 
 Use: steady.py URL SECONDS PUTS-PER-SECOND VALUE-BYTES
-Each acknowledged put prints its revision, the time of its response, its latency in ms, and its
-bytes. A value is random hex digits, so it shrinks to half at best. With authentication, the
-variable TOKEN has the token.
+For each acknowledged put, prints its revision, the time of the response, the latency in ms and the
+size in bytes. Values are random hex digits, so they compress to half at best. With authentication,
+set TOKEN.
 """
 
 import base64

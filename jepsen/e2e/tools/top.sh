@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# `mainstayctl top` in a real terminal, and the status page: with one member, three members, a dead
-# member, an alarm, members with different data, and a leader that flaps.
-# With SCREENSHOTS=DIR, it saves the terminal at 80 and 160 columns, and pictures of the page from
-# chromium, light and dark.
+# Tests `mainstayctl top` (in tmux) and the status page with one member, three members, a dead
+# member, an alarm, diverged data and a flapping leader.
+#
+# SCREENSHOTS=DIR saves the terminal at 80 and 160 columns, and light and dark Chromium screenshots
+# of the page.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# `undelete` with plain keys, and reading history from a stale archive or over a slow link. SERVER
-# may be an etcd.
+# Tests `undelete` on plain keys, and reading history from a stale archive or over a slow link.
+# SERVER may be etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -147,7 +147,7 @@ slow_link() {
         "$("$mainstayctl" --endpoints "$net.9:$spare_port" --command-timeout 5s diff --from 1 2>&1)"
 }
 
-# One message of the watch takes 35 s, which is longer than the archiver tolerates silence.
+# At this rate a single watch response takes 35 s, which exceeds the archiver's idle timeout.
 slow_archiver() {
     local url=file://$dir/archive
     archiver() {

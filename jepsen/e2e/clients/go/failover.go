@@ -32,7 +32,7 @@ func signedIn(password string) clientv3.Config {
 	}
 }
 
-// write repeats a put until it succeeds. So a key may get more versions than writes.
+// write retries a put until it succeeds, so the put may be applied more than once.
 func write(ctx context.Context, client *clientv3.Client, key string) *clientv3.PutResponse {
 	for {
 		try, cancel := context.WithTimeout(ctx, 3*time.Second)
@@ -46,9 +46,9 @@ func write(ctx context.Context, client *clientv3.Client, key string) *clientv3.P
 	}
 }
 
-// follow sends the responses of a watch. The client resumes it by itself, with one exception: it
-// ends the watch if it meets an election while it asks for a new token. Then another watch begins
-// after the last event.
+// follow returns the responses of a watch. The client normally resumes watches itself, but gives up
+// if a leader election interrupts its token refresh. In that case we start a new watch after the
+// last event.
 func follow(ctx context.Context, client *clientv3.Client, prefix string, revision int64) clientv3.WatchChan {
 	responses := make(chan clientv3.WatchResponse, 100_000)
 	go func() {
@@ -116,8 +116,7 @@ func failover() {
 	check(must(client.TimeToLive(ctx, lease.ID)).TTL > 0, "the lease has ended")
 	last := must(client.Revoke(ctx, lease.ID)).Header.Revision
 
-        // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and
-	// repeated nothing.
+	// The watch has lost and repeated nothing if each key's versions run 1, 2, 3, and so on.
 	versions, revision := map[string]int64{}, int64(0)
 	for revision < last {
 		for _, event := range receive(ctx, watch).Events {

@@ -1,6 +1,6 @@
-// The official Go client against one server: KV, txn, watch, lease, and the calls that operators'
-// programs make.
-// Use: interop ENDPOINT, or `interop failover` as the program of failover.sh
+// Tests the official Go client against one server: KV, txn, watch, lease, locks and maintenance.
+//
+// Use: interop ENDPOINT, or `interop failover` under failover.sh
 package main
 
 import (
@@ -20,7 +20,7 @@ import (
 	"google.golang.org/grpc/encoding/gzip"
 )
 
-// check ends the program with a message unless the condition holds.
+// check exits with a message unless ok is true.
 func check(ok bool, format string, arguments ...any) {
 	if !ok {
 		fmt.Fprintf(os.Stderr, "FAILED: "+format+"\n", arguments...)
@@ -43,7 +43,7 @@ func main() {
 	client := must(clientv3.New(clientv3.Config{
 		Endpoints:   []string{os.Args[1]},
 		DialTimeout: 5 * time.Second,
-		Logger:      zap.NewNop(), // it warns of each error from the server; here they are expected
+		Logger:      zap.NewNop(), // it would log the server errors that we provoke
 	}))
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
@@ -129,7 +129,8 @@ func failures(ctx context.Context, c *clientv3.Client, p string) {
 	check(errors.Is(err, rpctypes.ErrTooManyOps), "129 operations: %v", err)
 	_, err = c.Put(ctx, p+"huge", strings.Repeat("x", 1_600_000))
 	check(errors.Is(err, rpctypes.ErrRequestTooLarge), "1.6 MB: %v", err)
-	// A message that is too large already as such: the client is told not to look, the server has to.
+	// Raise the client's own send limit, so that the server's gRPC message limit is what rejects
+	// this.
 	unlimited := must(clientv3.New(clientv3.Config{
 		Endpoints: c.Endpoints(), DialTimeout: 5 * time.Second, Logger: zap.NewNop(), MaxCallSendMsgSize: 8 << 20,
 	}))
@@ -212,7 +213,7 @@ func watches(ctx context.Context, c *clientv3.Client, p string) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
-	// From a past revision, with what was there before.
+	// Watch from a past revision, with prev_kv.
 	var events []*clientv3.Event
 	past := c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithRev(first.Header.Revision), clientv3.WithPrevKV())
 	live := c.Watch(ctx, p, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
@@ -240,7 +241,7 @@ func watches(ctx context.Context, c *clientv3.Client, p string) {
 	progress := receive(ctx, live)
 	check(progress.IsProgressNotify() && progress.Header.Revision >= txn.Header.Revision, "progress: %v", progress)
 
-	// A watch below the compaction ends with its revision.
+	// A watch from a compacted revision is canceled and reports the compaction's revision.
 	must(c.Compact(ctx, txn.Header.Revision))
 	late := <-c.Watch(ctx, p+"a", clientv3.WithRev(first.Header.Revision))
 	check(errors.Is(late.Err(), rpctypes.ErrCompacted) && late.CompactRevision == txn.Header.Revision, "compacted watch: %v", late)
@@ -271,7 +272,7 @@ func leases(ctx context.Context, c *clientv3.Client, p string) {
 	_, err := c.KeepAliveOnce(ctx, lease.ID)
 	check(errors.Is(err, rpctypes.ErrLeaseNotFound), "keep alive of a revoked lease: %v", err)
 
-	// A short one, kept alive past its time, then left to end by itself.
+	// A short lease survives past its TTL while we renew it, and expires once we stop.
 	short := must(c.Grant(ctx, 2))
 	must(c.Put(ctx, p+"short", "1", clientv3.WithLease(short.ID)))
 	watch := c.Watch(ctx, p+"short")

@@ -1,5 +1,5 @@
-// The official Java client, jetcd, as the program of failover.sh: authentication, TLS, keys,
-// transactions, locks, elections, and a watch and a lease that survive the death of each member.
+// Tests jetcd, the official Java client, under failover.sh: authentication, TLS, keys,
+// transactions, locks, elections, and a watch and a lease that survive each member being killed.
 // Use: java -cp 'DIRECTORY-OF-JARS/*' Interop.java
 
 import static java.nio.charset.StandardCharsets.UTF_8;
@@ -39,7 +39,7 @@ public final class Interop {
     private static final long END = System.nanoTime() + SECONDS.toNanos(150);
 
     public static void main(String[] arguments) {
-        // The client's threads would keep a failed program alive.
+        // Exit explicitly, because the client's threads would keep the JVM alive after a failure.
         try {
             rejectedPassword();
             try (Client client = client(System.getenv("APP_PASSWORD"))) {
@@ -139,8 +139,7 @@ public final class Interop {
         renewals.close();
         long last = done(client.getLeaseClient().revoke(lease)).getHeader().getRevision();
 
-        // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and
-        // repeated nothing.
+        // The watch has lost and repeated nothing if each key's versions run 1, 2, 3, and so on.
         Map<String, Long> versions = new HashMap<>();
         for (long revision = 0; revision < last; ) {
             WatchResponse response = watch.responses.poll(30, SECONDS);
@@ -169,14 +168,14 @@ public final class Interop {
     }
 
     /**
-     * A watch of a prefix that starts again after each lost connection.
+     * A prefix watch that we restart ourselves whenever the connection is lost.
      *
-     * <p>NB: jetcd resumes a watch by itself, but not always (0.8.6, seen with etcd too). It gives up if it learns of the loss while it
-     * sends something. And it skips events if the next connection is lost before they arrive.
+     * <p>jetcd 0.8.6 doesn't resume watches reliably, even against etcd. It gives up if it notices
+     * the loss while sending, and it skips events if the next connection fails before they arrive.
      */
     private static final class SteadyWatch implements AutoCloseable {
         final BlockingQueue<WatchResponse> responses = new LinkedBlockingQueue<>();
-        /** Starts and closes all watchers, so their order is clear. */
+        /** Serializes the starting and closing of watchers. */
         private final ScheduledExecutorService starter = Executors.newSingleThreadScheduledExecutor();
         private final Client client;
         private final ByteSequence prefix;
@@ -216,7 +215,7 @@ public final class Interop {
         }
     }
 
-    /** Repeats a put until it succeeds. So a key may get more versions than writes. */
+    /** Retries a put until it succeeds, so the put may be applied more than once. */
     private static void write(KV kv, ByteSequence key) throws InterruptedException {
         while (true) {
             try {

@@ -1,5 +1,5 @@
-// The npm client etcd3 as the program of failover.sh: authentication, TLS, and a watch and a lease
-// that survive the death of each member. Use: node failover.js
+// Tests the npm client etcd3 under failover.sh: authentication, TLS, and a watch and a lease that
+// survive each member being killed. Use: node failover.js
 'use strict';
 const assert = require('node:assert/strict');
 const { readFileSync } = require('node:fs');
@@ -22,7 +22,7 @@ const authenticate = password => new Etcd3({
   auth: { username: APP_USER, password },
 });
 
-// Repeats a call until it succeeds. So it may take effect more than once.
+// Retries a call until it succeeds, so it may take effect more than once.
 async function insist(call) {
   for (;;) {
     const late = sleep(3000).then(() => { throw new Error('no response for 3 s'); });
@@ -53,7 +53,7 @@ async function main() {
   const first = await lease.put(prefix + 'leased').value('x').exec();
   const events = [];
   let next = Number(first.header.revision);
-  // The client resumes a watch by itself, except if a member rejects it. Then another watch begins
+  // The client resumes a watch itself unless a member rejects it, in which case we start a new one
   // after the last event.
   const follow = async () => {
     const watcher = await insist(() => client.watch().prefix(prefix).startRevision(next).create());
@@ -80,8 +80,7 @@ async function main() {
   await lease.revoke();
   await until('the end of the lease on the watch', () => events.some(event => event.type === 'Delete'));
 
-  // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and
-  // repeated nothing.
+  // The watch has lost and repeated nothing if each key's versions run 1, 2, 3, and so on.
   const versions = {};
   for (const { type, kv } of events) {
     const key = kv.key.toString();

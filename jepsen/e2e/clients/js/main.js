@@ -3,7 +3,7 @@
 const assert = require('node:assert/strict');
 const { Etcd3, EtcdLeaseInvalidError } = require('etcd3');
 
-// Fails after some seconds, so that a silent server is a failure and not a hang.
+// Adds a timeout to a promise, so that an unresponsive server fails the test instead of hanging it.
 const within = (what, promise, seconds = 10) => {
   let timer;
   const late = new Promise((_, reject) => {
@@ -99,7 +99,7 @@ async function leases(root) {
   assert.equal(await kv.get('a').string(), null);
   await assert.rejects(lease.keepaliveOnce(), EtcdLeaseInvalidError);
 
-  // A short one without renewals ends by itself.
+  // A short lease expires if it isn't renewed.
   const short = kv.lease(2, { autoKeepAlive: false });
   await short.put('short').value('1');
   assert.equal(await kv.get('short').string(), '1');

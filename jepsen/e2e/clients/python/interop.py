@@ -1,6 +1,5 @@
-"""Python without a gRPC library, as the program of failover.sh: the JSON gateway with
-authentication and TLS, and a watch and a lease that survive the death of each member. Only the
-standard library is needed. Use: interop.py
+"""Tests the JSON gateway from plain Python under failover.sh: authentication, TLS, and a watch and
+a lease that survive each member being killed. Needs only the standard library. Use: interop.py
 """
 
 import http.client
@@ -63,7 +62,7 @@ class Client:
             self.authenticate()
         response = json.load(self.open(path, request))
         if "invalid auth token" in response.get("message", ""):
-            # The token has ended, or permissions have changed.
+            # The token has expired, or an auth change has invalidated it.
             self.authenticate()
             response = json.load(self.open(path, request))
         if "code" in response:
@@ -71,7 +70,7 @@ class Client:
         return response
 
     def insist(self, path, request):
-        """Repeats a call until it succeeds. So it may take effect more than once."""
+        """Retries a call until it succeeds, so it may take effect more than once."""
         while True:
             try:
                 return self.call(path, request)
@@ -82,8 +81,8 @@ class Client:
 
 
 class Watch(threading.Thread):
-    """Collects the events of a prefix. If the stream ends, another one begins after the last
-    event."""
+    """Collects the events under a prefix, resuming after the last event whenever the stream
+    closes."""
 
     def __init__(self, prefix, revision):
         super().__init__(daemon=True)
@@ -150,8 +149,7 @@ def main():
         time.sleep(0.02)
     assert watch.streams > 1, "no member's death has reached the watch"
 
-    # Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and
-    # repeated nothing.
+    # The watch has lost and repeated nothing if each key's versions run 1, 2, 3, and so on.
     versions = {}
     for event in watch.events:
         key = b64decode(event["kv"]["key"]).decode()

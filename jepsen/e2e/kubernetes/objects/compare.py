@@ -8,7 +8,8 @@ from apiserver import call, must
 
 
 def pruned(value):
-    """Go writes some empty fields to JSON, which protobuf cannot tell from missing ones."""
+    """Drops empty fields, which Go writes to JSON but protobuf can't distinguish from missing
+    ones."""
     if isinstance(value, dict):
         return {
             name: it

@@ -1,6 +1,5 @@
-//! The client beside the cluster of `failover.sh`: authentication, TLS, and a watch and a lease
-//! that survive the death of each member. This crate does not begin a watch again by itself, so the
-//! program does.
+//! Tests `etcd-client` under `failover.sh`: authentication, TLS, and a watch and a lease that
+//! survive each member being killed. The crate doesn't resume watches, so we do that ourselves.
 
 use std::collections::BTreeMap;
 use std::env::var;
@@ -36,7 +35,7 @@ async fn authenticate(password: &str) -> Result<Client, Error> {
     Client::connect(endpoints, Some(options)).await
 }
 
-/// Repeats a call until it succeeds. So it may take effect more than once.
+/// Retries a call until it succeeds, so it may take effect more than once.
 async fn insist<T>(mut call: impl AsyncFnMut() -> Result<T, Error>) -> T {
     loop {
         match call().await {
@@ -46,11 +45,12 @@ async fn insist<T>(mut call: impl AsyncFnMut() -> Result<T, Error>) -> T {
     }
 }
 
-/// Sends all events from a revision on. If the watch ends, another one begins after the last event.
+/// Forwards all events from revision `next` on, resuming after the last event whenever the watch
+/// fails.
 async fn watch(mut client: Client, mut next: i64, events: mpsc::UnboundedSender<Event>) {
     loop {
         let options = WatchOptions::new().with_prefix().with_start_revision(next);
-        // The stream is idle after the last write, so it has no time limit of its own.
+        // Only the creation has a timeout, because the stream goes idle after the last write.
         let Ok(Ok(mut stream)) =
             timeout(Duration::from_secs(3), client.watch(PREFIX, Some(options))).await
         else {
@@ -109,8 +109,7 @@ pub async fn run() -> Result<(), Error> {
     };
     assert!(killed.success(), "killing the members: {killed}");
     assert_eq!(insist(async || renew(client.clone()).await).await, 9, "the lease has ended");
-    // The client may fail one more call for each member with the error of an earlier attempt to
-    // connect.
+    // Retry, because the client may still fail one call per member with a stale connection error.
     let revoked = async || match client.clone().lease_revoke(lease).await {
         Err(Error::GRpcStatus(status)) if status.message().contains("lease not found") => Ok(()),
         other => other.map(drop),
@@ -118,11 +117,10 @@ pub async fn run() -> Result<(), Error> {
     insist(revoked).await;
     let everything = GetOptions::new().with_prefix();
     let left = insist(async || client.clone().get(PREFIX, Some(everything.clone())).await).await;
-    // The end of the lease was the last write.
+    // Revoking the lease was the last write.
     let last = left.header().expect("a header").revision();
 
-    // Each key's events have the versions 1, 2, 3 and so on, exactly if the watch has lost and
-    // repeated nothing.
+    // The watch has lost and repeated nothing if each key's versions run 1, 2, 3, and so on.
     let (mut versions, mut revision) = (BTreeMap::new(), 0);
     while revision < last {
         let event =

@@ -1,5 +1,6 @@
-//! The crate `etcd-client` against one server: KV, txn, watch, lease. Use: interop ENDPOINT, or
-//! `interop failover` as the program of failover.sh.
+//! Tests the `etcd-client` crate against one server: KV, txn, watch, lease.
+//!
+//! Use: `interop ENDPOINT`, or `interop failover` under failover.sh.
 
 mod failover;
 
@@ -24,7 +25,7 @@ async fn main() -> Outcome {
     let client = Client::connect([endpoint], None).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is past 1970");
     let prefix = format!("rust/{}/", now.as_nanos());
-    // A silent server is a failure, not a hang.
+    // Run under a timeout, so that an unresponsive server fails the test instead of hanging it.
     let all = async {
         key_value(client.clone(), format!("{prefix}kv/")).await?;
         println!("ok kv");
@@ -137,7 +138,6 @@ async fn transactions(mut c: Client, p: String) -> Outcome {
     Ok(())
 }
 
-/// The next response on the stream.
 async fn next(stream: &mut WatchStream) -> WatchResponse {
     tokio::time::timeout(Duration::from_secs(10), stream.message())
         .await
@@ -174,7 +174,7 @@ async fn watches(mut c: Client, p: String) -> Outcome {
     let progress = next(&mut stream).await;
     assert_eq!((progress.watch_id(), progress.events().len()), (-1, 0));
     assert!(progress.header().expect("header").revision() >= first + 2);
-    // A second watcher on the same stream, then the end of the first.
+    // Add a second watcher to the same stream, and then cancel the first.
     stream.watch(p.clone() + "other", Some(WatchOptions::new().with_watch_id(77))).await?;
     let second = next(&mut stream).await;
     assert!(second.created() && second.watch_id() == 77);

@@ -1,8 +1,7 @@
-//! `protoc` as build scripts call it: `[--version] [--include_imports] [--include_source_info] -o
-//! FILE -I DIR… FILE…`.
+//! A stand-in for `protoc`, built on protox, so that the test needs no installed protoc. The client
+//! library's build script finds it through `PROTOC`.
 //!
-//! The client library compiles its .proto files with the program in `PROTOC`. This program uses
-//! protox, so the test needs no installed protoc.
+//! It accepts `[--version] [--include_imports] [--include_source_info] -o FILE -I DIR… FILE…`.
 
 use std::error::Error;
 
