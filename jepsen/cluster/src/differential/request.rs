@@ -7,7 +7,6 @@ use mainstay_proto::etcdserverpb as pb;
 
 /// A request to one server. The watch variants identify their stream by index.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs)]
 pub(crate) enum Request {
     Put(pb::PutRequest),
     Range(pb::RangeRequest),
@@ -44,7 +43,6 @@ pub(crate) enum Request {
 
 /// The response to a [`Request`]. The chunks of a streamed response are merged into one.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs)]
 pub(crate) enum Response {
     Put(pb::PutResponse),
     Range(pb::RangeResponse),
