@@ -1,17 +1,17 @@
-//! Switches mutants on. This build has none. `scripts/long/mutation` builds a copy of the source
-//! with all mutants, and replaces this file there.
+//! Enables mutants. This is the stub for normal builds, which contain none: `scripts/mutation`
+//! replaces it with `sim/mutants/copy/sim/src/switch.rs`.
 
-/// Whether this build has mutants.
+/// Whether mutants are compiled into this binary.
 pub const HAS_MUTANTS: bool = false;
 
-/// Returns the command that runs this program again.
+/// Returns the start of a replay command.
 pub fn program() -> String {
-    // NB: The command builds with the workspace's features. So nothing is compiled again after the
-    // tests.
+    // Without `-p sim`, Cargo resolves the same features as for `cargo test`, and can reuse the
+    // dependencies that it built for the tests.
     "cargo run --bin sim --".to_owned()
 }
 
-/// Switches on exactly these mutants for this thread.
+/// Enables exactly the mutants `ids` on the current thread.
 pub fn activate(ids: &[String]) {
-    assert!(ids.is_empty(), "this program has no mutants; use scripts/long/mutation");
+    assert!(ids.is_empty(), "this binary has no mutants; build one with scripts/mutation");
 }

@@ -2,92 +2,95 @@
 
 use std::ops::Range;
 
-/// A change of one place in a file.
+/// One find-and-replace in a source file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Edit {
-    /// The file, from the root of the repository.
+    /// Relative to the repository root.
     pub file: String,
-    /// The text to find.
+    /// Must occur exactly once in `file`, ignoring whitespace and comment lines.
     pub find: String,
-    /// The text that replaces it.
+    /// The replacement for `find`.
     pub put: String,
 }
 
-/// A text without white space and comment lines. It remembers the position of each byte in the
-/// original text.
-struct Dense {
+/// Source text with whitespace and comment lines stripped, so that reformatting the code or
+/// rewording a comment doesn't break a mutant.
+struct Stripped {
     text: Vec<u8>,
-    places: Vec<usize>,
+    /// For each byte of `text`, its offset in the original.
+    offsets: Vec<usize>,
 }
 
-impl Dense {
+impl Stripped {
     fn new(text: &str) -> Self {
-        let mut dense = Self { text: Vec::new(), places: Vec::new() };
+        let mut stripped = Self { text: Vec::new(), offsets: Vec::new() };
         let mut start = 0;
         for line in text.split_inclusive('\n') {
             if !line.trim_start().starts_with("//") {
                 for (place, byte) in
                     line.bytes().enumerate().filter(|(_, byte)| !byte.is_ascii_whitespace())
                 {
-                    dense.text.push(byte);
-                    dense.places.push(start + place);
+                    stripped.text.push(byte);
+                    stripped.offsets.push(start + place);
                 }
             }
             start += line.len();
         }
-        dense
+        stripped
     }
 
     fn len(&self) -> usize {
         self.text.len()
     }
 
-    /// Tells whether `at` is in the middle of a name or a number.
+    /// Returns `true` if cutting before byte `at` would split an identifier or a number.
     fn splits_word(&self, at: usize) -> bool {
         let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
         at > 0
             && at < self.len()
             && is_word(self.text[at - 1])
             && is_word(self.text[at])
-            && self.places[at - 1] + 1 == self.places[at]
+            && self.offsets[at - 1] + 1 == self.offsets[at]
     }
 
-    /// Returns the range in the original text that remains of `part` without its first `before`
-    /// bytes and its last `after` bytes.
+    /// Trims `before` bytes from the start of `part` and `after` bytes from its end, and returns
+    /// the corresponding range of the original text.
     fn between(&self, part: Range<usize>, before: usize, after: usize) -> Range<usize> {
         let start = match before {
-            0 => self.places[part.start],
-            _ => self.places[part.start + before - 1] + 1,
+            0 => self.offsets[part.start],
+            _ => self.offsets[part.start + before - 1] + 1,
         };
         let end = match after {
-            0 => self.places[part.end - 1] + 1,
-            _ => self.places[part.end - after],
+            0 => self.offsets[part.end - 1] + 1,
+            _ => self.offsets[part.end - after],
         };
         start..end
     }
 }
 
-/// Applies edits, each with the name of its mutant. If any edit does not fit, returns all errors.
+/// Applies `(mutant id, edit)` pairs to `source`. On failure, returns one message for each edit
+/// that doesn't apply; the caller appends the file name.
 pub fn apply(source: &str, edits: &[(&str, &Edit)]) -> Result<String, Vec<String>> {
-    let dense = Dense::new(source);
+    let stripped = Stripped::new(source);
     let mut changes: Vec<(Range<usize>, &str, &str)> = Vec::new();
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     for (id, edit) in edits {
-        match change(&dense, edit) {
+        match locate(&stripped, edit) {
             Ok((place, text)) => changes.push((place, id, text)),
-            Err(times) => wrong.push(format!("{id}.edit: `{}` occurs {times} times in", edit.find)),
+            Err(times) => {
+                errors.push(format!("{id}.edit: `{}` occurs {times} times in", edit.find))
+            }
         }
     }
-    // The sort is stable, so mutants that insert text at the same place do so in the order of their
-    // names.
+    // The sort is stable, so insertions at the same position stay in the order of mutant ids.
     changes.sort_by_key(|(place, ..)| (place.start, place.end));
     let mut text = String::new();
     let mut done = 0;
     let mut last = "";
     for (place, id, put) in changes {
-        let only_inserts = Dense::new(&source[place.clone()]).len() == 0;
+        let only_inserts = Stripped::new(&source[place.clone()]).len() == 0;
         if place.start < done && !(only_inserts && place.end == done) {
-            wrong.push(format!("{id}.edit and {last}.edit replace the same text in"));
+            errors.push(format!("{id}.edit and {last}.edit replace the same text in"));
             continue;
         }
         text.push_str(source.get(done..place.start).unwrap_or_default());
@@ -95,13 +98,14 @@ pub fn apply(source: &str, edits: &[(&str, &Edit)]) -> Result<String, Vec<String
         (done, last) = (place.end, id);
     }
     text.push_str(&source[done..]);
-    if wrong.is_empty() { Ok(text) } else { Err(wrong) }
+    if errors.is_empty() { Ok(text) } else { Err(errors) }
 }
 
-/// Returns the range of the source that an edit replaces, and the new text. The text to find must
-/// occur exactly once. Otherwise, the error is the number of its occurrences.
-fn change<'e>(source: &Dense, edit: &'e Edit) -> Result<(Range<usize>, &'e str), usize> {
-    let (find, put) = (Dense::new(&edit.find), Dense::new(&edit.put));
+/// Locates `edit` in `source`, and strips the prefix and suffix that `find` and `put` have in
+/// common. Returns the range to replace and its replacement. If `find` doesn't occur exactly once,
+/// the error is the number of matches.
+fn locate<'e>(source: &Stripped, edit: &'e Edit) -> Result<(Range<usize>, &'e str), usize> {
+    let (find, put) = (Stripped::new(&edit.find), Stripped::new(&edit.put));
     if find.len() == 0 || put.len() == 0 {
         return Err(0);
     }
@@ -141,10 +145,10 @@ mod tests {
 
     #[test]
     fn a_text_that_is_missing_or_comes_twice_is_rejected() {
-        let wrong = apply("a(); a();", &[("X", &edit("a();", "b();")), ("Y", &edit("c", "d"))]);
-        let wrong = wrong.expect_err("neither fits");
-        assert!(wrong[0].contains("X.edit: `a();` occurs 2 times"), "{wrong:?}");
-        assert!(wrong[1].contains("Y.edit: `c` occurs 0 times"), "{wrong:?}");
+        let errors = apply("a(); a();", &[("X", &edit("a();", "b();")), ("Y", &edit("c", "d"))]);
+        let errors = errors.expect_err("neither fits");
+        assert!(errors[0].contains("X.edit: `a();` occurs 2 times"), "{errors:?}");
+        assert!(errors[1].contains("Y.edit: `c` occurs 0 times"), "{errors:?}");
     }
 
     #[test]
@@ -160,8 +164,8 @@ mod tests {
     #[test]
     fn two_mutants_cannot_replace_the_same_text() {
         let (x, y) = (edit("a + b", "a - b"), edit("a + b;", "a * b;"));
-        let wrong =
+        let errors =
             apply("a + b;", &[("X", &x), ("Y", &y)]).expect_err("they contradict each other");
-        assert!(wrong[0].contains("Y.edit and X.edit"), "{wrong:?}");
+        assert!(errors[0].contains("Y.edit and X.edit"), "{errors:?}");
     }
 }

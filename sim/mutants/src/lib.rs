@@ -1,11 +1,13 @@
-//! Mutants: known defects, each in a file `edits/SUBJECT/NAME.edit`. A test suite proves something
-//! only if it fails on code that is known to be wrong.
+//! Mutants are deliberate bugs that test the simulator: if seeds pass on code that we know to be
+//! wrong, then passing seeds prove little. Each mutant is a file `edits/SUBJECT/ID.edit`, and is
+//! *killed* when a seed fails because of it.
 //!
-//! The server's source contains no defect. `scripts/long/mutation` copies the source, applies all
-//! mutants to the copy, and builds the copy once. Each mutant has a switch there, because one build
-//! per mutant would take too long.
+//! The bugs are never in the server's own source. `scripts/mutation` copies the workspace, applies
+//! all mutants to the copy, and builds it. Since one build per mutant would take too long, each
+//! mutant is guarded by a runtime switch, `crate::mutants::active("ID")`. With all switches off,
+//! the copy must behave exactly like the original.
 //!
-//! `R16.edit` describes the mutant R16:
+//! # File format
 //!
 //! ```text
 //! description: a response to an older heartbeat confirms a newer read round
@@ -18,25 +20,21 @@
 //! + let Some(peer) = self.peers.get_mut(&from) else { return };
 //! ```
 //!
-//! The header has one fact per line:
-//! - `description`: what is wrong.
-//! - `levels`: where the mutant is tested. A mutant without levels has no edits, and `note` says
-//!   why.
-//! - `checks`: the simulator's checks that describe exactly this defect.
-//! - `tests`: the unit tests that must fail with the mutant. They belong to the level `unit`.
-//! - `draws`: the rare situations without which no seed of the level L1 can show the defect, such
-//!   as `users`. A trial runs only seeds that draw them. With a situation such as `gzip-watches`,
-//!   the seeds have plans with limits.
-//! - `missed`: why seeds did not find it at first, for a mutant that once survived.
+//! The header consists of `key: value` lines, of which the first three are required:
+//! - `description`: the bug.
+//! - `levels`: which simulations must kill it: `L0`, `L1` or both (see [`Level`]).
+//! - `checks`: the checks that are meant to catch this bug, as `sim invariants` names them.
+//! - `draws`: rare situations that an L1 plan must contain for the bug to show, such as `users`.
+//!   Seeds without them are skipped. Naming a situation that only plans with resource limits have,
+//!   such as `gzip-watches`, selects those plans.
+//! - `missed`: for a mutant that once survived, what the simulator lacked at the time.
 //! - `note`: anything else that a reader should know.
 //!
-//! An edit names a file, the text to find (`-`), and the text that replaces it (`+`):
-//! - The text to find must occur exactly once in the file. White space and lines of comments do not
-//!   count.
-//! - Only the difference between the two texts changes the file, so the texts of several mutants
-//!   may overlap. Several mutants may insert text at the same place. They do so in the order of
-//!   their names.
-//! - With every switch off, the copy must behave like the source.
+//! After the header, `@` names a file, `-` lines give the text to find, and `+` lines give its
+//! replacement:
+//! - The text to find must occur exactly once in the file, ignoring whitespace and comment lines.
+//! - Only the part in which the two texts differ is replaced, so different mutants may match
+//!   overlapping text. Insertions at the same position are applied in the order of mutant ids.
 
 mod edit;
 mod file;
@@ -46,58 +44,44 @@ use std::path::Path;
 
 pub use edit::{Edit, apply};
 
-/// Where a mutant is tested.
+/// The simulation in which a mutant is tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// The Raft core alone, under random faults (L0).
     RaftSim,
     /// Whole servers under random faults (L1).
     Server,
-    /// Unit tests.
-    Unit,
 }
 
 impl Level {
-    /// All of them.
-    pub const ALL: [Self; 3] = [Self::RaftSim, Self::Server, Self::Unit];
+    pub const ALL: [Self; 2] = [Self::RaftSim, Self::Server];
 
     /// Returns the name that edit files and tables use.
     pub fn name(self) -> &'static str {
         match self {
             Self::RaftSim => "L0",
             Self::Server => "L1",
-            Self::Unit => "unit",
         }
     }
 }
 
-/// One mutant: a known defect and the edits that cause it.
+/// A parsed `.edit` file. The [crate docs](crate) describe the header fields.
 #[derive(Clone, Debug, Default)]
 pub struct Mutant {
-    /// The name of its file and of its switch. The first letter tells the origin: E is a mistake
-    /// that etcd had, R is one of Raft implementations, S is one of disks, A is one of
-    /// authentication, L is a missing limit, and M and Q are mistakes that are specific to
-    /// Mainstay.
+    /// The file stem, which is also the name of the switch. The first letter says where the idea
+    /// came from: E is a bug that etcd had, R a typical Raft bug, S a storage bug, A an
+    /// authentication bug, and L a missing resource limit. Other letters are specific to Mainstay.
     pub id: String,
-    /// What is wrong.
     pub description: String,
-    /// Where the mutant is tested.
     pub levels: Vec<Level>,
-    /// The checks that describe exactly this defect.
     pub checks: Vec<String>,
-    /// The unit tests that fail with the mutant, each with its crate and module.
-    pub tests: Vec<String>,
-    /// The rare situations that a seed of whole servers must draw. Empty for most mutants.
     pub draws: Vec<String>,
-    /// Why seeds did not find it at first. Empty for most mutants.
     pub missed: String,
-    /// Anything else that a reader of the table should know.
     pub note: String,
-    /// The changes that cause the defect.
     pub edits: Vec<Edit>,
 }
 
-/// Reads all edit files, in the order of their names.
+/// Reads all `.edit` files, sorted by id.
 pub fn load() -> Result<Vec<Mutant>, String> {
     let list = |dir: &Path| {
         let paths = std::fs::read_dir(dir)
@@ -113,13 +97,14 @@ pub fn load() -> Result<Vec<Mutant>, String> {
         let mutant = text.and_then(|text| file::parse(&id, &text));
         let mutant = mutant.map_err(|error| format!("{}: {error}", path.display()))?;
         if mutants.insert(id, mutant).is_some() {
-            return Err(format!("{}: another mutant has this name", path.display()));
+            return Err(format!("{}: duplicate mutant id", path.display()));
         }
     }
     Ok(mutants.into_values().collect())
 }
 
-/// Applies all mutants. Returns the new text of each file that changes, by its path below `root`.
+/// Applies `mutants` in memory. Returns the new text of each edited file, keyed by its path
+/// relative to `root`.
 pub fn mutate(root: &Path, mutants: &[Mutant]) -> Result<BTreeMap<String, String>, String> {
     let mut edits: BTreeMap<&str, Vec<(&str, &Edit)>> = BTreeMap::new();
     for mutant in mutants {
@@ -128,22 +113,24 @@ pub fn mutate(root: &Path, mutants: &[Mutant]) -> Result<BTreeMap<String, String
         }
     }
     let mut mutated = BTreeMap::new();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for (file, edits) in edits {
         let source = std::fs::read_to_string(root.join(file)).unwrap_or_default();
         match apply(&source, &edits) {
             Ok(text) => drop(mutated.insert(file.to_owned(), text)),
-            Err(errors) => wrong.extend(errors.into_iter().map(|error| format!("{error} {file}"))),
+            Err(errors) => {
+                failures.extend(errors.into_iter().map(|error| format!("{error} {file}")))
+            }
         }
     }
-    if wrong.is_empty() { Ok(mutated) } else { Err(wrong.join("\n")) }
+    if failures.is_empty() { Ok(mutated) } else { Err(failures.join("\n")) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// If this test fails after a change of the source, the edit needs the same change.
+    /// Mutants match source text, so a change to a matched line must be repeated in the `.edit`.
     #[test]
     fn every_edit_still_applies_to_the_source() {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -156,48 +143,6 @@ mod tests {
                  they still cause the defect. Then run `scripts/long/mutation --mutant` with their \
                  names."
             );
-        }
-    }
-
-    /// Reads all sources below some folders.
-    fn sources(folders: &[&str]) -> String {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let mut left: Vec<_> = folders.iter().map(|name| root.join(name)).collect();
-        let mut all = String::new();
-        while let Some(path) = left.pop() {
-            if path.is_dir() {
-                let entries = std::fs::read_dir(&path).expect("the folder can be read");
-                left.extend(entries.map(|entry| entry.expect("an entry").path()));
-            } else if path.extension().is_some_and(|end| end == "rs") {
-                all.push_str(&std::fs::read_to_string(&path).expect("a source is text"));
-            }
-        }
-        all
-    }
-
-    #[test]
-    fn every_test_that_an_edit_names_exists() {
-        let source = sources(&[
-            "src",
-            "sim/src",
-            "sim/tests",
-            "sim/interleavings/tests",
-            "jepsen/checker/src",
-        ]);
-        let lines: Vec<&str> = source.lines().map(str::trim).collect();
-        let is_test = |name: &str| {
-            let begin = format!("fn {name}(");
-            lines
-                .windows(3)
-                .any(|part| part[2].starts_with(&begin) && part[..2].contains(&"#[test]"))
-                || source.contains(&format!("(\"{name}\", ")) // A check of `sim/interleavings`.
-                || source.contains(&format!("    {name} = \"")) // A scenario.
-        };
-        for mutant in load().expect("edit files can be read") {
-            for test in &mutant.tests {
-                let name = test.rsplit("::").next().unwrap_or_default();
-                assert!(is_test(name), "{} names {test}, but there is no such test", mutant.id);
-            }
         }
     }
 }

@@ -1,22 +1,21 @@
-//! `mutants FOLDER` copies the source to FOLDER and applies all mutants to the copy.
+//! `mutants FOLDER` copies the workspace to `FOLDER` and applies all mutants to the copy.
 //!
-//! It writes only files whose content changed, so that cargo builds the copy incrementally. The
-//! files of `sim/mutants/copy/` are added to the copy, or replace the file of the same name there.
+//! The files in `sim/mutants/copy/`, which implement the switches, are laid over the copy. Only
+//! files whose content changed are written, so that Cargo can rebuild incrementally.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// The files and folders that cargo and the tests need.
+/// What Cargo needs to build the workspace.
 const COPIED: &[&str] = &["Cargo.lock", "Cargo.toml", "jepsen", "proto", "sim", "src"];
 
-/// The test program that compiles source files of other crates.
-const INTERLEAVINGS: &str = "sim/interleavings/tests/interleavings/main.rs";
+const SWITCHES_CRATE: &str = "src/types";
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
     let (Some(folder), None) = (args.next(), args.next()) else {
-        eprintln!("use: mutants FOLDER");
+        eprintln!("usage: mutants FOLDER");
         return ExitCode::FAILURE;
     };
     match copy(Path::new(&folder)) {
@@ -32,20 +31,23 @@ fn copy(folder: &Path) -> Result<(), String> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let root = here.join("../..");
     let mut files = read(&root)?;
+    let mut edited_crates = BTreeSet::new();
     for (path, text) in mutants::mutate(&root, &mutants::load()?)? {
+        edited_crates.extend(path.split_once("/src/").map(|(dir, _)| dir.to_owned()));
         files.insert(path.into(), text.into_bytes());
     }
     files.extend(read(&here.join("copy"))?);
-    // The switches are in the lowest crate. The others use them by the same path.
-    let users = ["archive", "metrics", "net", "raft", "server", "store"]
-        .map(|it| format!("src/{it}/src/lib.rs"));
-    let users = users.iter().map(String::as_str).chain([INTERLEAVINGS]);
-    let users = users.map(|path| (path, "\npub use mainstay_types::mutants;\n"));
-    // The tools do not depend on that crate directly.
-    let users = users.chain([("src/cli/src/lib.rs", "\nuse mainstay_archive::mutants;\n")]);
-    let added = users.chain([("src/types/src/lib.rs", "\npub mod mutants;\n")]);
-    for (path, line) in added {
-        let lib = files.get_mut(Path::new(path)).ok_or_else(|| format!("there is no {path}"))?;
+    // The switches live in `mainstay-types`. Every edited crate re-exports them, so that all edits
+    // can write `crate::mutants::active`.
+    edited_crates.insert(SWITCHES_CRATE.to_owned());
+    for dir in edited_crates {
+        let path = format!("{dir}/src/lib.rs");
+        let line = if dir == SWITCHES_CRATE {
+            "\npub mod mutants;\n"
+        } else {
+            "\npub use mainstay_types::mutants;\n"
+        };
+        let lib = files.get_mut(Path::new(&path)).ok_or_else(|| format!("there is no {path}"))?;
         lib.extend_from_slice(line.as_bytes());
     }
 
@@ -63,8 +65,7 @@ fn copy(folder: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads the files in a folder that belong to a copy. Returns them by their paths relative to the
-/// folder.
+/// Reads the [`COPIED`] files under `folder`, keyed by their relative paths.
 fn read(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>, String> {
     let mut files = BTreeMap::new();
     let mut left: Vec<PathBuf> = COPIED.iter().map(|name| folder.join(name)).collect();

@@ -1,4 +1,4 @@
-//! `sim mutation`: tests the mutants, prints what killed each, and fails if one survives.
+//! `sim mutation`: prints which check kills each mutant, and fails if one survives.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,45 +7,43 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sim::mutation::{Effort, Level, Mutant, Tests, catalogue, table};
+use sim::mutation::{Effort, Level, Mutant, catalogue, table};
 use sim::raft_sim::Interrupt;
 
-/// What to test.
 #[derive(Args)]
 pub(crate) struct Mutation {
-    /// Only these mutants, by id, in this order.
+    /// Test only the mutants with these ids, in this order.
     #[arg(long, value_delimiter = ',')]
     mutant: Vec<String>,
-    /// Only this level: L0 (the bare Raft core), L1 (whole servers), unit (tests beside the code).
-    #[arg(long, value_delimiter = ',', value_parser = ["L0", "L1", "unit"])]
+    /// Test only at this level: L0 (the Raft core alone) or L1 (whole servers).
+    #[arg(long, value_delimiter = ',', value_parser = ["L0", "L1"])]
     level: Vec<String>,
-    /// Independent trials for each mutant and level.
+    /// The number of independent trials per mutant and level.
     #[arg(long, default_value_t = 1)]
     trials: u64,
     /// The maximum number of seeds per trial.
     #[arg(long, default_value_t = 20_000)]
     seeds: u64,
-    /// Seconds of a core for each mutant and level, shared equally by its trials.
+    /// CPU seconds per mutant and level, split equally among its trials.
     #[arg(long, default_value_t = 300)]
     seconds: u64,
-    /// Threads.
+    /// The number of mutants to test in parallel.
     #[arg(long, default_value_t = 2)]
     threads: usize,
-    /// Skip the mutants that this output of an interrupted run lists as killed.
+    /// Resume an interrupted run: skip the mutants that this file, its output, reports as killed.
     #[arg(long)]
     resume: Option<PathBuf>,
 }
 
-/// Tests the mutants, and prints the table.
 pub(crate) fn run(args: &Mutation) -> ExitCode {
     if !sim::switch::HAS_MUTANTS {
-        eprintln!("this program has no mutants; scripts/long/mutation builds one with them");
+        eprintln!("this binary has no mutants; use scripts/mutation, which builds and runs one");
         return ExitCode::FAILURE;
     }
     let mut mutants: Vec<&'static Mutant> = Vec::new();
     for id in &args.mutant {
         let Some(mutant) = catalogue().iter().find(|mutant| mutant.id == *id) else {
-            eprintln!("no mutant is called {id}");
+            eprintln!("unknown mutant {id}");
             return ExitCode::FAILURE;
         };
         mutants.push(mutant);
@@ -61,66 +59,29 @@ pub(crate) fn run(args: &Mutation) -> ExitCode {
     let (done, left): (Vec<_>, Vec<_>) = all
         .filter(|(_, level)| wanted(*level))
         .partition(|(mutant, level)| table::has_kill(&earlier, mutant, *level));
-    let (tests, seeds): (Vec<_>, Vec<_>) =
-        left.into_iter().partition(|(_, level)| *level == Level::Unit);
-    let found = Found { sums: Mutex::new((done.len(), done.len())) };
+    let tally = Mutex::new(Tally { killed: done.len(), total: done.len() });
     println!("{}", table::HEAD);
-    if let Err(error) = run_tests(&tests, &found) {
-        eprintln!("{error}");
-        return ExitCode::FAILURE;
-    }
-    // A panic counts as a kill here, so its message is not printed.
+
+    // A panic just counts as a kill, so don't print its message.
     std::panic::set_hook(Box::new(|_| {}));
-    run_trials(args, seeds, &found);
+    run_trials(args, left, &tally);
     let _ = std::panic::take_hook();
-    let (killed, all) = *found.lock();
-    println!("{killed} of {all} killed");
-    if killed == all { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let Tally { killed, total } = tally.into_inner().expect("not poisoned");
+    println!("{killed} of {total} killed");
+    if killed == total { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Prints the rows of the trials as they end, so that an interrupted campaign keeps them.
-struct Found {
-    /// The number of rows with a kill, and of all rows.
-    sums: Mutex<(usize, usize)>,
+/// Counts table rows, that is, pairs of a mutant and a level.
+struct Tally {
+    killed: usize,
+    total: usize,
 }
 
-impl Found {
-    fn lock(&self) -> std::sync::MutexGuard<'_, (usize, usize)> {
-        self.sums.lock().expect("nobody panics with it")
-    }
-
-    fn take(&self, row: table::Row, began: Instant) {
-        let mut sums = self.lock();
-        *sums = (sums.0 + usize::from(row.killed), sums.1 + 1);
-        println!("{} {} s", row.text, began.elapsed().as_secs());
-    }
-}
-
-/// Runs the tests that must fail with a mutant.
-fn run_tests(tested: &[(&'static Mutant, Level)], found: &Found) -> Result<(), String> {
-    if tested.is_empty() {
-        return Ok(());
-    }
-    let tests = Tests::build()?;
-    for (mutant, _) in tested {
-        let began = Instant::now();
-        let mut failed = Vec::new();
-        for test in &mutant.tests {
-            match tests.see(test, &mutant.id) {
-                Ok(true) => failed.push(test.as_str()),
-                Ok(false) => {}
-                Err(error) => eprintln!("{}: {error}", mutant.id),
-            }
-        }
-        found.take(table::unit_row(mutant, &failed), began);
-    }
-    Ok(())
-}
-
-fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, found: &Found) {
+/// Prints each row as soon as its trials finish, so that `--resume` can use a partial output.
+fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, tally: &Mutex<Tally>) {
     let effort = Effort { trials: args.trials.max(1), seeds: args.seeds, seconds: args.seconds };
-    // CPU time bounds a trial, so that a busy machine makes it no shorter; what a seed does is
-    // decided by the seed alone.
+    // Trials are limited by CPU time rather than wall time, so that a busy machine doesn't shorten
+    // them. We measure the whole process, hence the factor `threads`.
     let threads = args.threads.max(1);
     let share = effort.seconds as f64 * threads as f64 / effort.trials as f64;
     let begin = || {
@@ -128,7 +89,7 @@ fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, found: &Fou
         let raised = Arc::clone(&flag);
         let until = super::cpu_seconds() + share;
         drop(std::thread::spawn(move || {
-            // Whoever holds the other end may have been quicker: then nobody is left to tell.
+            // If we hold the last reference, the trial has already finished.
             while super::cpu_seconds() < until && Arc::strong_count(&raised) > 1 {
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -141,11 +102,15 @@ fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, found: &Fou
         for _ in 0..threads {
             scope.spawn(|| {
                 loop {
-                    let task = next.lock().expect("nobody panics with it").next();
+                    let task = next.lock().expect("not poisoned").next();
                     let Some((mutant, level)) = task else { return };
                     let began = Instant::now();
                     let result = sim::mutation::test_mutant(mutant, level, effort, &begin);
-                    found.take(table::row(&result), began);
+                    let row = table::row(&result);
+                    let mut tally = tally.lock().expect("not poisoned");
+                    tally.killed += usize::from(row.killed);
+                    tally.total += 1;
+                    println!("{} {} s", row.text, began.elapsed().as_secs());
                     result.replays().iter().for_each(|replay| println!("  {replay}"));
                 }
             });

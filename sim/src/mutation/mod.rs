@@ -1,95 +1,89 @@
-//! Mutation testing: runs the simulator on code with known defects. A test suite that passes on
-//! correct code proves something only if it fails on wrong code. For each mutant in the
-//! [`catalogue`], there are several independent trials with different seeds. Each trial counts the
-//! seeds until a check fails, and records which check it was.
+//! Mutation testing: measures how quickly the simulator finds the deliberate bugs in
+//! `sim/mutants/`.
 //!
-//! A mutant is *killed by name* if the check that failed is one that describes this defect. If
-//! another check fails first, the seeds run again with that check disabled. This shows whether the
-//! named check would also find the defect.
+//! A *trial* enables one mutant and runs consecutive seeds until a check fails (a *kill*) or the
+//! budget is used up (a *miss*). Each trial starts at a different seed.
 //!
-//! Some defects show only in a rare situation. Then a trial runs only the seeds that draw it
-//! ([`draws`]). Nothing else changes in a seed, so `sim run` replays it with its number alone.
+//! A mutant is *killed by name* if the failing check is one of its `checks`. If another check fails
+//! first at L0, we disable that check and run the seeds again, to find out whether the intended
+//! check would have caught the bug too.
+//!
+//! Some bugs need a rare situation, which the mutant lists in `draws`. Its trials skip the seeds
+//! whose plans lack that situation. We filter seeds instead of altering their plans, so that
+//! `sim run` can replay a kill from the seed number alone.
 
 pub mod table;
-mod tests_run;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 pub use mutants::{Level, Mutant};
-pub use tests_run::Tests;
 
 use crate::plan::{Plan, calm};
 use crate::raft_sim::{self, Interrupt};
 use crate::switch;
 
-/// Returns all mutants from the edit files in `sim/mutants/`.
+/// Returns all mutants in `sim/mutants/edits/`, sorted by id.
 pub fn catalogue() -> &'static [Mutant] {
     static CATALOGUE: LazyLock<Vec<Mutant>> =
         LazyLock::new(|| mutants::load().unwrap_or_else(|error| panic!("{error}")));
     &CATALOGUE
 }
 
-/// The limits of a search.
+/// The budget for one mutant at one level.
 #[derive(Clone, Copy, Debug)]
 pub struct Effort {
-    /// The number of independent trials.
     pub trials: u64,
     /// The maximum number of seeds per trial.
     pub seeds: u64,
-    /// The CPU time in seconds for one mutant at one level. Its trials share this time equally.
+    /// CPU seconds, split equally among the trials.
     pub seconds: u64,
 }
 
-/// The result of a trial that killed its mutant.
+/// A trial in which a check failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kill {
     /// The check that failed first.
     pub checker: String,
-    /// The seed on which it failed.
     pub seed: u64,
-    /// The number of seeds that ran, including that one.
+    /// How many seeds ran, including `seed`.
     pub seeds: u64,
-    /// The simulated milliseconds in that seed until the check failed.
+    /// Simulated time from the start of that seed's run to the failure.
     pub simulated_millis: u64,
 }
 
 /// The results of the trials for one mutant at one level.
 #[derive(Clone, Debug)]
 pub struct MutantResult {
-    /// The mutant.
     pub mutant: &'static Mutant,
-    /// The level.
     pub level: Level,
-    /// The trials that killed the mutant.
     pub kills: Vec<Kill>,
-    /// The number of seeds in each trial that did not find it.
+    /// For each trial that didn't kill the mutant, how many seeds it ran.
     pub misses: Vec<u64>,
-    /// The checks that had to be disabled before the named check failed.
-    pub blind_to: Vec<String>,
-    /// The trial in which the named check then failed.
-    pub blind_kill: Option<Kill>,
+    /// The checks that we had to disable before one of the mutant's own `checks` failed.
+    pub disabled_checks: Vec<String>,
+    /// The kill that we got with `disabled_checks` turned off.
+    pub kill_with_disabled_checks: Option<Kill>,
 }
 
 impl MutantResult {
-    /// Creates an empty result.
     pub fn new(mutant: &'static Mutant, level: Level) -> Self {
-        let (kills, misses, blind_to) = (Vec::new(), Vec::new(), Vec::new());
-        Self { mutant, level, kills, misses, blind_to, blind_kill: None }
+        let (kills, misses, disabled_checks) = (Vec::new(), Vec::new(), Vec::new());
+        Self { mutant, level, kills, misses, disabled_checks, kill_with_disabled_checks: None }
     }
 
-    /// Tells whether every trial killed the mutant.
+    /// Returns `true` if every trial killed the mutant.
     pub fn is_killed(&self) -> bool {
         self.misses.is_empty() && !self.kills.is_empty()
     }
 
-    /// Tells whether a check that the mutant names is among those that failed.
+    /// Returns `true` if one of the mutant's own `checks` failed.
     pub fn is_killed_by_name(&self) -> bool {
         let named = |kill: &Kill| self.mutant.checks.contains(&kill.checker);
-        self.kills.iter().chain(&self.blind_kill).any(named)
+        self.kills.iter().chain(&self.kill_with_disabled_checks).any(named)
     }
 
-    /// Returns the checks that failed, and how often each one did.
+    /// Counts the kills by check.
     pub fn checkers(&self) -> BTreeMap<&str, usize> {
         let mut sums = BTreeMap::new();
         for kill in &self.kills {
@@ -98,8 +92,8 @@ impl MutantResult {
         sums
     }
 
-    /// Returns the median and the largest number of seeds, or `None` if no trial killed the mutant.
-    /// A trial without success ranks after all successful ones.
+    /// Formats the median and the worst number of seeds per trial, or returns `None` if no trial
+    /// killed the mutant. A miss ranks after all kills, and prints as `>N`.
     pub fn seeds(&self) -> Option<(String, String)> {
         if self.kills.is_empty() {
             return None;
@@ -114,7 +108,7 @@ impl MutantResult {
         Some((show(&all[all.len() / 2]), show(all.last()?)))
     }
 
-    /// Returns the commands that run the killing seeds again.
+    /// Returns a replay command for each kill.
     pub fn replays(&self) -> Vec<String> {
         let program = switch::program();
         let id = &self.mutant.id;
@@ -127,7 +121,7 @@ impl MutantResult {
         self.kills.iter().map(replay).collect()
     }
 
-    /// Returns the median of the simulated milliseconds until a check failed.
+    /// Returns the median of [`Kill::simulated_millis`].
     pub fn simulated_millis(&self) -> Option<u64> {
         let mut all: Vec<u64> = self.kills.iter().map(|kill| kill.simulated_millis).collect();
         all.sort_unstable();
@@ -135,14 +129,14 @@ impl MutantResult {
     }
 }
 
-/// Returns the first seed of a trial. The seeds of the trials and of the tests are far apart, so
-/// they do not overlap.
-fn base(trial: u64) -> u64 {
+/// Trials start ten million seeds apart, so that they overlap neither with each other nor with the
+/// seeds of the tests.
+fn first_seed(trial: u64) -> u64 {
     (trial + 1) * 10_000_000
 }
 
-/// Tells whether a mutant needs plans with limits. It does if the other plans do not know a
-/// situation that it needs.
+/// Returns `true` if the mutant `draws` a situation that [`Plan::has`] doesn't know, which must
+/// then be one of [`crate::plan::Limits`].
 fn needs_limits(mutant: &Mutant) -> bool {
     mutant.draws.iter().any(|name| calm(1, 0).has(name).is_none())
 }
@@ -151,8 +145,8 @@ fn plan(mutant: &Mutant, seed: u64) -> Plan {
     if needs_limits(mutant) { Plan::draw_with_limits(seed) } else { Plan::draw(seed) }
 }
 
-/// Tells whether a seed of whole servers draws all situations that a mutant needs.
-fn draws(mutant: &Mutant, seed: u64) -> bool {
+/// Returns `true` if the seed's plan has every situation in the mutant's `draws`.
+fn has_needed_situations(mutant: &Mutant, seed: u64) -> bool {
     let plan = plan(mutant, seed);
     let drawn = |name: &String| {
         plan.has(name)
@@ -161,9 +155,9 @@ fn draws(mutant: &Mutant, seed: u64) -> bool {
     mutant.draws.iter().all(drawn)
 }
 
-/// Tests one mutant at one level. `begin` is called at the start of each trial. It returns an
-/// interrupt that is raised when the trial's time is up. The interrupt also ends a run in the
-/// middle of a seed, because a defect can cause an endless loop.
+/// Runs the trials for one mutant at one level. `begin` is called at the start of each trial, and
+/// returns an interrupt that fires when the trial's time is up. At L0, the interrupt also aborts
+/// the current seed, because a mutant can cause an endless loop.
 pub fn test_mutant(
     mutant: &'static Mutant,
     level: Level,
@@ -172,50 +166,62 @@ pub fn test_mutant(
 ) -> MutantResult {
     let mut result = MutantResult::new(mutant, level);
     for trial in 0..effort.trials {
-        match run_trial(mutant, level, base(trial), effort.seeds, &[], &begin()) {
+        match run_trial(mutant, level, first_seed(trial), effort.seeds, &[], &begin()) {
             Ok(kill) => result.kills.push(kill),
             Err(seeds) => result.misses.push(seeds),
         }
     }
     if level == Level::RaftSim {
-        look_away(&mut result, effort, &begin());
+        retry_with_checks_disabled(&mut result, effort, &begin());
     }
     result
 }
 
-/// Continues until the named check fails. Disables each other check that fails first.
-fn look_away(result: &mut MutantResult, effort: Effort, over: &Interrupt) {
-    let mut blind: Vec<String> = result.checkers().keys().map(|name| (*name).to_owned()).collect();
+/// Repeats the first trial, each time with one more check disabled (the one that failed last time),
+/// until one of the mutant's own `checks` fails. Gives up after a panic, which can't be disabled.
+fn retry_with_checks_disabled(result: &mut MutantResult, effort: Effort, deadline: &Interrupt) {
+    let mut disabled: Vec<String> =
+        result.checkers().keys().map(|name| (*name).to_owned()).collect();
     while !result.is_killed_by_name()
-        && !blind.iter().any(|name| name == "panic")
-        && !over.is_raised()
+        && !disabled.iter().any(|name| name == "panic")
+        && !deadline.is_raised()
     {
-        let kill = run_trial(result.mutant, result.level, base(0), effort.seeds, &blind, over);
+        let kill = run_trial(
+            result.mutant,
+            result.level,
+            first_seed(0),
+            effort.seeds,
+            &disabled,
+            deadline,
+        );
         let Ok(kill) = kill else { return };
         if result.mutant.checks.contains(&kill.checker) {
-            result.blind_kill = Some(kill);
-            result.blind_to = blind;
+            result.kill_with_disabled_checks = Some(kill);
+            result.disabled_checks = disabled;
             return;
         }
-        blind.push(kill.checker);
+        disabled.push(kill.checker);
     }
 }
 
+/// Runs up to `seeds` seeds, starting at `from`. On a miss, the error is how many ran.
 fn run_trial(
     mutant: &Mutant,
     level: Level,
-    base: u64,
+    from: u64,
     seeds: u64,
-    blind_to: &[String],
-    over: &Interrupt,
+    disabled_checks: &[String],
+    deadline: &Interrupt,
 ) -> Result<Kill, u64> {
     let mut run = 0;
-    for seed in (base..).filter(|seed| level != Level::Server || draws(mutant, *seed)) {
-        if run == seeds || over.is_raised() {
+    for seed in
+        (from..).filter(|seed| level != Level::Server || has_needed_situations(mutant, *seed))
+    {
+        if run == seeds || deadline.is_raised() {
             break;
         }
         run += 1;
-        let killed = try_seed(mutant, level, seed, blind_to, over);
+        let killed = try_seed(mutant, level, seed, disabled_checks, deadline);
         if let Some((checker, simulated_millis)) = killed {
             return Ok(Kill { checker, seed, seeds: run, simulated_millis });
         }
@@ -223,24 +229,27 @@ fn run_trial(
     Err(run)
 }
 
-/// Runs a seed with a mutant. Returns the check that failed, and the simulated milliseconds until
-/// then.
+/// Runs one seed with the mutant enabled. If it fails, returns the name of the check and the
+/// simulated time of the failure in milliseconds.
 fn try_seed(
     mutant: &Mutant,
     level: Level,
     seed: u64,
-    blind_to: &[String],
-    over: &Interrupt,
+    disabled_checks: &[String],
+    deadline: &Interrupt,
 ) -> Option<(String, u64)> {
     if level == Level::RaftSim {
-        let (blind_to, interrupt) = (blind_to.to_vec(), over.clone());
-        let options = raft_sim::Options { blind_to, interrupt, ..Default::default() };
+        let options = raft_sim::Options {
+            blind_to: disabled_checks.to_vec(),
+            interrupt: deadline.clone(),
+            ..Default::default()
+        };
         switch::activate(std::slice::from_ref(&mutant.id));
         let result = raft_sim::run(seed, &options);
         switch::activate(&[]);
         let violation = result.err()?;
-        let is_one = violation.name != raft_sim::INTERRUPTED;
-        return is_one.then_some((violation.name, violation.at / 1_000));
+        let is_violation = violation.name != raft_sim::INTERRUPTED;
+        return is_violation.then_some((violation.name, violation.at / 1_000));
     }
     let options = crate::run::Options { mutants: vec![mutant.id.clone()], ..Default::default() };
     let failure = crate::run::run_plan(plan(mutant, seed), &options).err()?;
@@ -256,7 +265,7 @@ mod tests {
     #[test]
     fn many_seeds_draw_what_a_mutant_needs() {
         for mutant in catalogue().iter().filter(|mutant| !mutant.draws.is_empty()) {
-            let fitting = (0..5_000).filter(|seed| draws(mutant, *seed)).count();
+            let fitting = (0..5_000).filter(|seed| has_needed_situations(mutant, *seed)).count();
             assert!(fitting >= 20, "{}: {fitting} of 5,000 seeds", mutant.id);
         }
     }

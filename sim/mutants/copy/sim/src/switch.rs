@@ -1,14 +1,15 @@
-//! Switches mutants on, in the copy of the source that `scripts/long/mutation` builds.
+//! Replaces `sim/src/switch.rs` in the mutated copy that `scripts/mutation` builds.
 
-/// Whether this build has mutants.
+/// Whether mutants are compiled into this binary.
 pub const HAS_MUTANTS: bool = true;
 
-/// Returns the command that runs this program again.
+/// Returns the start of a replay command. `cargo run` would build the unmutated source, so this is
+/// the path of the current binary.
 pub fn program() -> String {
     std::env::current_exe().map_or("sim".to_owned(), |path| path.display().to_string())
 }
 
-/// Switches on exactly these mutants for this thread.
+/// Enables exactly the mutants `ids` on the current thread.
 pub fn activate(ids: &[String]) {
     mainstay_types::mutants::activate(ids);
 }

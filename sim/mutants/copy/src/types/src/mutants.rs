@@ -1,9 +1,9 @@
-//! The switches of the mutants. Only the copy of the source that `scripts/long/mutation` builds has
-//! this module.
+//! Runtime switches for the mutants. This module exists only in the mutated copy that
+//! `scripts/mutation` builds.
 //!
-//! The set of active mutants belongs to the thread, so that several threads can test different
-//! mutants. A new thread begins with the mutants that the environment variable `MUTANT` names, for
-//! tests that know of no mutant.
+//! The set of active mutants is thread-local, so that the simulator can test different mutants in
+//! parallel. Each thread starts with the mutant named in the `MUTANT` environment variable, which
+//! is how `scripts/jepsen --mutants` enables one in a real server process.
 
 use std::cell::RefCell;
 
@@ -15,13 +15,13 @@ fn from_environment() -> Vec<String> {
     std::env::var("MUTANT").map(|id| vec![id]).unwrap_or_default()
 }
 
-/// Tells whether a mutant is switched on for this thread.
+/// Returns `true` if mutant `id` is enabled on the current thread.
 pub fn active(id: &str) -> bool {
     ACTIVE.with_borrow(|set| set.iter().any(|on| on == id))
 }
 
-/// Switches on exactly these mutants for this thread. Without any, the thread has those of `MUTANT`
-/// again.
+/// Enables exactly the mutants `ids` on the current thread. An empty list restores the default from
+/// `MUTANT`.
 pub fn activate(ids: &[String]) {
     ACTIVE.set(if ids.is_empty() { from_environment() } else { ids.to_vec() });
 }
