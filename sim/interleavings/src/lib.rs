@@ -1,14 +1,14 @@
-//! The standard library with the locks and atomic numbers of shuttle. Shuttle runs all threads of a
-//! test one at a time, and chooses at each lock and each atomic number which one goes on.
+//! A drop-in replacement for `std` whose locks and atomics come from shuttle. Shuttle runs the
+//! threads of a test one at a time, and may switch threads at each lock or atomic operation.
 //!
-//! A program that names this crate `std` can compile a source file of the server as it is. The file
-//! then uses these locks.
+//! With `extern crate interleaved_std as std`, a test can compile the server's source files
+//! unchanged, and they use shuttle's primitives.
 
-/// The standard library itself.
+/// The real standard library.
 pub use std as real;
 pub use std::*;
 
-/// See [`std::sync`].
+/// [`std::sync`], with shuttle's locks and atomics.
 pub mod sync {
     pub use std::sync::*;
 

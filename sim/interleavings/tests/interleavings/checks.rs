@@ -1,4 +1,4 @@
-//! The checks. Each of them must pass in every interleaving.
+//! The checks, each of which must pass in every interleaving.
 
 use std::future::poll_fn;
 use std::real::sync::Mutex as RealMutex;
@@ -22,7 +22,7 @@ use crate::server::request_ids::RequestIds;
 use crate::server::stream_waker::{StreamWaker, wake_round_robin};
 use crate::server::worker_pool::WorkerPool;
 
-/// All checks with their names.
+/// Each check with the name that selects it on the command line.
 pub(crate) const ALL: [(&str, fn()); 5] = [
     ("worker_pool", every_job_runs_once),
     ("ids", no_two_requests_share_an_id),
@@ -31,7 +31,7 @@ pub(crate) const ALL: [(&str, fn()); 5] = [
     ("watch", a_watcher_misses_no_event),
 ];
 
-/// Starts a worker on a thread of its own.
+/// Starts a worker on a shuttle thread.
 fn worker() -> Worker {
     let (queue, jobs) = mpsc::channel::<Job>();
     thread::spawn(move || {
@@ -40,7 +40,7 @@ fn worker() -> Worker {
         }
     });
     let queue = Mutex::new(queue);
-    Worker::new(move |job| queue.lock().expect("nobody panicked").send(job).expect("it runs"))
+    Worker::new(move |job| queue.lock().expect("not poisoned").send(job).expect("it runs"))
 }
 
 fn every_job_runs_once() {
@@ -55,7 +55,7 @@ fn every_job_runs_once() {
                 let response = block_on(
                     pool.run(Origin::Client(mainstay_types::IdentityId(0), ConnectionId(of)), job),
                 );
-                assert_eq!(response.ok(), Some(number), "the response to another request");
+                assert_eq!(response.ok(), Some(number), "got the response to another request");
             }
         })
     });
@@ -64,7 +64,7 @@ fn every_job_runs_once() {
     assert_eq!(done.load(Ordering::SeqCst), 6);
 }
 
-/// Otherwise, the response to one of them would go to the client of the other one.
+/// If two requests shared an id, one client could receive the other's response.
 fn no_two_requests_share_an_id() {
     let ids = Arc::new(RequestIds::new(NodeId(1), 1));
     let threads = (0..3).map(|_| {
@@ -123,7 +123,7 @@ fn a_connection_polls_what_others_start() {
     others.into_iter().for_each(|other| other.join().expect("it only started futures"));
 }
 
-/// The number of revisions that are published.
+/// How many revisions the watch check publishes.
 const REVISIONS: i64 = 6;
 
 fn put(revision: i64) -> Event {
@@ -132,13 +132,13 @@ fn put(revision: i64) -> Event {
     Event::Put { kv, sub: 0, prev: None }
 }
 
-/// The engine publishes, another thread supplies the history, and each watcher registers on its own
-/// thread.
+/// One thread publishes revisions, another serves history to the watchers that are behind, and
+/// three watchers register concurrently, each on its own thread.
 fn a_watcher_misses_no_event() {
     let behind = Arc::new(Notify::new());
     let hub = Hub::new(Revision(0), HubOptions::default(), behind.clone());
-    // The hub is a type of another crate, which has the real lock. So a thread can be interrupted
-    // before each use, but not while it holds the lock.
+    // `Hub` comes from another crate, which is compiled against std's `Mutex` rather than
+    // shuttle's. Shuttle can therefore switch threads between two hub calls, but never inside one.
     let hub = Arc::new(RealMutex::new(hub));
     let last = Arc::new(AtomicUsize::new(0));
     let engine = {
@@ -146,7 +146,7 @@ fn a_watcher_misses_no_event() {
         thread::spawn(move || {
             for revision in 1..=REVISIONS {
                 last.store(usize::try_from(revision).expect("it is small"), Ordering::SeqCst);
-                hub.lock().expect("nobody panicked").publish(Revision(revision), &[put(revision)]);
+                hub.lock().expect("not poisoned").publish(Revision(revision), &[put(revision)]);
             }
         })
     };
@@ -180,11 +180,12 @@ fn a_watcher_misses_no_event() {
     history.join().expect("the history ends with the hub");
 }
 
-/// Watches the key from `start` on, until it has all events.
+/// Watches the key from revision `start` (0 means "from now"), and asserts that every event up to
+/// [`REVISIONS`] arrives once and in order.
 fn watch(hub: &RealMutex<Hub>, start: i64) {
     let hub = || {
         thread::yield_now();
-        hub.lock().expect("nobody panicked")
+        hub.lock().expect("not poisoned")
     };
     let (due, streams_due) = channels::unbounded_channel();
     let waking = thread::spawn(move || block_on(wake_round_robin(streams_due)));

@@ -1,11 +1,11 @@
-//! Runs what the serving threads share through many interleavings of these threads.
+//! Tests the data structures that serving threads share under many thread interleavings.
 //!
-//! All tasks of a simulation run on one thread, and change only at an await. So no seed of `sim`
-//! can show a race between two threads. This program compiles the sources of the shared structures
-//! with other locks (see the library of this package). A seed decides at each lock which thread
-//! goes on. A thread that waits for ever is an error, too.
+//! The simulator can't find races between threads, because it runs all tasks on one thread and
+//! switches only at an `await`. This test includes the source files of the shared structures with
+//! `#[path]`, and compiles them against shuttle's locks and atomics (see `src/lib.rs`). A seed
+//! decides which thread runs after each synchronization point. A deadlock fails the test too.
 //!
-//! A failure prints the command that repeats it.
+//! A failure prints the command that reproduces it.
 
 #![allow(unreachable_pub, reason = "some modules are public in the crates that they come from")]
 
@@ -26,29 +26,30 @@ use net::lock;
 use shuttle::scheduler::{PctScheduler, RandomScheduler, Scheduler};
 use shuttle::{Config, Runner};
 
-/// The number of interleavings of each check.
+/// How many interleavings to try per check.
 const SEEDS: u64 = 2000;
 
-/// With every second seed, a thread is only interrupted this often. This finds other races than
-/// random changes.
-const INTERRUPTIONS: usize = 3;
+/// The depth of shuttle's PCT scheduler, which odd seeds use. It preempts threads only a few times
+/// per run, and so finds different races than the random scheduler of the even seeds.
+const PCT_DEPTH: usize = 3;
 
-/// The variable with the only seed.
-const SEED: &str = "INTERLEAVING";
+/// Set this environment variable to run a single seed.
+const SEED_VARIABLE: &str = "INTERLEAVING";
 
 fn scheduler(seed: u64) -> Box<dyn Scheduler + Send> {
     if seed.is_multiple_of(2) {
         Box::new(RandomScheduler::new_from_seed(seed, 1))
     } else {
-        Box::new(PctScheduler::new_from_seed(seed, INTERRUPTIONS, 1))
+        Box::new(PctScheduler::new_from_seed(seed, PCT_DEPTH, 1))
     }
 }
 
-/// Runs all checks, or those that the command line names.
+/// Runs the checks named on the command line, or all of them.
 fn main() -> ExitCode {
     let names: Vec<String> = std::env::args().skip(1).filter(|it| !it.starts_with('-')).collect();
-    let seed =
-        std::env::var(SEED).ok().map(|seed| seed.parse::<u64>().expect("a seed is a number"));
+    let seed = std::env::var(SEED_VARIABLE)
+        .ok()
+        .map(|seed| seed.parse::<u64>().expect("a seed is a number"));
     let seeds = seed.map_or(0..SEEDS, |seed| seed..seed + 1);
     let is_wanted = |name| names.is_empty() || names.iter().any(|wanted| wanted == name);
     let checks: Vec<_> = checks::ALL.into_iter().filter(|(name, _)| is_wanted(*name)).collect();
@@ -58,7 +59,7 @@ fn main() -> ExitCode {
             let run = || Runner::new(scheduler(seed), Config::new()).run(check);
             if std::panic::catch_unwind(run).is_err() {
                 println!("test {name} ... FAILED with seed {seed}. To repeat it:");
-                println!("  {SEED}={seed} cargo test -p interleavings -- {name}");
+                println!("  {SEED_VARIABLE}={seed} cargo test -p interleavings -- {name}");
                 return ExitCode::FAILURE;
             }
         }

@@ -1,4 +1,4 @@
-//! The shared structures of network connections.
+//! The shared structures of `mainstay-net`, and a replacement for the `lock` helper that they call.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard};
@@ -8,11 +8,11 @@ use shuttle::thread;
 #[path = "../../../../src/net/src/http2/stream_executor.rs"]
 pub(crate) mod stream_executor;
 
-/// A held lock. After its release, another thread may go on. By itself, shuttle only changes
-/// threads when one takes a lock.
-pub(crate) struct Held<'a, T>(Option<MutexGuard<'a, T>>);
+/// A mutex guard that yields after unlocking, so that another thread can run right after the
+/// critical section.
+pub(crate) struct YieldingGuard<'a, T>(Option<MutexGuard<'a, T>>);
 
-impl<T> Deref for Held<'_, T> {
+impl<T> Deref for YieldingGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -20,19 +20,19 @@ impl<T> Deref for Held<'_, T> {
     }
 }
 
-impl<T> DerefMut for Held<'_, T> {
+impl<T> DerefMut for YieldingGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
         self.0.as_mut().expect("it is held until it is dropped")
     }
 }
 
-impl<T> Drop for Held<'_, T> {
+impl<T> Drop for YieldingGuard<'_, T> {
     fn drop(&mut self) {
         drop(self.0.take());
         thread::yield_now();
     }
 }
 
-pub(crate) fn lock<T>(content: &Mutex<T>) -> Held<'_, T> {
-    Held(Some(content.lock().expect("nobody panicked")))
+pub(crate) fn lock<T>(content: &Mutex<T>) -> YieldingGuard<'_, T> {
+    YieldingGuard(Some(content.lock().expect("not poisoned")))
 }

@@ -10,10 +10,9 @@ pub(crate) mod stream_waker;
 pub(crate) mod worker_pool;
 
 mod error {
-    /// The only error that these structures know.
+    /// Stands in for the server's `ServeError`, of which the included files need only one variant.
     #[derive(Debug)]
     pub(crate) enum ServeError {
-        /// The member stops.
         Stopped,
     }
 }
