@@ -1,4 +1,4 @@
-//! `sim crash-matrix`: the tables of power losses and of flipped bits.
+//! `sim crash-matrix`: runs the power-cut and bit-flip sweeps, and prints their results.
 
 use std::path::PathBuf;
 
@@ -6,33 +6,32 @@ use clap::Args;
 use sim::crash_matrix::bit_rot::{self, FlipCounts, Verdict};
 use sim::crash_matrix::{self, ALL, Effort, IMPORT, Row};
 
-/// The options of `sim crash-matrix`.
 #[derive(Args)]
 pub(crate) struct CrashMatrix {
-    /// Only these operations, by name.
+    /// Test only the operations with these names, and skip the bit flips.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Do only as much as the test does. This takes seconds.
+    /// Use the reduced effort of the test suite, which takes seconds.
     #[arg(long)]
     quick: bool,
-    /// How many times to draw for each persistence model that draws.
+    /// How many random disk images to try per power cut, for each way of losing unsynced writes
+    /// (prefix, subset, torn).
     #[arg(long)]
     draws: Option<u64>,
-    /// Also crash the recovery of one image out of this many; 0 for none.
+    /// For one in this many disk images, also cut the power during recovery; 0 disables this.
     #[arg(long)]
     deeper_each: Option<u64>,
-    /// Flip a bit in every n-th byte of a small member's files; 0 for none.
+    /// Flip a bit in every n-th byte of a small member's files; 0 disables the bit flips.
     #[arg(long, default_value_t = 1)]
     flip_step: u64,
-    /// Leave out the power losses.
+    /// Skip the power cuts.
     #[arg(long)]
     flips_only: bool,
-    /// Switch on a mutant (needs the program that `scripts/long/mutation` builds).
+    /// Enable a mutant (requires the binary that `scripts/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
 }
 
-/// The options of the hidden command that starts on flipped bits.
 #[derive(Args)]
 pub(crate) struct FlipProbe {
     #[arg(long)]
@@ -45,24 +44,27 @@ pub(crate) struct FlipProbe {
     step: u64,
 }
 
-/// Fills the matrix and prints it. Returns whether all promises were kept.
 pub(crate) fn run(args: &CrashMatrix) -> bool {
     let names: Vec<&str> = ALL.iter().map(|operation| operation.name).chain([IMPORT]).collect();
     if let Some(name) = args.only.iter().find(|name| !names.contains(&name.as_str())) {
         println!("there is no operation {name:?}; choose from: {}", names.join(", "));
         return false;
     }
-    let held = args.flips_only || power(args);
-    let sound = args.flip_step == 0 || !args.only.is_empty() || flips(args.flip_step);
-    held && sound
+    let power_cuts_passed = args.flips_only || run_power_cuts(args);
+    let flips_passed =
+        args.flip_step == 0 || !args.only.is_empty() || run_bit_flips(args.flip_step);
+    power_cuts_passed && flips_passed
 }
 
-fn power(args: &CrashMatrix) -> bool {
+fn run_power_cuts(args: &CrashMatrix) -> bool {
     let mut effort = if args.quick { Effort::QUICK } else { Effort::FULL };
     effort.draws = args.draws.unwrap_or(effort.draws);
     effort.deeper_each = args.deeper_each.unwrap_or(effort.deeper_each);
-    println!("power losses in every call (nothing, all, and {} draws each of", effort.draws);
-    println!("prefix, subset and torn of what was not synced)\n");
+    println!(
+        "a power cut at every disk call (unsynced writes all lost, all kept, and {} random",
+        effort.draws
+    );
+    println!("images each with a prefix kept, a subset kept, and torn writes)\n");
     println!(
         "{:<18} {:>6} {:>7} {:>7} {:>6} {:>8} {:>10} {:>13} {:>13}",
         "operation",
@@ -89,7 +91,7 @@ fn power(args: &CrashMatrix) -> bool {
             row.deeper_images
         );
     };
-    // If the start panics, that is a finding, and it is printed with its image.
+    // A panic during recovery is caught, and reported together with its disk image.
     super::quiet_panics();
     sim::switch::activate(&args.mutant);
     let rows = crash_matrix::run(effort, &args.only, line);
@@ -108,8 +110,8 @@ fn power(args: &CrashMatrix) -> bool {
         broken: Vec::new(),
     });
     println!(
-        "\n\"fresh\" is a disk that holds no member yet; images count once a call; the recovery \
-         of {} of {} images was crashed in each of its calls",
+        "\n\"fresh\" means that the disk holds no member yet; identical images count once per \
+         call; for {} of {} images, the power was also cut at each disk call of the recovery",
         sum(|r| r.crashed_again),
         sum(|r| r.images)
     );
@@ -119,9 +121,9 @@ fn power(args: &CrashMatrix) -> bool {
     rows.iter().all(|row| row.broken.is_empty())
 }
 
-fn flips(step: u64) -> bool {
+fn run_bit_flips(step: u64) -> bool {
     let Ok(program) = std::env::current_exe() else {
-        println!("the program cannot find its own file");
+        println!("cannot find the path of this binary");
         return false;
     };
     println!("\none flipped bit in every {step}-th byte, one at a time\n");
@@ -138,14 +140,14 @@ fn flips(step: u64) -> bool {
     }
     let places: Vec<_> =
         sweeps.iter().flat_map(|s| s.places.iter().map(|p| (&s.file, p))).collect();
-    for (file, (at, verdict, words)) in &places {
-        let words: String = words.chars().take(300).collect();
-        println!("{} {file} byte {at}: {words}", verdict.name());
+    for (file, (at, verdict, message)) in &places {
+        let message: String = message.chars().take(300).collect();
+        println!("{} {file} byte {at}: {message}", verdict.name());
     }
     !places.iter().any(|(_, (_, verdict, _))| verdict.is_wrong())
 }
 
-/// Starts on flipped bits. The process may crash before the end.
+/// Runs in a child process, because opening a corrupted file may crash it.
 pub(crate) fn probe(args: &FlipProbe) -> bool {
     bit_rot::probe(&args.template, &args.file, args.from, args.step);
     true

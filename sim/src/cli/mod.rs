@@ -1,4 +1,4 @@
-//! The command line.
+//! The `sim` command line. Most handlers return `true` if all checks passed.
 
 mod matrix;
 mod mutation;
@@ -14,64 +14,65 @@ use sim::plan::Plan;
 use sim::runtime::recording::Recorder;
 use sim::{raft_sim, run, scenarios};
 
-/// Runs Mainstay in a deterministic simulation: the seed decides everything, and the same seed
-/// replays the same run.
+/// Runs Mainstay in a deterministic simulation. A seed decides every delay, fault and request, so
+/// the same seed always replays the same run.
 ///
-/// Level 0 (`raft_sim`) runs the bare Raft core. Level 1 (`run`, `swarm`) runs whole production
-/// servers on a simulated network, disk and clock.
+/// There are two levels. L0 (`raft-sim`) runs the Raft core alone. L1 (`run`) runs whole production
+/// servers with a simulated network, disks and clocks. `swarm` runs many seeds of both.
 #[derive(Parser)]
 #[command(name = "sim", version)]
 struct Cli {
     #[command(subcommand)]
-    command: What,
+    command: Action,
 }
 
 #[derive(Subcommand)]
-enum What {
-    /// Run one whole-server seed, and print its plan, what happened, and the verdict.
+enum Action {
+    /// Run one whole-server seed, and print its plan, statistics and verdict.
     Run(Run),
-    /// Make a failing seed small: leave out whatever the failure does not need, and print the rest.
+    /// Simplify a failing seed by removing the faults and clients that the failure doesn't need.
     Shrink(shrink::Shrink),
-    /// Play the scenario with this name, or list all scenarios.
+    /// Run a hand-written scenario, or list all scenarios.
     Scenario(Scenario),
-    /// Run many whole-server and Raft seeds on two threads, until done or Ctrl-C.
+    /// Run many whole-server and Raft seeds in parallel.
     Swarm(swarm::Swarm),
-    /// Run seeds of the bare Raft core.
+    /// Run seeds of the Raft core alone.
     RaftSim(RaftSim),
-    /// Record a run of the bare Raft core as a trace for a public TLA+ spec of Raft (see
-    /// scripts/long/tla).
+    /// Record a run of the Raft core as a trace, to validate it against a TLA+ specification (see
+    /// scripts/tla).
     Trace(Trace),
-    /// Run a seed in two fresh processes and compare their event hashes.
+    /// Check determinism: run each seed in two processes and compare their event hashes.
     Twice(Twice),
-    /// Run seeds, and print how often each fault took effect and how much work the cluster did
-    /// meanwhile.
+    /// Run seeds, and report how many times each fault took effect and how much work the cluster
+    /// got done.
     Faults(Faults),
-    /// Run seeds, and print how often they passed and took each rare code path.
+    /// Run seeds, and report how many times each `buggify!` site (a rare code path) was reached and
+    /// taken.
     Buggify(Faults),
-    /// Run seeds of both levels, and print all statistics: faults, work, rare code paths, checks,
-    /// speed.
+    /// Run seeds of both levels, and print all statistics: faults, work, `buggify!` sites, checks
+    /// and speed.
     Report(Report),
-    /// Print every check: its level, its name, its source, and what must hold.
+    /// List all checks, with their level, name, source and rule.
     Invariants,
-    /// Test the mutants: which check kills each one, and after how many seeds.
+    /// Report which check kills each mutant, and after how many seeds (use scripts/mutation).
     Mutation(mutation::Mutation),
-    /// Take the power in every disk call of every operation of a member, and flip a bit of every
-    /// byte.
+    /// Check crash recovery: cut the power at every disk call of each operation, and flip a bit in
+    /// every byte of a member's files.
     CrashMatrix(matrix::CrashMatrix),
-    /// For the sweep's own use: starts on flipped bits, and may crash.
+    /// Internal: the child process of the bit-flip sweep, which may crash on a corrupted file.
     #[command(hide = true)]
     FlipProbe(matrix::FlipProbe),
 }
 
 #[derive(Args)]
 struct Run {
-    /// The seed.
+    /// The seed to run.
     #[arg(long)]
     seed: u64,
-    /// Print the members' log lines as they come.
+    /// Print the members' logs during the run.
     #[arg(long)]
     log: bool,
-    /// Draw a plan with limits and abusive clients instead of faults.
+    /// Use a plan with resource limits and abusive clients instead of faults.
     #[arg(long)]
     limits: bool,
     /// Write the clients' history (JSON lines) to this file.
@@ -80,63 +81,62 @@ struct Run {
     /// Print only the event hash.
     #[arg(long)]
     hash: bool,
-    /// Switch on a mutant (needs the program that `scripts/long/mutation` builds).
+    /// Enable a mutant (requires the binary that `scripts/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
-    /// Write the run as a page for a browser: members, clients, faults, log lines.
+    /// Write an HTML timeline of the members, clients, faults and logs to this file.
     #[arg(long, value_name = "FILE")]
     timeline: Option<std::path::PathBuf>,
     #[command(flatten)]
-    less: shrink::Less,
+    cut_options: shrink::CutOptions,
 }
 
 #[derive(Args)]
 struct Scenario {
-    /// Its name.
+    /// The scenario to run. If omitted, all scenarios are listed.
     name: Option<String>,
-    /// The first seed of the scenarios `archive` and `from-etcd`.
+    /// The first seed (only for the scenarios `archive` and `from-etcd`).
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// The number of its seeds.
+    /// The number of seeds (only for the scenarios `archive` and `from-etcd`).
     #[arg(long, default_value_t = 1)]
     seeds: u64,
-    /// Print the members' log lines as they come.
+    /// Print the members' logs during the run.
     #[arg(long)]
     log: bool,
 }
 
 #[derive(Args)]
 struct RaftSim {
-    /// One seed.
+    /// Run only this seed, and print its report.
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
-    /// How many seeds.
+    /// The number of seeds.
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Go on after a failed seed.
+    /// Continue after a seed fails.
     #[arg(long)]
     keep_going: bool,
-    /// Switch on a mutant (needs the program that `scripts/long/mutation` builds).
+    /// Enable a mutant (requires the binary that `scripts/mutation` builds).
     #[arg(long)]
     mutant: Option<String>,
-    /// Print each seed's number of events, to find the long ones.
+    /// Print the number of events of each seed, to find the long-running ones.
     #[arg(long)]
     events: bool,
 }
 
 #[derive(Args)]
 struct Trace {
-    /// The seed.
+    /// The seed to run.
     #[arg(long)]
     seed: u64,
-    /// The file to write (JSON lines); without it, the trace goes to the terminal.
+    /// Write the trace (JSON lines) to this file instead of stdout.
     #[arg(long, value_name = "FILE")]
     out: Option<std::path::PathBuf>,
-    /// End the trace soon after this many lines, because TLC's time grows faster than the number of
-    /// lines.
+    /// Stop soon after this many lines, because TLC's running time grows faster than the trace.
     #[arg(long, default_value_t = 2_000)]
     lines: usize,
 }
@@ -146,10 +146,10 @@ struct Twice {
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// How many seeds.
+    /// The number of seeds.
     #[arg(long, default_value_t = 5)]
     seeds: u64,
-    /// Another build of this program for the second process, for example a debug build.
+    /// Use another build of `sim` for the second process, for example a debug build.
     #[arg(long, value_name = "PROGRAM")]
     with: Option<PathBuf>,
 }
@@ -159,7 +159,7 @@ struct Faults {
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// How many seeds.
+    /// The number of seeds.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
 }
@@ -169,34 +169,33 @@ struct Report {
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// How many whole-server seeds.
+    /// The number of whole-server seeds.
     #[arg(long, default_value_t = 400)]
     seeds: u64,
-    /// How many seeds of the bare core.
+    /// The number of Raft seeds.
     #[arg(long, default_value_t = 2_000)]
     raft_seeds: u64,
 }
 
-/// Runs the command.
 pub(crate) fn main() -> ExitCode {
     let cli = Cli::parse();
-    let held = match cli.command {
-        What::Run(args) => run_one(&args),
-        What::Shrink(args) => shrink::run(&args),
-        What::Scenario(args) => play(&args),
-        What::Swarm(args) => swarm::run(&args),
-        What::RaftSim(args) => run_raft_sim(&args),
-        What::Trace(args) => write_trace(&args),
-        What::Twice(args) => run_twice(&args),
-        What::Faults(args) => swarm::faults(args.from, args.seeds),
-        What::Buggify(args) => swarm::buggify(args.from, args.seeds),
-        What::Report(args) => swarm::report(args.from, args.seeds, args.raft_seeds),
-        What::Invariants => list_checks(),
-        What::Mutation(args) => return mutation::run(&args),
-        What::CrashMatrix(args) => matrix::run(&args),
-        What::FlipProbe(args) => matrix::probe(&args),
+    let passed = match cli.command {
+        Action::Run(args) => run_one(&args),
+        Action::Shrink(args) => shrink::run(&args),
+        Action::Scenario(args) => run_scenario(&args),
+        Action::Swarm(args) => swarm::run(&args),
+        Action::RaftSim(args) => run_raft_sim(&args),
+        Action::Trace(args) => write_trace(&args),
+        Action::Twice(args) => run_twice(&args),
+        Action::Faults(args) => swarm::faults(args.from, args.seeds),
+        Action::Buggify(args) => swarm::buggify(args.from, args.seeds),
+        Action::Report(args) => swarm::report(args.from, args.seeds, args.raft_seeds),
+        Action::Invariants => list_checks(),
+        Action::Mutation(args) => return mutation::run(&args),
+        Action::CrashMatrix(args) => matrix::run(&args),
+        Action::FlipProbe(args) => matrix::probe(&args),
     };
-    if held { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn run_one(args: &Run) -> bool {
@@ -211,7 +210,7 @@ fn run_one(args: &Run) -> bool {
         timeline: recorder.clone(),
         ..run::Options::default()
     };
-    let cuts = match args.less.cuts() {
+    let cuts = match args.cut_options.cuts() {
         Ok(cuts) => cuts,
         Err(error) => {
             eprintln!("{error}");
@@ -231,9 +230,9 @@ fn run_one(args: &Run) -> bool {
     if let (Some(recorder), Some(path)) = (recorder, &args.timeline) {
         let failure = outcome.as_ref().err().map(|failure| &**failure);
         let plan = plan.to_string();
-        match draw(&recorder, path, &plan, options.history.as_deref(), failure) {
+        match write_timeline(&recorder, path, &plan, options.history.as_deref(), failure) {
             Ok(()) => println!("timeline: {}", path.display()),
-            Err(error) => eprintln!("the timeline cannot be written: {error}"),
+            Err(error) => eprintln!("cannot write the timeline: {error}"),
         }
     }
     match outcome {
@@ -266,8 +265,8 @@ fn list_checks() -> bool {
     true
 }
 
-/// Writes the page of a run whose history is in a file.
-fn draw(
+/// Writes the timeline page to `path`. `history` is the file to which the run wrote its history.
+fn write_timeline(
     recorder: &Recorder,
     path: &std::path::Path,
     plan: &str,
@@ -283,7 +282,7 @@ fn draw(
     recorder.write(path, plan, &records, failure)
 }
 
-fn play(args: &Scenario) -> bool {
+fn run_scenario(args: &Scenario) -> bool {
     let Some(name) = &args.name else {
         scenarios::ALL.iter().chain(scenarios::LONG).for_each(|(name, _)| println!("{name}"));
         println!("archive");
@@ -314,7 +313,8 @@ fn play(args: &Scenario) -> bool {
     false
 }
 
-/// A panic in a run belongs to its verdict. So this prints only the place of the panic.
+/// Installs a panic hook that prints only the message and location (and a backtrace if
+/// `RUST_BACKTRACE` is set). The run catches the panic and reports it as a violation.
 fn quiet_panics() {
     std::panic::set_hook(Box::new(|info| {
         if std::env::var_os("RUST_BACKTRACE").is_some() {
@@ -325,8 +325,7 @@ fn quiet_panics() {
     }));
 }
 
-/// How much time passes between two progress reports of a campaign of Raft seeds.
-const RAFT_PROGRESS: Duration = Duration::from_secs(10);
+const RAFT_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 fn run_raft_sim(args: &RaftSim) -> bool {
     let seeds = match args.seed {
@@ -336,13 +335,13 @@ fn run_raft_sim(args: &RaftSim) -> bool {
     quiet_panics();
     let options = raft_sim::Options::default();
     let mut counts = raft_sim::Counts::default();
-    let (mut simulated, mut held, mut failed) = (0, 0, Vec::new());
+    let (mut simulated, mut passed, mut failed) = (0, 0, Vec::new());
     let began = cpu_seconds();
-    let mut told = swarm::wall_now();
+    let mut last_progress = swarm::wall_now();
     sim::switch::activate(args.mutant.as_slice());
     for seed in seeds.clone() {
-        if told.elapsed() >= RAFT_PROGRESS {
-            told = swarm::wall_now();
+        if last_progress.elapsed() >= RAFT_PROGRESS_INTERVAL {
+            last_progress = swarm::wall_now();
             eprintln!(
                 "{} of {} seeds, failed {failed:?}",
                 seed - seeds.start,
@@ -355,7 +354,7 @@ fn run_raft_sim(args: &RaftSim) -> bool {
                 if args.events {
                     println!("{} {seed}", report.counts.events);
                 }
-                held += 1;
+                passed += 1;
                 simulated += report.simulated;
                 counts.add(&report.counts);
             }
@@ -370,7 +369,7 @@ fn run_raft_sim(args: &RaftSim) -> bool {
     }
     if args.seed.is_none() {
         let (took, simulated) = (cpu_seconds() - began, simulated as f64 / 1e6);
-        println!("{held} seeds held, failed {failed:?}: {counts:?}");
+        println!("{passed} seeds held, failed {failed:?}: {counts:?}");
         println!(
             "{:.1} cluster hours in {took:.1} s of one core: {:.0}× real time, {:.1} h a minute",
             simulated / 3600.0,
@@ -397,18 +396,18 @@ fn write_trace(args: &Trace) -> bool {
         return true;
     };
     if let Err(error) = std::fs::write(path, trace.to_string()) {
-        eprintln!("{} cannot be written: {error}", path.display());
+        eprintln!("cannot write {}: {error}", path.display());
         return false;
     }
     println!("{} lines: {}", trace.len(), path.display());
     true
 }
 
-/// Returns the CPU time that this process has used. Other processes on the same core do not change
-/// it.
+/// Returns the CPU time used by this process, which, unlike wall time, doesn't depend on what else
+/// the machine is doing.
 fn cpu_seconds() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes the struct it is given.
+    // SAFETY: `time` is a valid `timespec`, and the call writes nothing else.
     #[allow(unsafe_code)]
     unsafe {
         libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &mut time);
@@ -416,11 +415,11 @@ fn cpu_seconds() -> f64 {
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
-/// Runs each seed in two processes at once: both of this program, or one of this program and one of
-/// another build.
+/// Runs each seed in two concurrent processes, and returns `true` if their event hashes always
+/// match.
 fn run_twice(args: &Twice) -> bool {
     let Ok(program) = std::env::current_exe() else {
-        println!("the program cannot find its own file");
+        println!("cannot find the path of this binary");
         return false;
     };
     let other = args.with.as_ref().unwrap_or(&program);

@@ -1,5 +1,4 @@
-//! `sim run` and `sim shrink`: runs one whole-server seed, as a whole or with cuts, and makes it
-//! small.
+//! `sim shrink`, and the options with which `sim run` replays a shrunk seed.
 
 use std::time::{Duration, Instant};
 
@@ -8,18 +7,18 @@ use sim::plan::{Fault, Kind};
 use sim::run::Options;
 use sim::run::shrink::{self, Cuts};
 
-/// What to leave out of a seed.
+/// Options that remove parts of a seed's plan. `sim shrink` prints them in its replay command.
 #[derive(Args, Default)]
-pub(crate) struct Less {
-    /// Only deal these kinds of faults (names as `sim faults` prints them, or `none`), and wait
-    /// instead of dealing others.
+pub(crate) struct CutOptions {
+    /// Inject only these kinds of faults (named as in `sim faults`, or `none`). The others are
+    /// replaced by a wait.
     #[arg(long, value_delimiter = ',', value_name = "FAULTS")]
     only_faults: Option<Vec<String>>,
-    /// Only make these injections, by their number in the run, from 0 (or `none`).
+    /// Perform only these fault injections, numbered from 0 in the order of the run (or `none`).
     #[arg(long, value_delimiter = ',', value_name = "NUMBERS")]
     injections: Option<Vec<String>>,
-    /// Inject faults for this long only, such as `6s` or `1500ms`.
-    #[arg(long, value_parser = duration)]
+    /// Inject faults for this long, such as `6s` or `1500ms`.
+    #[arg(long, value_parser = parse_duration)]
     fault_duration: Option<Duration>,
     /// The number of clients that read and write.
     #[arg(long)]
@@ -27,43 +26,40 @@ pub(crate) struct Less {
     /// The number of clients that watch.
     #[arg(long)]
     watchers: Option<u32>,
-    /// Only do these kinds of operations.
+    /// Send only these kinds of operations.
     #[arg(long, value_delimiter = ',', value_name = "KINDS")]
     only_operations: Option<Vec<String>>,
     /// The number of keys.
     #[arg(long)]
     keys: Option<u64>,
-    /// The number of members at the beginning.
+    /// The initial number of members.
     #[arg(long)]
     members: Option<u32>,
-    /// End with the faults: skip the healing and the liveness checks, and judge the history until
-    /// then.
+    /// Skip the liveness checks that follow the faults. The history is still checked.
     #[arg(long)]
     no_liveness_checks: bool,
-    /// Let the code take no rare paths.
+    /// Disable all `buggify!` sites (rare code paths).
     #[arg(long)]
     no_buggify: bool,
-    /// Wait only this long for the liveness checks after healing, such as `3s`. A cluster that
-    /// needs longer fails.
-    #[arg(long, value_parser = duration)]
+    /// Fail if the liveness checks take longer than this after healing, such as `3s`.
+    #[arg(long, value_parser = parse_duration)]
     max_wait: Option<Duration>,
 }
 
-/// Which seed to make small.
 #[derive(Args)]
 pub(crate) struct Shrink {
-    /// The seed; it must fail.
+    /// A seed that fails.
     #[arg(long)]
     seed: u64,
-    /// Switch on a mutant (needs the program that `scripts/long/mutation` builds).
+    /// Enable a mutant (requires the binary that `scripts/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
-    /// The longest time to spend, in real seconds.
+    /// Stop shrinking after this many seconds of wall time.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = match text.strip_suffix("ms") {
         Some(number) => (number, 1),
         None => (text.strip_suffix('s').unwrap_or(text), 1_000),
@@ -73,8 +69,9 @@ fn duration(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_millis(number * unit))
 }
 
-/// Finds values by their names. `none` alone means no value.
-fn named<T: Copy + ToString>(names: &[String], all: &[T]) -> Result<Vec<T>, String> {
+/// Looks up each of `names` in `all`. The name `none` is skipped, so that it can stand for an empty
+/// list.
+fn parse_names<T: Copy + ToString>(names: &[String], all: &[T]) -> Result<Vec<T>, String> {
     let names = names.iter().filter(|name| *name != "none");
     let find = |name: &String| {
         let found = all.iter().find(|thing| thing.to_string() == *name);
@@ -86,15 +83,14 @@ fn named<T: Copy + ToString>(names: &[String], all: &[T]) -> Result<Vec<T>, Stri
     names.map(find).collect()
 }
 
-impl Less {
-    /// Reads the options.
+impl CutOptions {
     pub(crate) fn cuts(&self) -> Result<Cuts, String> {
         let numbers = |names: &Vec<String>| {
             let names = names.iter().filter(|name| *name != "none");
             names.map(|n| n.parse().map_err(|_| format!("{n:?} is not a number"))).collect()
         };
-        let faults = self.only_faults.as_ref().map(|names| named(names, Fault::ALL));
-        let kinds = self.only_operations.as_ref().map(|names| named(names, Kind::ALL));
+        let faults = self.only_faults.as_ref().map(|names| parse_names(names, Fault::ALL));
+        let kinds = self.only_operations.as_ref().map(|names| parse_names(names, Kind::ALL));
         Ok(Cuts {
             faults: faults.transpose()?,
             injections: self.injections.as_ref().map(numbers).transpose()?,
@@ -111,20 +107,19 @@ impl Less {
     }
 }
 
-/// Makes a failing seed small, and prints the result.
 pub(crate) fn run(args: &Shrink) -> bool {
-    // A panic in a run is its verdict, so the hundreds of panics are not printed.
+    // If the failure is a panic, it would otherwise be printed for each of hundreds of attempts.
     std::panic::set_hook(Box::new(|_| {}));
     let options = Options { mutants: args.mutant.clone(), ..Options::default() };
     let began = Instant::now();
-    let over = || began.elapsed() >= Duration::from_secs(args.seconds);
+    let out_of_time = || began.elapsed() >= Duration::from_secs(args.seconds);
     let failure_of = |cuts: &Cuts| {
         let failure = shrink::run(args.seed, cuts, &options).err()?;
         let failed = shrink::failure_of(args.seed, cuts, &failure);
         eprintln!("{:>6.1} s: {} events:{cuts}", began.elapsed().as_secs_f64(), failed.events);
         Some(failed)
     };
-    let Some(shrunk) = shrink::shrink(args.seed, failure_of, over) else {
+    let Some(shrunk) = shrink::shrink(args.seed, failure_of, out_of_time) else {
         println!("seed {} holds: there is nothing to shrink", args.seed);
         return false;
     };
@@ -134,7 +129,7 @@ pub(crate) fn run(args: &Shrink) -> bool {
         println!("{failure}\n");
     }
     println!(
-        "{} still fires; {} events of {} are left ({:.1} %), after {} runs in {seconds:.0} s",
+        "{} still fails; {} of {} events are left ({:.1} %), after {} runs in {seconds:.0} s",
         shrunk.check,
         shrunk.after.events,
         shrunk.before.events,

@@ -1,4 +1,5 @@
-//! Runs many seeds on two threads, reports progress, and ends in an orderly way at Ctrl-C.
+//! Runs many seeds in parallel (a *campaign*) and aggregates their statistics, for `sim swarm`,
+//! `sim faults`, `sim buggify` and `sim report`. Ctrl-C lets the running seeds finish.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -11,7 +12,6 @@ use sim::plan::{Fault, FaultLevel, Plan};
 use sim::raft_sim;
 use sim::run::{self, Report};
 
-/// The options of `sim swarm`.
 #[derive(Args)]
 pub(crate) struct Swarm {
     /// Run for this many seconds. Raft seeds get a tenth of the time, and whole-server seeds the
@@ -24,63 +24,78 @@ pub(crate) struct Swarm {
     /// The number of Raft seeds.
     #[arg(long)]
     raft_seeds: Option<u64>,
-    /// The first seed; by default the time of day, so that each campaign runs new seeds.
+    /// The first seed. The default is derived from the current time, so that each invocation runs
+    /// new seeds.
     #[arg(long)]
     from: Option<u64>,
     /// The number of threads.
     #[arg(long, default_value_t = 2)]
     threads: u64,
-    /// Go on after a failed seed.
+    /// Continue after a seed fails.
     #[arg(long)]
     keep_going: bool,
-    /// Only run whole-server seeds whose members use TLS: one in sixteen.
+    /// Skip the whole-server seeds that don't use mTLS (one in sixteen does).
     #[arg(long)]
     mtls: bool,
-    /// Give every whole-server seed a plan with limits and abusive clients. Otherwise, one in fifty
-    /// has such a plan.
+    /// Give every whole-server seed a plan with resource limits and abusive clients, instead of one
+    /// in fifty.
     #[arg(long, conflicts_with = "mtls")]
     limits: bool,
 }
 
-static STOP: AtomicBool = AtomicBool::new(false);
+static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 extern "C" fn on_interrupt(_: libc::c_int) {
-    STOP.store(true, Ordering::SeqCst);
+    INTERRUPTED.store(true, Ordering::SeqCst);
 }
 
 #[derive(Default)]
-struct Sums {
+struct Totals {
     seeds: u64,
-    /// How many of them have members that use TLS.
+    /// How many of `seeds` used mTLS.
     mtls: u64,
-    passed_over: u64,
+    /// Seeds that were skipped because of `--mtls`.
+    skipped: u64,
     raft_seeds: u64,
     simulated: Duration,
     raft_simulated: Duration,
     operations: u64,
     packets: u64,
-    faults: BTreeMap<&'static str, (u64, u64)>,
+    faults: BTreeMap<&'static str, FaultTotals>,
     failed: Vec<u64>,
     raft_failed: Vec<u64>,
-    /// The seeds whose histories the checker could not decide. They do not count as held.
+    /// Seeds whose history the checker gave up on. They don't count as passed.
     undecided: Vec<u64>,
-    /// When the last Raft seed ended, counted from the start of the campaign.
+    /// Wall time from the start of the campaign until the last Raft seed finished.
     raft_took: Duration,
-    mix: BTreeMap<&'static str, (u64, u64)>,
-    sites: BTreeMap<&'static str, SiteSums>,
+    mix: BTreeMap<&'static str, OperationTotals>,
+    sites: BTreeMap<&'static str, SiteTotals>,
     work: Vec<Work>,
 }
 
-/// The counts of a rare code path over all seeds.
 #[derive(Clone, Copy, Default)]
-struct SiteSums {
+struct FaultTotals {
+    /// Seeds in which the fault took effect at least once.
+    seeds: u64,
+    times: u64,
+}
+
+#[derive(Default)]
+struct OperationTotals {
+    sent: u64,
+    completed: u64,
+}
+
+/// The counts for one `buggify!` site.
+#[derive(Clone, Copy, Default)]
+struct SiteTotals {
     reached: u64,
     fired: u64,
     seeds_reached: u64,
     seeds_fired: u64,
 }
 
-/// How much work a seed did.
+/// How much work the cluster got done in one seed.
 struct Work {
     fault_level: Option<FaultLevel>,
     sent: u64,
@@ -90,27 +105,28 @@ struct Work {
     faults: u64,
 }
 
-impl Sums {
+impl Totals {
     fn all_held(&self) -> bool {
         self.failed.is_empty() && self.raft_failed.is_empty() && self.undecided.is_empty()
     }
 
-    fn take(&mut self, report: &Report) {
+    fn add(&mut self, report: &Report) {
         self.seeds += 1;
         self.mtls += u64::from(report.mtls);
         self.simulated += report.simulated;
         self.operations += report.score.sent;
         self.packets += report.network.packets;
         for (kind, (sent, completed)) in &report.score.mix {
-            let sums = self.mix.entry(kind).or_default();
-            *sums = (sums.0 + sent, sums.1 + completed);
+            let totals = self.mix.entry(kind).or_default();
+            totals.sent += sent;
+            totals.completed += completed;
         }
         for (site, passes) in &report.buggified {
-            let sums = self.sites.entry(site).or_default();
-            sums.reached += passes.reached;
-            sums.fired += passes.fired;
-            sums.seeds_reached += u64::from(passes.reached > 0);
-            sums.seeds_fired += u64::from(passes.fired > 0);
+            let totals = self.sites.entry(site).or_default();
+            totals.reached += passes.reached;
+            totals.fired += passes.fired;
+            totals.seeds_reached += u64::from(passes.reached > 0);
+            totals.seeds_fired += u64::from(passes.fired > 0);
         }
         self.work.push(Work {
             fault_level: report.fault_level,
@@ -122,15 +138,15 @@ impl Sums {
         });
         let injections = report.fired.iter().map(|(fault, times)| (fault.name(), *times));
         for (name, times) in injections.chain(report.ambient.iter().copied()) {
-            let (seeds, sum) = self.faults.entry(name).or_default();
-            *seeds += u64::from(times > 0);
-            *sum += times;
+            let totals = self.faults.entry(name).or_default();
+            totals.seeds += u64::from(times > 0);
+            totals.times += times;
         }
     }
 }
 
 struct Campaign {
-    sums: Mutex<Sums>,
+    totals: Mutex<Totals>,
     next: AtomicU64,
     next_raft_seed: AtomicU64,
     began: Instant,
@@ -144,7 +160,7 @@ struct Campaign {
 impl Campaign {
     fn new(from: u64, keep_going: bool) -> Self {
         Self {
-            sums: Mutex::default(),
+            totals: Mutex::default(),
             next: AtomicU64::new(0),
             next_raft_seed: AtomicU64::new(0),
             began: wall_now(),
@@ -157,7 +173,7 @@ impl Campaign {
     }
 
     fn stopped(&self) -> bool {
-        STOP.load(Ordering::SeqCst) || self.stop.load(Ordering::SeqCst)
+        INTERRUPTED.load(Ordering::SeqCst) || self.stop.load(Ordering::SeqCst)
     }
 
     fn has_limits(&self, seed: u64) -> bool {
@@ -168,21 +184,21 @@ impl Campaign {
         let plan =
             if self.has_limits(seed) { Plan::draw_with_limits(seed) } else { Plan::draw(seed) };
         if self.mtls_only && !plan.mtls {
-            self.sums.lock().expect("nobody panics while counting").passed_over += 1;
+            self.totals.lock().expect("not poisoned").skipped += 1;
             return;
         }
         let result = run::run_plan(plan, &run::Options::default());
-        let mut sums = self.sums.lock().expect("nobody panics while counting");
+        let mut totals = self.totals.lock().expect("not poisoned");
         match result {
-            Ok(report) => sums.take(&report),
+            Ok(report) => totals.add(&report),
             Err(failure) if failure.proven().is_none() => {
-                sums.take(&failure.report);
-                sums.undecided.push(seed);
+                totals.add(&failure.report);
+                totals.undecided.push(seed);
             }
             Err(failure) => {
-                sums.take(&failure.report);
-                sums.failed.push(seed);
-                drop(sums);
+                totals.add(&failure.report);
+                totals.failed.push(seed);
+                drop(totals);
                 println!("\n{failure}\n");
                 self.stop.fetch_or(!self.keep_going, Ordering::SeqCst);
             }
@@ -191,46 +207,46 @@ impl Campaign {
 
     fn raft_sim(&self, seed: u64) {
         let result = raft_sim::run(seed, &raft_sim::Options::default());
-        let mut sums = self.sums.lock().expect("nobody panics while counting");
-        sums.raft_seeds += 1;
-        sums.raft_took = self.began.elapsed();
+        let mut totals = self.totals.lock().expect("not poisoned");
+        totals.raft_seeds += 1;
+        totals.raft_took = self.began.elapsed();
         match result {
-            Ok(report) => sums.raft_simulated += Duration::from_micros(report.simulated),
+            Ok(report) => totals.raft_simulated += Duration::from_micros(report.simulated),
             Err(violation) => {
-                sums.raft_failed.push(seed);
-                drop(sums);
+                totals.raft_failed.push(seed);
+                drop(totals);
                 println!("\n{violation}\n");
                 self.stop.fetch_or(!self.keep_going, Ordering::SeqCst);
             }
         }
     }
 
-    fn line(&self, total: Option<u64>) -> String {
-        let sums = self.sums.lock().expect("nobody panics while counting");
+    fn progress_line(&self, total: Option<u64>) -> String {
+        let totals = self.totals.lock().expect("not poisoned");
         let seconds = self.began.elapsed().as_secs_f64().max(0.001);
         let hours = |d: Duration| d.as_secs_f64() / 3600.0;
         let mut text = format!(
             "{:.0} s: {} whole-server seeds ({} over mTLS, {:.1}/s, {:.1} simulated hours, {:.2} \
              h a minute), {} Raft seeds ({:.1} h), {} operations, {} packets",
             seconds,
-            sums.seeds,
-            sums.mtls,
-            sums.seeds as f64 / seconds,
-            hours(sums.simulated),
-            hours(sums.simulated) / seconds * 60.0,
-            sums.raft_seeds,
-            hours(sums.raft_simulated),
-            sums.operations,
-            sums.packets,
+            totals.seeds,
+            totals.mtls,
+            totals.seeds as f64 / seconds,
+            hours(totals.simulated),
+            hours(totals.simulated) / seconds * 60.0,
+            totals.raft_seeds,
+            hours(totals.raft_simulated),
+            totals.operations,
+            totals.packets,
         );
-        // The Raft seeds run first, and are far too cheap to tell anything about the others.
-        let done = sums.seeds + sums.passed_over;
+        // Leave the Raft seeds out of the estimate: they run first, and are far cheaper.
+        let done = totals.seeds + totals.skipped;
         if let Some(total) = total.filter(|total| done > 0 && done < *total) {
             let left =
-                (seconds - sums.raft_took.as_secs_f64()) / done as f64 * (total - done) as f64;
+                (seconds - totals.raft_took.as_secs_f64()) / done as f64 * (total - done) as f64;
             text.push_str(&format!(", about {left:.0} s to go"));
         }
-        for (kind, failed) in [("", &sums.failed), (" Raft", &sums.raft_failed)] {
+        for (kind, failed) in [("", &totals.failed), (" Raft", &totals.raft_failed)] {
             if !failed.is_empty() {
                 text.push_str(&format!(", FAILED{kind} {failed:?}"));
             }
@@ -239,7 +255,7 @@ impl Campaign {
     }
 }
 
-/// Reads the machine's clock. Only campaigns are timed in real time, not runs.
+/// Reads the real clock, which is fine for timing a campaign but must never influence a run.
 pub(super) fn wall_now() -> Instant {
     Instant::now()
 }
@@ -249,7 +265,7 @@ fn default_from() -> u64 {
     since.map_or(0, |d| d.as_secs()) * 1_000_000
 }
 
-/// Runs a campaign, and returns whether all seeds held.
+/// Runs `sim swarm`, and returns `true` if all seeds passed.
 pub(crate) fn run(args: &Swarm) -> bool {
     let from = args.from.unwrap_or_else(default_from);
     let mut campaign = Campaign::new(from, args.keep_going);
@@ -261,21 +277,22 @@ pub(crate) fn run(args: &Swarm) -> bool {
     };
     let limit = args.seconds.map(Duration::from_secs);
     supervise(&campaign, args.threads, seeds, raft_seeds, limit);
-    println!("\n{}", campaign.line(None));
-    let sums = campaign.sums.lock().expect("nobody panics while counting");
-    let held = sums.seeds - (sums.failed.len() + sums.undecided.len()) as u64;
-    println!("{held} whole-server seeds held; undecided: {:?}", sums.undecided);
-    for seed in sums.failed.iter().chain(&sums.undecided) {
+    println!("\n{}", campaign.progress_line(None));
+    let totals = campaign.totals.lock().expect("not poisoned");
+    let held = totals.seeds - (totals.failed.len() + totals.undecided.len()) as u64;
+    println!("{held} whole-server seeds held; undecided: {:?}", totals.undecided);
+    for seed in totals.failed.iter().chain(&totals.undecided) {
         let limits = if campaign.has_limits(*seed) { " --limits" } else { "" };
         println!("failed; replay: cargo run --bin sim -- run{limits} --seed {seed}");
     }
-    for seed in &sums.raft_failed {
+    for seed in &totals.raft_failed {
         println!("failed; replay: cargo run --bin sim -- raft-sim --seed {seed}");
     }
-    sums.all_held()
+    totals.all_held()
 }
 
-/// Runs a campaign until it is finished or Ctrl-C, and reports its progress.
+/// Runs the worker threads and prints progress, until the seeds are done, `limit` has elapsed, or
+/// the campaign is stopped.
 fn supervise(
     campaign: &Campaign,
     threads: u64,
@@ -283,43 +300,43 @@ fn supervise(
     raft_seeds: u64,
     limit: Option<Duration>,
 ) {
-    // SAFETY: the handler does nothing but store into an atomic.
+    // SAFETY: the handler only stores to an atomic, which is async-signal-safe.
     #[allow(unsafe_code)]
     unsafe {
         libc::signal(libc::SIGINT, on_interrupt as *const () as libc::sighandler_t);
     }
     let from = campaign.from;
-    println!("seeds from {from} on; Ctrl-C ends the campaign after the seeds that are running");
-    let live = std::io::stderr().is_terminal();
+    println!("starting at seed {from}; Ctrl-C stops after the running seeds have finished");
+    let is_terminal = std::io::stderr().is_terminal();
     let total = limit.is_none().then_some(seeds);
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {
             scope.spawn(|| work(campaign, seeds, raft_seeds, limit));
         }
-        let pause = Duration::from_secs(if live { 1 } else { 30 });
-        let mut told = wall_now();
-        while !campaign.stopped() && !over(campaign, seeds, raft_seeds, limit) {
+        let pause = Duration::from_secs(if is_terminal { 1 } else { 30 });
+        let mut last_progress = wall_now();
+        while !campaign.stopped() && !is_finished(campaign, seeds, raft_seeds, limit) {
             std::thread::sleep(Duration::from_millis(100));
-            if told.elapsed() >= pause {
-                told = wall_now();
-                let end = if live { "\r" } else { "\n" };
-                eprint!("{}{end}", campaign.line(total));
+            if last_progress.elapsed() >= pause {
+                last_progress = wall_now();
+                let end = if is_terminal { "\r" } else { "\n" };
+                eprint!("{}{end}", campaign.progress_line(total));
             }
         }
     });
-    if STOP.load(Ordering::SeqCst) {
-        let sums = campaign.sums.lock().expect("nobody panics while counting");
+    if INTERRUPTED.load(Ordering::SeqCst) {
+        let totals = campaign.totals.lock().expect("not poisoned");
         println!(
-            "interrupted after {} whole-server and {} Raft seeds, from {from} on",
-            sums.seeds, sums.raft_seeds
+            "interrupted after {} whole-server and {} Raft seeds, starting at {from}",
+            totals.seeds, totals.raft_seeds
         );
     }
 }
 
-fn over(campaign: &Campaign, seeds: u64, raft_seeds: u64, limit: Option<Duration>) -> bool {
-    let sums = campaign.sums.lock().expect("nobody panics while counting");
+fn is_finished(campaign: &Campaign, seeds: u64, raft_seeds: u64, limit: Option<Duration>) -> bool {
+    let totals = campaign.totals.lock().expect("not poisoned");
     limit.is_some_and(|limit| campaign.began.elapsed() >= limit)
-        || (sums.seeds + sums.passed_over >= seeds && sums.raft_seeds >= raft_seeds)
+        || (totals.seeds + totals.skipped >= seeds && totals.raft_seeds >= raft_seeds)
 }
 
 fn work(campaign: &Campaign, seeds: u64, raft_seeds: u64, limit: Option<Duration>) {
@@ -343,28 +360,28 @@ fn work(campaign: &Campaign, seeds: u64, raft_seeds: u64, limit: Option<Duration
     }
 }
 
-fn share(part: u64, whole: u64) -> f64 {
+fn percent(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64 * 100.0
 }
 
-/// Runs seeds, and prints how often they passed and took each rare code path. Fails if one was
-/// never taken.
+/// Runs `sim buggify`, which also fails if some `buggify!` site never fired.
 pub(crate) fn buggify(from: u64, seeds: u64) -> bool {
     let campaign = Campaign::new(from, true);
     supervise(&campaign, 2, seeds, 0, None);
-    let sums = campaign.sums.lock().expect("nobody panics while counting");
-    let all = print_sites(&sums);
-    println!("{}", campaign_end(&campaign, &sums));
-    sums.all_held() && all
+    let totals = campaign.totals.lock().expect("not poisoned");
+    let all = print_sites(&totals);
+    println!("{}", summary(&campaign, &totals));
+    totals.all_held() && all
 }
 
-/// Prints how often each rare code path was passed and taken. Returns whether all were.
-fn print_sites(sums: &Sums) -> bool {
-    println!("{:<34} {:>10} {:>8} {:>10} {:>8}", "site", "passed", "seeds", "taken", "seeds");
+/// Prints how many times each `buggify!` site was reached and fired. Returns `true` if every site
+/// fired at least once.
+fn print_sites(totals: &Totals) -> bool {
+    println!("{:<34} {:>10} {:>8} {:>10} {:>8}", "site", "reached", "seeds", "taken", "seeds");
     let mut untaken = Vec::new();
     for site in sim::runtime::buggify::SITES {
-        let SiteSums { reached, fired, seeds_reached, seeds_fired } =
-            sums.sites.get(site).copied().unwrap_or_default();
+        let SiteTotals { reached, fired, seeds_reached, seeds_fired } =
+            totals.sites.get(site).copied().unwrap_or_default();
         println!("{site:<34} {reached:>10} {seeds_reached:>8} {fired:>10} {seeds_fired:>8}");
         if fired == 0 {
             untaken.push(*site);
@@ -373,67 +390,67 @@ fn print_sites(sums: &Sums) -> bool {
     println!(
         "{} sites in {} seeds, {} never taken {untaken:?}",
         sim::runtime::buggify::SITES.len(),
-        sums.seeds,
+        totals.seeds,
         untaken.len()
     );
     untaken.is_empty()
 }
 
-fn campaign_end(campaign: &Campaign, sums: &Sums) -> String {
+fn summary(campaign: &Campaign, totals: &Totals) -> String {
     format!(
-        "{} seeds, {} over mTLS, {} with open questions, {} failed; {:.1} simulated minutes in \
+        "{} seeds, {} over mTLS, {} undecided, {} failed; {:.1} simulated minutes in \
          {:.0} s",
-        sums.seeds,
-        sums.mtls,
-        sums.undecided.len(),
-        sums.failed.len(),
-        sums.simulated.as_secs_f64() / 60.0,
+        totals.seeds,
+        totals.mtls,
+        totals.undecided.len(),
+        totals.failed.len(),
+        totals.simulated.as_secs_f64() / 60.0,
         campaign.began.elapsed().as_secs_f64(),
     )
 }
 
-/// Runs seeds, and prints how often each fault took effect and how much work the cluster did
-/// meanwhile.
+/// Runs `sim faults`.
 pub(crate) fn faults(from: u64, seeds: u64) -> bool {
     let campaign = Campaign::new(from, true);
     supervise(&campaign, 2, seeds, 0, None);
-    let sums = campaign.sums.lock().expect("nobody panics while counting");
-    print_faults(&sums);
-    println!("{}", campaign_end(&campaign, &sums));
-    sums.all_held()
+    let totals = campaign.totals.lock().expect("not poisoned");
+    print_faults(&totals);
+    println!("{}", summary(&campaign, &totals));
+    totals.all_held()
 }
 
-/// Runs seeds of both levels once, and prints all statistics.
+/// Runs `sim report`.
 pub(crate) fn report(from: u64, seeds: u64, raft_seeds: u64) -> bool {
     let campaign = Campaign::new(from, true);
     supervise(&campaign, 2, seeds, raft_seeds, None);
-    println!("\n{}\n", campaign.line(None));
-    let sums = campaign.sums.lock().expect("nobody panics while counting");
-    print_faults(&sums);
+    println!("\n{}\n", campaign.progress_line(None));
+    let totals = campaign.totals.lock().expect("not poisoned");
+    print_faults(&totals);
     println!();
-    let all = print_sites(&sums);
+    let all = print_sites(&totals);
     let mut places = std::collections::BTreeMap::new();
     for check in sim::invariants::catalogue::CHECKS {
         *places.entry(check.level).or_insert(0) += 1;
     }
-    println!("\nchecks by place (`sim invariants` lists them): {places:?}");
-    println!("{}", campaign_end(&campaign, &sums));
-    sums.all_held() && all
+    println!("\nchecks by level (`sim invariants` lists them): {places:?}");
+    println!("{}", summary(&campaign, &totals));
+    totals.all_held() && all
 }
 
-fn print_faults(sums: &Sums) {
+fn print_faults(totals: &Totals) {
     println!("{:<20} {:>8} {:>8} {:>8}", "fault", "times", "seeds", "share");
     let injections = Fault::ALL.iter().map(|fault| fault.name());
-    let ambient = sums.faults.keys().copied().filter(|name| injections.clone().all(|s| s != *name));
+    let ambient =
+        totals.faults.keys().copied().filter(|name| injections.clone().all(|s| s != *name));
     for name in injections.clone().chain(ambient) {
-        let (with, times) = sums.faults.get(name).copied().unwrap_or_default();
-        println!("{name:<20} {times:>8} {with:>8} {:>7.1}%", share(with, sums.seeds));
+        let FaultTotals { seeds, times } = totals.faults.get(name).copied().unwrap_or_default();
+        println!("{name:<20} {times:>8} {seeds:>8} {:>7.1}%", percent(seeds, totals.seeds));
     }
     println!("\n{:<20} {:>8} {:>8} {:>8}", "operation", "sent", "completed", "share");
-    for (kind, (sent, completed)) in &sums.mix {
-        println!("{kind:<20} {sent:>8} {completed:>8} {:>7.1}%", share(*completed, *sent));
+    for (kind, OperationTotals { sent, completed }) in &totals.mix {
+        println!("{kind:<20} {sent:>8} {completed:>8} {:>7.1}%", percent(*completed, *sent));
     }
-    println!("\na seed's tenth percentile, median and ninetieth percentile:");
+    println!("\nper seed (10th percentile / median / 90th percentile):");
     let header = ["level", "seeds", "completed", "share of sent", "events", "terms", "faults"];
     let [fault_level, seeds, rest @ ..] = header;
     print!("{fault_level:<8} {seeds:>6}");
@@ -442,7 +459,7 @@ fn print_faults(sums: &Sums) {
     for fault_level in
         [None, Some(FaultLevel::Calm), Some(FaultLevel::Fair), Some(FaultLevel::Brutal)]
     {
-        let of: Vec<&Work> = sums
+        let of: Vec<&Work> = totals
             .work
             .iter()
             .filter(|work| fault_level.is_none() || work.fault_level == fault_level)
@@ -458,7 +475,7 @@ fn print_faults(sums: &Sums) {
         for column in columns {
             let mut values: Vec<u64> = of.iter().map(|work| column(work)).collect();
             values.sort_unstable();
-            let at = |percent| values.get(values.len() * percent / 100).copied().unwrap_or(0);
+            let at = |rank| values.get(values.len() * rank / 100).copied().unwrap_or(0);
             print!(" {:>17}", format!("{} / {} / {}", at(10), at(50), at(90)));
         }
         println!();
