@@ -1,30 +1,38 @@
-//! Election safety (Ongaro's thesis, figure 3.2): at most one leader in a term.
+//! Election safety (Ongaro's thesis, figure 3.2): there is at most one leader per term.
 //!
-//! This check looks from outside. If two members name different leaders for the same term, one of
-//! them is wrong.
+//! We check this from the outside, by comparing the leaders that the members report in their
+//! `Status` responses.
 
 use std::collections::BTreeMap;
 
 use super::Violation;
 
-/// The leaders that members have named, by term.
+/// The leaders that the members have reported so far.
 #[derive(Debug, Default)]
 pub struct Leaders {
-    by_term: BTreeMap<u64, (u64, u64)>,
-    /// The terms and leaders that the members have named in the current round.
+    by_term: BTreeMap<u64, Sighting>,
+    /// The `(term, leader)` reported by each member in the current polling round.
     round: Vec<(u64, u64)>,
-    /// The term in which all members followed one leader.
+    /// The term in which all members were seen to follow the same leader, if there was one yet.
     settled: Option<u64>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Sighting {
+    leader: u64,
+    reported_by: u64,
+}
+
 impl Leaders {
-    /// Records that `member` names `leader` as the leader of `term`.
+    /// Records that `member` reports `leader` (0 for none) in `term`. Returns a violation if a
+    /// different leader was reported for that term before.
     pub fn see(&mut self, member: u64, term: u64, leader: u64) -> Option<Violation> {
         self.round.push((term, leader));
         if leader == 0 {
             return None;
         }
-        let (known, by) = *self.by_term.entry(term).or_insert((leader, member));
+        let first = self.by_term.entry(term).or_insert(Sighting { leader, reported_by: member });
+        let Sighting { leader: known, reported_by: by } = *first;
         (known != leader).then(|| {
             let text = format!(
                 "the leader of t{term} is {known:x} according to {by:x}, and {leader:x} according \
@@ -34,14 +42,15 @@ impl Leaders {
         })
     }
 
-    /// Ends a round, in which each of `members` was asked once. All members and links must be
-    /// healthy. Once all members follow a leader, there is no reason for another election.
+    /// Finishes a polling round over a cluster of size `members`. Returns a violation if the term
+    /// has risen since all members agreed on a leader, which is a bug only in a run without faults.
     pub fn end_healthy_round(&mut self, members: usize) -> Option<Violation> {
         let round = std::mem::take(&mut self.round);
         let newest = round.iter().map(|(term, _)| *term).max()?;
         if let Some(settled) = self.settled.filter(|settled| *settled < newest) {
-            let text =
-                format!("everybody followed the leader of t{settled}, and now it is t{newest}");
+            let text = format!(
+                "all members followed the leader of t{settled}, but the term is now t{newest}"
+            );
             return Some(Violation::new("needless-election", text));
         }
         let agree = round.iter().all(|said| *said == round[0]) && round[0].1 != 0;
@@ -51,7 +60,7 @@ impl Leaders {
         None
     }
 
-    /// Returns in how many terms a leader was seen.
+    /// Returns the number of terms in which a leader was reported.
     pub fn terms(&self) -> usize {
         self.by_term.len()
     }
@@ -62,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_leaders_of_one_term_are_seen() {
+    fn two_leaders_of_one_term_are_detected() {
         let mut leaders = Leaders::default();
         assert_eq!(leaders.see(1, 5, 1), None);
         assert_eq!(leaders.see(2, 5, 1), None);
@@ -73,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn an_election_without_a_reason_is_seen() {
+    fn an_election_without_a_reason_is_detected() {
         let mut leaders = Leaders::default();
         let mut round = |said: &[(u64, u64)]| {
             for (member, (term, leader)) in (1..).zip(said) {

@@ -1,4 +1,5 @@
-//! The properties that must always hold, one in each file. The checker of the history has more.
+//! Invariants that the simulator checks in addition to the history checks of `jepsen/checker`.
+//! [`catalogue`] lists all checks of both.
 
 pub mod catalogue;
 pub mod leaders;
@@ -10,17 +11,15 @@ use std::sync::{Arc, Mutex};
 
 use crate::runtime::trace::lock;
 
-/// A violation of a property.
+/// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The name of the check that found it. Mutation testing depends on it.
+    /// The check's name, as listed in [`catalogue`]. Mutants refer to checks by this name.
     pub checker: String,
-    /// What is wrong.
     pub message: String,
 }
 
 impl Violation {
-    /// Creates the violation that a check has found.
     pub fn new(checker: &str, message: impl Into<String>) -> Self {
         Self { checker: checker.to_owned(), message: message.into() }
     }
@@ -32,29 +31,26 @@ impl std::fmt::Display for Violation {
     }
 }
 
-/// Collects the violations that are found during the run. Clones share them.
+/// Collects the violations detected during a run. Clones share the same list.
 #[derive(Clone, Default)]
 pub struct Found(Arc<Mutex<Vec<Violation>>>);
 
 impl Found {
-    /// Adds one.
     pub fn add(&self, violation: Violation) {
         crate::runtime::recording::broken(&violation.checker);
         lock(&self.0).push(violation);
     }
 
-    /// Says whether there is any.
     pub fn any(&self) -> bool {
         !lock(&self.0).is_empty()
     }
 
-    /// Takes all of them.
     pub fn take(&self) -> Vec<Violation> {
         std::mem::take(&mut *lock(&self.0))
     }
 }
 
-/// Returns the message of a panic.
+/// Extracts the message from a panic payload.
 pub(crate) fn message_of(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied())

@@ -1,7 +1,7 @@
-//! The revisions of one member never go back, not even after a restart.
+//! A member's revision never decreases, even across a restart.
 //!
-//! A member that has responded at revision r serves every later request, serializable ones too, at
-//! r or above. Later means: sent after the response at r had arrived.
+//! Once a client has received a response at revision r from a member, every request sent to that
+//! member afterwards, even a serializable read, must be served at r or later.
 
 use std::collections::BTreeMap;
 
@@ -9,28 +9,29 @@ use checker::history::{Record, What};
 
 use super::Violation;
 
-/// Checks a history.
 pub fn check(records: &[Record]) -> Option<Violation> {
-    // By member id, because a replacement begins anew.
-    let mut shown: BTreeMap<u64, i64> = BTreeMap::new();
+    // The highest revision seen from each member. Keyed by member id rather than by host, because a
+    // replacement member may start from an older revision.
+    let mut highest: BTreeMap<u64, i64> = BTreeMap::new();
+    // For each client, a copy of `highest` from when it sent its current request.
     let mut floors: BTreeMap<u64, BTreeMap<u64, i64>> = BTreeMap::new();
     for record in records {
         match &record.what {
             What::Invoke(_) => {
-                floors.insert(record.process, shown.clone());
+                floors.insert(record.process, highest.clone());
             }
             What::Ok(reply) => {
                 let header = reply.header();
                 let floor = floors.get(&record.process).and_then(|f| f.get(&header.member));
                 if let Some(floor) = floor.filter(|floor| header.revision < **floor) {
                     let text = format!(
-                        "member {:x} responded at r{} a request sent after its response at \
+                        "member {:x} served a request at r{} after it had already responded at \
                          r{floor} (process {}, {} ns)",
                         header.member, header.revision, record.process, record.time
                     );
                     return Some(Violation::new("member-monotonic", text));
                 }
-                let newest = shown.entry(header.member).or_default();
+                let newest = highest.entry(header.member).or_default();
                 *newest = (*newest).max(header.revision);
             }
             _ => {}
@@ -58,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_goes_back_is_seen() {
+    fn a_member_that_goes_back_is_detected() {
         assert_eq!(check(&history(&[(1, 5), (2, 4), (1, 5), (2, 9), (1, 6)])), None);
         assert!(check(&history(&[(1, 5), (2, 6), (1, 4)])).is_some());
     }

@@ -1,4 +1,4 @@
-//! Every request gets its response soon, even if its leader loses leadership meanwhile.
+//! Requests complete promptly even if leadership is transferred while they are in flight.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use checker::history::{Record, What};
 
 use super::Violation;
 
-/// Finds a request that took longer than `limit`. The history must be of a run in which only
-/// leadership moved.
+/// Reports the first request that took longer than `limit`. Meaningful only for runs whose only
+/// faults are leadership transfers.
 pub fn late_response(records: &[Record], limit: Duration) -> Option<Violation> {
     let mut asked = BTreeMap::new();
     records.iter().find_map(|record| {
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_response_is_seen_and_a_missing_one_is_not() {
+    fn a_late_response_is_detected_and_a_missing_one_is_not() {
         let record = |time, process, what| Record { time, process, node: 1, what };
         let ask = || What::Invoke(Operation::Put(Put::default()));
         let records = [

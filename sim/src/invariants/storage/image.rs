@@ -1,4 +1,4 @@
-//! The disk of a stopped member, read into plain data.
+//! Reads a stopped member's disk into plain data structures.
 
 use std::collections::BTreeMap;
 
@@ -19,54 +19,48 @@ use mainstay_types::{ClusterId, LeaseId, LogPosition};
 
 use crate::runtime::disk::HostDisk;
 
-/// The content of a disk.
 #[derive(Clone, Debug)]
 pub struct DiskImage {
     /// The machine's name.
     pub name: String,
-    /// The member's files before anything was opened, with their paths relative to its directory.
+    /// The files in the member directory as the process left them, as relative paths.
     pub files: Vec<String>,
-    /// The member's files after the log and the store were opened, as at a start.
+    /// The same listing after opening the WAL and the store, which cleans up as a restart would.
     pub files_opened: Vec<String>,
-    /// The id of the data directory.
+    /// The data directory's id, from the file `store-id`.
     pub store_id: u64,
-    /// The log.
     pub log: Recovered,
-    /// The store's position in the log.
+    /// The last entry that the store has applied.
     pub applied: LogPosition,
     /// The position of the last installed snapshot, if there was one.
     pub loaded: Option<LogPosition>,
-    /// Raft's configuration in the store.
+    /// The Raft configuration, according to the store.
     pub conf: ConfState,
-    /// The store.
     pub tables: Tables,
 }
 
-/// The content of a store.
 #[derive(Clone, Debug, Default)]
 pub struct Tables {
-    /// The values that describe the whole store.
+    /// Store-wide metadata, such as the current and the compact revision.
     pub facts: StoredFacts,
-    /// Every row, ascending.
+    /// All MVCC rows, in revision order.
     pub rows: Vec<StoredRow>,
-    /// The index, in key order.
+    /// The key index, in key order.
     pub keys: Vec<StoredKey>,
-    /// The first key of each run of keys, and how many live keys it has.
+    /// For each count bucket, its first key and its number of live keys.
     pub counts: Vec<(Bytes, u32)>,
-    /// The leases.
     pub leases: Leases,
-    /// The lease of each key that has one.
+    /// Which keys are attached to which lease.
     pub lease_keys: Vec<(LeaseId, Bytes)>,
-    /// The members.
     pub membership: Membership,
-    /// The raw bytes of the tables that are equal on every member.
-    pub alike: BTreeMap<Table, Vec<(Bytes, Bytes)>>,
-    /// Errors of everything that could not be read.
-    pub unread: Vec<String>,
+    /// The raw rows of the `REPLICATED` tables.
+    pub replicated: BTreeMap<Table, Vec<(Bytes, Bytes)>>,
+    /// One message for each table or row that couldn't be read or decoded.
+    pub read_errors: Vec<String>,
 }
 
-/// The tables that hold nothing specific to one member.
-const ALIKE: [Table; 9] = [
+/// The tables that must be byte-for-byte identical on members at the same applied index.
+const REPLICATED: [Table; 9] = [
     Table::Leases,
     Table::LeaseKeys,
     Table::Members,
@@ -79,46 +73,46 @@ const ALIKE: [Table; 9] = [
 ];
 
 impl Tables {
-    /// Reads everything in a store, including the overlay in memory.
+    /// Reads all tables, including changes that are not yet flushed to LMDB.
     pub fn read(storage: &Storage) -> Self {
         let mut tables = Self::default();
         for table in Table::ALL {
             let rows = storage.view().read_table(table).unwrap_or_else(|damage| {
-                tables.unread.push(damage.to_string());
+                tables.read_errors.push(damage.to_string());
                 Vec::new()
             });
             for (key, value) in rows {
-                if let Err(error) = tables.take(table, &key, &value) {
-                    tables.unread.push(error);
+                if let Err(error) = tables.decode_row(table, &key, &value) {
+                    tables.read_errors.push(error);
                 }
-                if ALIKE.contains(&table) {
-                    tables.alike.entry(table).or_default().push((key, value));
+                if REPLICATED.contains(&table) {
+                    tables.replicated.entry(table).or_default().push((key, value));
                 }
             }
         }
-        let rows = |table| tables.alike.get(&table).into_iter().flatten().cloned();
+        let rows = |table| tables.replicated.get(&table).into_iter().flatten().cloned();
         let leases = Leases::load(rows(Table::Leases));
         let members = [Table::Members, Table::MembersRemoved, Table::Cluster].into_iter();
         let members = members.flat_map(|table| rows(table).map(move |(k, v)| (table, k, v)));
         let membership = Membership::load(members);
         match leases {
             Ok(leases) => tables.leases = leases,
-            Err(row) => tables.unread.push(format!("lease {row:?}")),
+            Err(row) => tables.read_errors.push(format!("lease {row:?}")),
         }
         match membership {
             Ok(membership) => tables.membership = membership,
-            Err(error) => tables.unread.push(error.to_string()),
+            Err(error) => tables.read_errors.push(error.to_string()),
         }
         tables
     }
 
-    fn take(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), String> {
-        let said = |error: mainstay_store::mvcc::Corruption| error.to_string();
+    fn decode_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), String> {
+        let describe = |error: mainstay_store::mvcc::Corruption| error.to_string();
         match table {
-            Table::Rows => self.rows.push(StoredRow::read(key, value).map_err(said)?),
-            Table::Keys => self.keys.push(StoredKey::read(key, value).map_err(said)?),
-            Table::Counts => self.counts.push(stored_count(key, value).map_err(said)?),
-            Table::Meta => self.facts.take(key, value).map_err(said)?,
+            Table::Rows => self.rows.push(StoredRow::read(key, value).map_err(describe)?),
+            Table::Keys => self.keys.push(StoredKey::read(key, value).map_err(describe)?),
+            Table::Counts => self.counts.push(stored_count(key, value).map_err(describe)?),
+            Table::Meta => self.facts.take(key, value).map_err(describe)?,
             Table::LeaseKeys => {
                 let row = lease::keys::parse(key).map(|(id, k)| (id, Bytes::copy_from_slice(k)));
                 self.lease_keys.push(row.ok_or_else(|| format!("lease's key {key:?}"))?);
@@ -129,22 +123,20 @@ impl Tables {
     }
 }
 
-/// A disk whose log was read and whose store is open.
+/// A disk image together with its still open state machine, to which more entries can be applied.
 pub struct Opened {
-    /// The content of the disk.
     pub image: DiskImage,
-    /// The machine over the store.
     pub machine: Machine,
 }
 
 impl Opened {
-    /// Opens a disk as a start does, and changes no more than a start. Returns `None` if there is
-    /// no member on it.
+    /// Opens the WAL and the store as a starting member would, with the same side effects. Returns
+    /// `None` if the disk holds no member.
     ///
     /// # Errors
-    /// If something cannot be read, with the reason.
+    /// If the WAL or the store can't be opened.
     pub fn open(name: &str, host: &Arc<HostDisk>) -> Result<Option<Self>, String> {
-        // Faults that an injection has left on the machine end with the run.
+        // Clear any disk faults that the nemesis left armed.
         host.set_full(false);
         host.set_room(None);
         host.fail_writes(0);
@@ -154,22 +146,22 @@ impl Opened {
         if !datadir::exists(&disk, &paths) {
             return Ok(None);
         }
-        let said = |error: &dyn std::fmt::Display| error.to_string();
+        let describe = |error: &dyn std::fmt::Display| error.to_string();
         let files = files(&paths.member);
         let store_id = std::fs::read_to_string(paths.member.join("store-id"));
-        let store_id = store_id.map_err(|error| said(&error))?;
+        let store_id = store_id.map_err(|error| describe(&error))?;
         let store_id = u64::from_str_radix(store_id.get(..16).unwrap_or_default(), 16);
-        let store_id = store_id.map_err(|error| said(&error))?;
+        let store_id = store_id.map_err(|error| describe(&error))?;
         let log = Wal::open(&disk, &paths.log, WalOptions::default());
-        let (log, recovered) = log.map_err(|error| said(&error))?;
+        let (log, recovered) = log.map_err(|error| describe(&error))?;
         drop(log);
-        let dir = generations::current(&disk, &paths.stores).map_err(|error| said(&error))?;
+        let dir = generations::current(&disk, &paths.stores).map_err(|error| describe(&error))?;
         let storage = Storage::open(&dir, StorageOptions::default());
-        let storage = storage.map_err(|error| said(&error))?;
+        let storage = storage.map_err(|error| describe(&error))?;
         let tables = Tables::read(&storage);
         let (applied, loaded) = (storage.applied(), storage.loaded());
         let options = MachineOptions { cluster_id: ClusterId(recovered.metadata.cluster) };
-        let machine = Machine::open(storage, options).map_err(|error| said(&error))?;
+        let machine = Machine::open(storage, options).map_err(|error| describe(&error))?;
         let image = DiskImage {
             name: name.to_owned(),
             files,
@@ -184,7 +176,8 @@ impl Opened {
         Ok(Some(Self { image, machine }))
     }
 
-    /// Closes the store, because a process may open each path only once.
+    /// Closes the store and waits for that, because LMDB allows a process to have each path open
+    /// only once.
     pub fn close(self) {
         let closing = self.machine.storage().close();
         drop(self.machine);
@@ -192,7 +185,7 @@ impl Opened {
     }
 }
 
-/// Lists the files below a directory, in order.
+/// Lists all files under `root`, as sorted relative paths.
 fn files(root: &Path) -> Vec<String> {
     let mut found = Vec::new();
     let mut dirs = vec![root.to_owned()];

@@ -1,16 +1,13 @@
-//! The properties that a stopped member's disk must have, one in each file. Each run checks them at
-//! its end.
+//! Checks the members' disks at the end of a run. Each invariant has its own file.
 //!
-//! When a run is over, all members are killed, and their disks hold what their kernels had
-//! received. The production code reads each disk into a [`DiskImage`]: it opens the log and uses
-//! the store's views. All checks look at that image.
+//! All members are killed first, so the disks hold everything that the processes had written,
+//! whether fsynced or not, and each check must tolerate what a crash can leave behind. We read each
+//! disk into a [`DiskImage`] with the production WAL and store code, and run the checks on that
+//! image. Disks without a member (never used, or wiped and not yet rejoined) are skipped.
 //!
-//! After that, the committed entries of the cluster are applied to each store in memory. Members
-//! that reach the same entry are then compared byte by byte. This finds more than a hash of the
-//! keys.
-//!
-//! A disk without a member is skipped. It was never used, or was wiped and has not joined again.
-//! Each check knows which differences a kill may cause.
+//! Then we apply the remaining committed entries to each store in memory, and compare the members
+//! that reach the same entry byte by byte. Unlike HashKV, this also covers leases, membership and
+//! auth.
 
 mod files;
 pub mod image;
@@ -27,11 +24,10 @@ use self::image::{DiskImage, Opened};
 use super::Violation;
 use crate::runtime::disk::HostDisk;
 
-/// A property of one disk.
 type Check = fn(&DiskImage) -> Option<Violation>;
 
-/// Properties of the log and of the disk as a whole.
-const OF_DISK: &[Check] = &[
+/// Checks of the WAL and the data directory.
+const FILE_CHECKS: &[Check] = &[
     files::contiguous::check,
     files::commit::check,
     files::term::check,
@@ -41,8 +37,8 @@ const OF_DISK: &[Check] = &[
     files::checksums::check,
 ];
 
-/// Properties of the tables. They need everything to be readable.
-const OF_TABLES: &[Check] = &[
+/// Checks of the store's tables. They run only if all tables could be read.
+const TABLE_CHECKS: &[Check] = &[
     tables::owner::check,
     tables::compact::check,
     tables::revisions::check,
@@ -56,8 +52,8 @@ const OF_TABLES: &[Check] = &[
     tables::members::check,
 ];
 
-/// Checks the disks of a run, by the names of their machines. No process may run on them, and each
-/// store must be closed. This closes what it opens.
+/// Runs all checks on `disks`, given as `(machine name, disk)`. The members must be stopped and
+/// their stores closed. The stores are closed again on return.
 pub fn check(disks: &[(&str, &Arc<HostDisk>)]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut opened = Vec::new();
@@ -73,11 +69,11 @@ pub fn check(disks: &[(&str, &Arc<HostDisk>)]) -> Vec<Violation> {
         }
     }
     for one in &opened {
-        found.extend(broken(&one.image));
+        found.extend(check_image(&one.image));
     }
     let images: Vec<&DiskImage> = opened.iter().map(|one| &one.image).collect();
     found.extend(files::log_matching::check(&images));
-    // A store that is damaged in itself cannot be compared with others.
+    // Comparing replicas only makes sense if each of them is internally consistent.
     if found.is_empty() {
         let replay = catch_unwind(AssertUnwindSafe(|| replicas::replay(&mut opened)));
         match replay {
@@ -93,8 +89,7 @@ pub fn check(disks: &[(&str, &Arc<HostDisk>)]) -> Vec<Violation> {
     found
 }
 
-/// Returns the violations on one disk.
-fn broken(image: &DiskImage) -> Vec<Violation> {
-    let checks = if image.tables.unread.is_empty() { OF_TABLES } else { &[] };
-    OF_DISK.iter().chain(checks).filter_map(|check| check(image)).collect()
+fn check_image(image: &DiskImage) -> Vec<Violation> {
+    let checks = if image.tables.read_errors.is_empty() { TABLE_CHECKS } else { &[] };
+    FILE_CHECKS.iter().chain(checks).filter_map(|check| check(image)).collect()
 }

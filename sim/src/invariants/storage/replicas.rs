@@ -1,10 +1,11 @@
-//! Members that have applied the same entries hold the same data, byte for byte, because a machine
-//! is a function of its log (Raft, figure 3: state machine safety).
+//! Members that have applied the same entries hold identical data, because the state machine is a
+//! function of the log (Raft, figure 3: state machine safety).
 //!
-//! Each store is at the position of its last commit. So this first applies the member's own log in
-//! memory, up to the last entry that any member knows to be committed. Then it compares members
-//! that have reached the same entry. It leaves out what belongs to one member alone: the fences of
-//! counts, links between rows, and rows that no reader can reach any more.
+//! Each store on disk is only as recent as its last flush, so we first apply the member's own log
+//! in memory, up to the last entry that any member knows to be committed. Then we compare the
+//! members that reached the same entry. The comparison ignores what may legitimately differ: the
+//! boundaries of count buckets, the links between rows, and compacted rows that haven't been
+//! physically removed yet.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use mainstay_types::{Index, LogPosition, Revision, Term};
 use super::image::{Opened, Tables};
 use crate::invariants::Violation;
 
-/// A member's state at an entry.
+/// A member's tables after applying the entry `at`.
 #[derive(Clone, Debug)]
 pub(crate) struct Replica {
     name: String,
@@ -27,9 +28,9 @@ pub(crate) struct Replica {
     tables: Tables,
 }
 
-/// Applies each member's log, as far as its entries are known to be committed.
+/// Applies each member's log to its state machine, as far as the entries are known to be committed.
 pub(crate) fn replay(opened: &mut [Opened]) -> Vec<Replica> {
-    // The committed entries of each cluster, from one member's log.
+    // The term of each entry that some member knows to be committed, by cluster id and index.
     let mut committed: BTreeMap<(u64, Index), Term> = BTreeMap::new();
     for one in opened.iter() {
         let (cluster, log) = (one.image.log.metadata.cluster, &one.image.log);
@@ -37,15 +38,16 @@ pub(crate) fn replay(opened: &mut [Opened]) -> Vec<Replica> {
         let known = log.entries.iter().filter(|entry| entry.index <= upto);
         committed.extend(known.map(|entry| ((cluster, entry.index), entry.term)));
     }
-    opened.iter_mut().map(|one| bring_forward(one, &committed)).collect()
+    opened.iter_mut().map(|one| apply_committed(one, &committed)).collect()
 }
 
-fn bring_forward(one: &mut Opened, committed: &BTreeMap<(u64, Index), Term>) -> Replica {
+fn apply_committed(one: &mut Opened, committed: &BTreeMap<(u64, Index), Term>) -> Replica {
     let cluster = one.image.log.metadata.cluster;
     let applied = one.machine.applied().index;
     let log = one.image.log.entries.iter().filter(|entry| entry.index > applied);
-    let sure = log.take_while(|entry| committed.get(&(cluster, entry.index)) == Some(&entry.term));
-    let entries: Vec<Entry> = sure
+    let known_committed =
+        log.take_while(|entry| committed.get(&(cluster, entry.index)) == Some(&entry.term));
+    let entries: Vec<Entry> = known_committed
         .map(|entry| {
             let payload = messages::decode_payload(entry.kind.into(), entry.data.clone());
             let payload = payload.expect("what was written to the log reads back");
@@ -61,14 +63,14 @@ fn bring_forward(one: &mut Opened, committed: &BTreeMap<(u64, Index), Term>) -> 
     Replica { name: one.image.name.clone(), cluster, at: one.machine.applied(), tables }
 }
 
-/// The data that is equal on all members.
+/// The part of a store that must be identical on all members.
 #[derive(Debug, PartialEq, Eq)]
 struct ReplicatedData<'a> {
     revision: Option<Revision>,
     compact: Option<Revision>,
-    /// Rows that a reader can reach: whether each is a tombstone, and its content.
+    /// `(is tombstone, body)` of each row that is still visible to readers.
     rows: BTreeMap<RowId, (bool, &'a Bytes)>,
-    alike: &'a BTreeMap<Table, Vec<(Bytes, Bytes)>>,
+    replicated: &'a BTreeMap<Table, Vec<(Bytes, Bytes)>>,
 }
 
 impl<'a> ReplicatedData<'a> {
@@ -87,12 +89,12 @@ impl<'a> ReplicatedData<'a> {
             revision: facts.revision,
             compact: facts.compact,
             rows: reachable.map(|row| (row.id, (row.tombstone, &row.body))).collect(),
-            alike: &tables.alike,
+            replicated: &tables.replicated,
         }
     }
 
-    /// Returns the place of the first difference.
-    fn differs(&self, other: &Self) -> String {
+    /// Describes the first difference.
+    fn first_difference(&self, other: &Self) -> String {
         for (id, row) in &self.rows {
             if other.rows.get(id) != Some(row) {
                 return format!("row {id}: {row:?} and {:?}", other.rows.get(id));
@@ -102,7 +104,7 @@ impl<'a> ReplicatedData<'a> {
             return format!("row {id}: none and {:?}", other.rows[id]);
         }
         for table in Table::ALL {
-            let (ours, theirs) = (self.alike.get(&table), other.alike.get(&table));
+            let (ours, theirs) = (self.replicated.get(&table), other.replicated.get(&table));
             if ours != theirs {
                 return format!("table {}: {ours:?} and {theirs:?}", table.name());
             }
@@ -112,7 +114,6 @@ impl<'a> ReplicatedData<'a> {
     }
 }
 
-/// Compares the members of a run.
 pub(crate) fn check(replicas: &[Replica]) -> Option<Violation> {
     let mut first: BTreeMap<(u64, LogPosition), &Replica> = BTreeMap::new();
     for replica in replicas {
@@ -121,7 +122,7 @@ pub(crate) fn check(replicas: &[Replica]) -> Option<Violation> {
             (ReplicatedData::of(&replica.tables), ReplicatedData::of(&other.tables));
         if here != there {
             let (name, by, at) = (&replica.name, &other.name, replica.at);
-            let text = format!("{name} and {by} at {at}: {}", here.differs(&there));
+            let text = format!("{name} and {by} at {at}: {}", here.first_difference(&there));
             return Some(Violation::new("equal-tables", text));
         }
     }
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_differ_at_one_entry_are_seen() {
+    fn members_that_differ_at_one_entry_are_detected() {
         let one = image();
         let at = one.applied;
         let with = |at: LogPosition, change: fn(&mut Tables)| {
@@ -159,8 +160,8 @@ mod tests {
         let elsewhere = LogPosition::new(at.index.next(), at.term);
         assert_eq!(with(elsewhere, value), None, "at another entry they may");
         assert_eq!(with(at, |tables| drop(tables.rows.pop())), broken);
-        assert_eq!(with(at, |tables| drop(tables.alike.remove(&Table::Members))), broken);
-        // These parts belong to one member alone.
+        assert_eq!(with(at, |tables| drop(tables.replicated.remove(&Table::Members))), broken);
+        // Counts and row links are local to a member, and may differ.
         assert_eq!(with(at, |tables| tables.counts.clear()), None);
         assert_eq!(with(at, |tables| tables.rows.last_mut().expect("some").prev = None), None);
     }

@@ -1,5 +1,5 @@
-//! A small member in which the tests make mistakes. Its store has the bootstrap entries, keys, a
-//! lease, a learner and a compaction, and its log has some more entries.
+//! A small member for the tests of the disk checks to corrupt. Its store has the bootstrap entries,
+//! some keys, a lease, a learner and a compaction, and its WAL has a few more entries.
 
 use std::sync::Arc;
 
@@ -17,13 +17,14 @@ use mainstay_store::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{FormatLevel, LeaseId, NodeId, Term};
 
 use super::image::{DiskImage, Opened};
-use super::{broken, check};
+use super::{check, check_image};
 use crate::runtime::disk::HostDisk;
 use crate::runtime::trace::Trace;
 
 const LOG: WalOptions = WalOptions { segment_bytes: 16_384, unsynced: false };
 
-/// The state of the member: how much its store has, and how much is known to be committed.
+/// The member's log. The first `stored` entries are applied to the store, and the first `committed`
+/// ones are committed.
 struct History {
     new_member: NewMember,
     entries: Vec<Entry>,
@@ -75,8 +76,8 @@ impl History {
         Self { new_member, entries, stored, committed }
     }
 
-    /// Runs the member's history on a disk, and stops.
-    fn happen(&self, host: &Arc<HostDisk>) {
+    /// Writes the WAL and the store to `host`, and closes them.
+    fn write_to(&self, host: &Arc<HostDisk>) {
         let (disk, paths) = (host.boot(), paths(host));
         let lock = datadir::take(&disk, &paths).expect("nobody has it");
         datadir::create(&disk, &paths, &self.new_member, LOG, || 0x5eed, |_| ())
@@ -110,18 +111,18 @@ fn stored(host: &Arc<HostDisk>) -> Storage {
     Storage::open(&dir, StorageOptions::default()).expect("opened")
 }
 
-/// Creates the member, and passes its disk to `show`.
-pub(super) fn member<T>(show: impl FnOnce(&Arc<HostDisk>) -> T) -> T {
+/// Creates the member's disk, and passes it to `inspect`.
+pub(super) fn member<T>(inspect: impl FnOnce(&Arc<HostDisk>) -> T) -> T {
     let dir = crate::temporary_dir();
     let root = dir.path().join("m1");
     std::fs::create_dir(&root).expect("the directory is new");
     let runtime = Runtime::with_seed_and_config(1, madsim::Config::default());
     runtime.block_on(async {
         let host = HostDisk::new(root, Trace::new());
-        History::new().happen(&host);
-        let shown = show(&host);
+        History::new().write_to(&host);
+        let result = inspect(&host);
         host.forget();
-        shown
+        result
     })
 }
 
@@ -129,7 +130,7 @@ pub(super) fn opened(host: &Arc<HostDisk>) -> Opened {
     Opened::open("m1", host).expect("it reads").expect("there is a member")
 }
 
-/// Returns what is on the member's disk.
+/// Returns the image of the intact disk.
 pub(super) fn image() -> DiskImage {
     member(|host| {
         let opened = opened(host);
@@ -139,15 +140,16 @@ pub(super) fn image() -> DiskImage {
     })
 }
 
-/// Returns the checks that fail on a changed copy of the disk's content.
-pub(super) fn fires(change: impl FnOnce(&mut DiskImage)) -> Vec<String> {
+/// Applies `change` to the in-memory image, and returns the names of the checks that fail.
+pub(super) fn failed_checks(change: impl FnOnce(&mut DiskImage)) -> Vec<String> {
     let mut image = image();
     change(&mut image);
-    broken(&image).into_iter().map(|violation| violation.checker).collect()
+    check_image(&image).into_iter().map(|violation| violation.checker).collect()
 }
 
-/// Returns the checks that fail on a disk whose store was changed without the member.
-pub(super) fn fires_on(change: impl FnOnce(&mut WriteTxn<'_>)) -> Vec<String> {
+/// Applies `change` directly to the store on disk, bypassing the state machine, and returns the
+/// names of the checks that fail.
+pub(super) fn failed_checks_on_disk(change: impl FnOnce(&mut WriteTxn<'_>)) -> Vec<String> {
     member(|host| {
         let storage = stored(host);
         storage.maintenance(change).expect("committed");
@@ -156,8 +158,8 @@ pub(super) fn fires_on(change: impl FnOnce(&mut WriteTxn<'_>)) -> Vec<String> {
     })
 }
 
-/// Flips a bit at the last place with these bytes, in a file of the store or the log. Returns the
-/// checks that fail.
+/// Flips a bit in the last occurrence of `bytes` in the WAL (if `part` is `"log"`) or the store,
+/// and returns the names of the checks that fail.
 pub(super) fn flipped(part: &str, bytes: &[u8]) -> Vec<String> {
     member(|host| {
         let paths = paths(host);
@@ -190,9 +192,9 @@ fn walk(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn a_sound_disk_holds_and_one_without_a_member_is_passed_over() {
-    assert_eq!(fires(|_| ()), Vec::<String>::new());
-    let sound = fires_on(|_| ());
+fn an_intact_disk_passes_and_an_empty_one_is_skipped() {
+    assert_eq!(failed_checks(|_| ()), Vec::<String>::new());
+    let sound = failed_checks_on_disk(|_| ());
     assert_eq!(sound, Vec::<String>::new());
     let wiped = member(|host| {
         host.wipe();
@@ -202,7 +204,7 @@ fn a_sound_disk_holds_and_one_without_a_member_is_passed_over() {
 }
 
 #[test]
-fn a_disk_that_does_not_read_is_seen() {
+fn an_unreadable_disk_is_detected() {
     assert_eq!(flipped("log", b"value-3"), ["disk-read"]);
     let nothing_in_force = member(|host| {
         std::fs::remove_file(paths(host).stores.join("CURRENT")).expect("removed");

@@ -1,14 +1,12 @@
-//! Everything in the store can be read, and all checksums are right. Each table has as many rows as
-//! LMDB counts. So the store notices data that the disk has lost (`storage::checksum`,
-//! `mvcc::codec`).
+//! Every row of the store can be read and decoded, all checksums match, and each table has as many
+//! rows as LMDB says. These are the store's own means of detecting lost or corrupted data.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
-    let first = image.tables.unread.first()?;
-    let (name, count) = (&image.name, image.tables.unread.len());
+    let first = image.tables.read_errors.first()?;
+    let (name, count) = (&image.name, image.tables.read_errors.len());
     Some(Violation::new(
         "stored-forms",
         format!("{name}: {count} items cannot be read, the first one: {first}"),
@@ -19,12 +17,12 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_store::storage::Table;
 
-    use crate::invariants::storage::tests::{fires_on, flipped};
+    use crate::invariants::storage::tests::{failed_checks_on_disk, flipped};
 
     #[test]
-    fn a_row_that_does_not_fit_its_checksum_or_has_no_form_is_seen() {
+    fn a_row_with_a_bad_checksum_or_encoding_is_detected() {
         assert_eq!(flipped("store", b"value-11"), ["stored-forms"]);
-        let formless = fires_on(|txn| txn.put(Table::LeaseKeys, b"short", b""));
+        let formless = failed_checks_on_disk(|txn| txn.put(Table::LeaseKeys, b"short", b""));
         assert_eq!(formless, ["stored-forms"]);
     }
 }

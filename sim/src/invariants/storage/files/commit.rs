@@ -1,10 +1,10 @@
-//! The commit index on disk is within the log on disk, because a member stores entries before it
-//! commits them (Raft, §5.3). The start itself checks only the log's end (`WalError::TooShort`).
+//! The commit index in the WAL is not beyond the WAL's last entry, because a member persists
+//! entries before it records them as committed (Raft, §5.3). Startup itself checks only the end of
+//! the log (`WalError::TooShort`).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (commit, last) = (image.log.hard_state.commit, image.log.last());
     (commit > last.index).then(|| {
@@ -18,12 +18,12 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_types::Index;
 
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_commit_index_beyond_the_log_is_seen() {
+    fn a_commit_index_beyond_the_log_is_detected() {
         let end = |beyond: u64| {
-            fires(move |image| {
+            failed_checks(move |image| {
                 let last = image.log.last().index;
                 image.log.hard_state.commit = Index(last.0 + beyond);
             })

@@ -1,10 +1,8 @@
-//! The log's entries have no gap, and no term is lower than the one before (Raft, §5.3: an entry is
-//! appended after the one that it names).
+//! The WAL's entries have consecutive indexes, and their terms never decrease (Raft, §5.3).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let log = &image.log;
     let mut before = log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
@@ -23,13 +21,13 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_types::Term;
 
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_gap_and_a_falling_term_are_seen() {
-        let gap = fires(|image| drop(image.log.entries.remove(2)));
+    fn a_gap_and_a_falling_term_are_detected() {
+        let gap = failed_checks(|image| drop(image.log.entries.remove(2)));
         assert_eq!(gap, ["log-contiguous"]);
-        let falls = fires(|image| image.log.entries[2].term = Term(1));
+        let falls = failed_checks(|image| image.log.entries[2].term = Term(1));
         assert_eq!(falls, ["log-contiguous"]);
     }
 }

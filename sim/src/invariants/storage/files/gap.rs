@@ -1,10 +1,9 @@
-//! No entry is missing between the store's position and the beginning of the log. A gap would mean
-//! that the log was trimmed before the store had made the entries durable.
+//! The WAL starts no later than right after the store's applied index. A gap would mean that
+//! entries were trimmed from the WAL before the store had made them durable.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let begin = image.log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
     let applied = image.applied;
@@ -21,12 +20,12 @@ mod tests {
     use mainstay_store::wal::Mark;
     use mainstay_types::LogPosition;
 
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_log_that_was_trimmed_too_far_is_seen() {
+    fn a_log_that_was_trimmed_too_far_is_detected() {
         let trimmed = |beyond: usize| {
-            fires(move |image| {
+            failed_checks(move |image| {
                 let log = &mut image.log;
                 let at = log.entries.iter().position(|e| e.index == image.applied.index);
                 let at = at.expect("the log has the store's entry") + beyond;

@@ -1,27 +1,26 @@
-//! A member's directory holds only files with known names, and few unfinished ones. After a start,
-//! there are no unfinished files at all, because the next opening removes what a crash has left
-//! (`storage::generations`, `wal`). The exception is the store of a transfer that a repair can
-//! continue.
+//! A member's directory contains only known files, and a bounded number of temporary ones. Opening
+//! the WAL and the store must remove all temporary files that a crash left behind, except for a
+//! partially transferred store that a repair can resume.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// How many generations of the store may exist at once: the active one, two old ones that are being
-/// removed, a snapshot that arrives, and the copy of a defragmentation.
+/// The store generations that can coexist: the active one, two old ones being deleted, an incoming
+/// snapshot, and a defragmentation's copy.
 const GENERATIONS_MAX: usize = 5;
 
-/// How many preallocated segments of the log may exist. The log keeps two ready.
+/// The WAL keeps this many preallocated segments ready.
 const SPARES_MAX: usize = 2;
 
-/// The files in a member's directory.
+/// The files in a member's directory, by kind.
 #[derive(Debug, Default)]
 struct Inventory {
     segments: Vec<u64>,
     spares: usize,
-    being_filled: usize,
+    unfinished_segments: usize,
     generations: std::collections::BTreeSet<String>,
-    switches: usize,
-    labels: usize,
+    unfinished_current_files: usize,
+    transfer_markers: usize,
     unknown: Vec<String>,
 }
 
@@ -36,19 +35,21 @@ impl Inventory {
                 ["repair"] | [_, "quarantine", ..] => {}
                 // After the log was renamed, a barrier keeps older releases from starting.
                 ["raft", "lock"] | ["log", "0000000000000000.raft"] => {}
-                // After an import, the files of etcd stay, and keep etcd from starting.
+                // After an import, etcd's files remain, modified so that etcd refuses to start.
                 ["taken-over"] | ["snap", "db"] => {}
                 ["snap", "db.before-import"] | ["snap", "db", "README"] => {}
                 ["wal", name] if name.ends_with(".wal") => {}
                 ["snap", name] if name.ends_with(".snap") => {}
                 ["scrub"] => {}
-                ["store", _, "transfer"] => found.labels += 1,
-                ["store", "CURRENT.new"] => found.switches += 1,
+                ["store", _, "transfer"] => found.transfer_markers += 1,
+                ["store", "CURRENT.new"] => found.unfinished_current_files += 1,
                 ["store", generation, "data.mdb" | "lock.mdb"] if hex(generation).is_some() => {
                     found.generations.insert((*generation).to_owned());
                 }
                 ["log" | "raft", name] if name.starts_with("spare.") => found.spares += 1,
-                ["log" | "raft", name] if name.starts_with("new.") => found.being_filled += 1,
+                ["log" | "raft", name] if name.starts_with("new.") => {
+                    found.unfinished_segments += 1
+                }
                 ["log" | "raft", name] => match name.strip_suffix(".raft").and_then(hex) {
                     Some(number) => found.segments.push(number),
                     None => found.unknown.push(file.clone()),
@@ -60,28 +61,28 @@ impl Inventory {
         found
     }
 
-    /// Says whether there are no more files than allowed. A member may have more while it runs than
-    /// directly after it was opened.
+    /// Returns `true` if no file is unknown, the segment numbers are consecutive, and the counts
+    /// are within their limits. The limits are stricter right after the WAL and store were
+    /// `opened`.
     fn is_tidy(&self, opened: bool) -> bool {
-        let (generations, under_way) =
-            if opened { (1 + self.labels.min(2), 0) } else { (GENERATIONS_MAX, 1) };
+        let (generations, in_progress) =
+            if opened { (1 + self.transfer_markers.min(2), 0) } else { (GENERATIONS_MAX, 1) };
         let gapless = self.segments.windows(2).all(|pair| pair[0] + 1 == pair[1]);
         gapless
             && self.unknown.is_empty()
             && self.generations.len() <= generations
-            && self.spares <= SPARES_MAX + under_way
-            && self.being_filled <= under_way
-            && self.switches <= under_way
+            && self.spares <= SPARES_MAX + in_progress
+            && self.unfinished_segments <= in_progress
+            && self.unfinished_current_files <= in_progress
     }
 }
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let looks = [(false, &image.files), (true, &image.files_opened)];
     for (opened, files) in looks {
         let found = Inventory::of(files);
         if !found.is_tidy(opened) {
-            let when = if opened { "after an opening" } else { "as it was left" };
+            let when = if opened { "after reopening" } else { "as it was left" };
             let text = format!("{}, {when}: {found:?}", image.name);
             return Some(Violation::new("leftovers", text));
         }
@@ -91,12 +92,12 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn what_nobody_clears_away_is_seen() {
+    fn leftover_files_are_detected() {
         let with = |opened: bool, more: &'static [&'static str]| {
-            fires(move |image| {
+            failed_checks(move |image| {
                 let files = if opened { &mut image.files_opened } else { &mut image.files };
                 files.extend(more.iter().map(|file| (*file).to_owned()));
             })

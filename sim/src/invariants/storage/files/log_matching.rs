@@ -1,13 +1,12 @@
-//! If the logs of two members have an entry with the same index and term, it is the same entry. If
-//! both members know an index as committed, its terms are equal. This is log matching and state
-//! machine safety for the data on the disks (Raft, figure 3).
+//! Log matching and state machine safety (Raft, figure 3), checked across the members' WALs:
+//! entries with the same index and term are identical, and an index that two members consider
+//! committed has the same term on both.
 
 use std::collections::BTreeMap;
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks the disks of a run.
 pub(crate) fn check(images: &[&DiskImage]) -> Option<Violation> {
     let mut known = BTreeMap::new();
     let mut committed = BTreeMap::new();
@@ -42,7 +41,7 @@ mod tests {
     use crate::invariants::storage::tests::image;
 
     #[test]
-    fn logs_that_differ_are_seen() {
+    fn logs_that_differ_are_detected() {
         let one = image();
         let other = |change: fn(&mut DiskImage)| {
             let mut other = one.clone();

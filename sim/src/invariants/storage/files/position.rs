@@ -1,20 +1,19 @@
-//! The store's position is an entry of the log, or the place directly before the log's first entry.
-//! If the store is ahead, the log has lost its end, and promises with it (`datadir::boot`).
+//! The store's applied position matches an entry in the WAL, or precedes the WAL's first entry. If
+//! the store is ahead, the WAL has lost its tail, which may include acknowledged entries and votes.
 //!
-//! Only one crash may leave the store ahead: the one between the two halves of a snapshot's
-//! installation. Then the store is still exactly at the snapshot's position.
+//! The one exception is a crash while installing a snapshot, after the store was replaced but
+//! before the WAL was updated. In that case the store is at exactly the snapshot's position.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (log, applied) = (&image.log, image.applied);
     if image.loaded == Some(applied) {
         return None;
     }
     let begin = log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
-    // The log knows nothing below its beginning. Another check looks for missing entries there.
+    // A store that is behind the start of the WAL passes here; `gap.rs` reports it.
     let known = log.entries.iter().find(|entry| entry.index == applied.index);
     let agrees = match known {
         Some(entry) => entry.term == applied.term,
@@ -31,24 +30,24 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_types::{Index, LogPosition, Term};
 
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_log_without_the_stores_entry_is_seen() {
-        let ahead = fires(|image| {
+    fn a_log_without_the_stores_entry_is_detected() {
+        let ahead = failed_checks(|image| {
             let end = image.log.entries.iter().position(|e| e.index == image.applied.index);
             image.log.entries.truncate(end.expect("the log has the entry"));
             image.log.hard_state.commit = Index(0);
         });
         assert_eq!(ahead, ["store-in-log"]);
-        let other = fires(|image| image.applied.term = Term(1));
+        let other = failed_checks(|image| image.applied.term = Term(1));
         assert_eq!(other, ["store-in-log"]);
     }
 
     #[test]
-    fn a_snapshot_that_the_log_has_not_heard_of_is_no_loss() {
+    fn a_half_installed_snapshot_may_be_ahead_of_the_log() {
         let installed = |ahead: u64| {
-            fires(move |image| {
+            failed_checks(move |image| {
                 let at = LogPosition::new(Index(10_000), Term(2));
                 image.loaded = Some(at);
                 image.applied = LogPosition::new(Index(at.index.0 + ahead), at.term);

@@ -1,10 +1,9 @@
-//! The term on disk is not lower than the term of the last entry. A member that accepts an entry is
-//! in that entry's term, and stores both together (Raft, §5.1).
+//! The term in the hard state is at least the term of the last entry, because a member adopts the
+//! leader's term before it accepts entries, and persists both together (Raft, §5.1).
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (term, last) = (image.log.hard_state.term, image.log.last());
     (term < last.term).then(|| {
@@ -18,11 +17,11 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_types::Term;
 
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_term_that_was_forgotten_is_seen() {
-        let forgets = fires(|image| {
+    fn a_term_that_was_forgotten_is_detected() {
+        let forgets = failed_checks(|image| {
             let last = image.log.last().term;
             image.log.hard_state.term = Term(last.0 - 1);
         });

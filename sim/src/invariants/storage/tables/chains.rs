@@ -1,5 +1,5 @@
-//! Each row names the previous row of its key, unless a compaction has removed that row. Reads of
-//! older revisions follow these links (`mvcc::codec`'s `Chain`).
+//! Each row links to the previous row of the same key, and a link may dangle only if that row was
+//! compacted. Reads at older revisions follow these links (`Chain` in `mvcc::codec`).
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,6 @@ use mainstay_types::Revision;
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let compact = image.tables.facts.compact.unwrap_or(Revision(0));
     let mut newest = BTreeMap::new();
@@ -35,16 +34,16 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_chain_that_leads_elsewhere_is_seen() {
-        let cut = fires(|image| {
+    fn a_chain_with_a_wrong_link_is_detected() {
+        let cut = failed_checks(|image| {
             let row = image.tables.rows.iter_mut().rfind(|row| row.prev.is_some());
             row.expect("some key was written twice").prev = None;
         });
         assert_eq!(cut, ["row-chains"]);
-        let elsewhere = fires(|image| {
+        let elsewhere = failed_checks(|image| {
             let other = image.tables.rows[0].id;
             let row = image.tables.rows.last_mut().expect("there are rows");
             assert!(row.prev.is_some_and(|prev| prev != other), "it follows another row");

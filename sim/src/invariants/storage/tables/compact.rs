@@ -1,13 +1,12 @@
-//! No compaction is in the future: the compact revision and the physically compacted revision are
-//! not above the current one. The compact revision is also the newest one whose physical compaction
-//! is done or pending (`mvcc::compaction`). etcd refuses to compact beyond the current revision.
+//! The compact revision is at most the current revision, since compacting a future revision is an
+//! error. It also equals the newest revision whose physical compaction is pending or finished
+//! (`mvcc::compaction`).
 
 use mainstay_types::Revision;
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let facts = &image.tables.facts;
     let revision = facts.revision.unwrap_or(Revision(1));
@@ -20,17 +19,17 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_types::Revision;
 
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_compaction_of_the_future_or_of_nobody_is_seen() {
-        let future = fires(|image| {
+    fn a_future_or_unrequested_compaction_is_detected() {
+        let future = failed_checks(|image| {
             let facts = &mut image.tables.facts;
             facts.pending.push(Revision(1_000));
             facts.compact = Some(Revision(1_000));
         });
         assert_eq!(future, ["compact-in-history"]);
-        let nobody = fires(|image| image.tables.facts.pending.push(Revision(21)));
-        assert_eq!(nobody, ["compact-in-history"]);
+        let unrequested = failed_checks(|image| image.tables.facts.pending.push(Revision(21)));
+        assert_eq!(unrequested, ["compact-in-history"]);
     }
 }

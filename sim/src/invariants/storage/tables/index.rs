@@ -1,12 +1,11 @@
-//! Each key that has rows has one entry in the index, which agrees with its newest row. No other
-//! key has an entry (`mvcc`'s `Keys`).
+//! The key index (`Table::Keys`) has exactly one entry for each key that has rows, and that entry
+//! matches the key's newest row.
 
 use std::collections::BTreeMap;
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let tables = &image.tables;
     let broken = |text| Some(Violation::new("index-names-newest", text));
@@ -15,9 +14,9 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
         let Some(row) = newest.remove(&key.key) else {
             return broken(format!("{}: the index has {key:?}, but there is no row", image.name));
         };
-        let said = (key.id, key.tombstone, key.create, key.version, key.lease, key.depth);
-        let is = (row.id, row.tombstone, row.create, row.version, row.lease, row.depth);
-        if said != is {
+        let in_index = (key.id, key.tombstone, key.create, key.version, key.lease, key.depth);
+        let in_row = (row.id, row.tombstone, row.create, row.version, row.lease, row.depth);
+        if in_index != in_row {
             return broken(format!(
                 "{}: the index has {key:?}, but the row has {row:?}",
                 image.name
@@ -32,18 +31,17 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_store::storage::Table;
 
-    use crate::invariants::storage::tests::{fires, fires_on};
+    use crate::invariants::storage::tests::{failed_checks, failed_checks_on_disk};
 
     #[test]
-    fn an_entry_that_lies_or_is_missing_is_seen() {
-        let lies = fires(|image| {
+    fn an_entry_that_is_wrong_or_missing_is_detected() {
+        let wrong = failed_checks(|image| {
             let key = image.tables.keys.iter_mut().find(|key| key.version > 1);
             key.expect("some key was written twice").version -= 1;
         });
-        assert_eq!(lies, ["index-names-newest"]);
-        // This removes the entry on the disk itself. The key is still counted, so a second check
-        // fails.
-        let missing = fires_on(|txn| txn.delete(Table::Keys, b"k01"));
+        assert_eq!(wrong, ["index-names-newest"]);
+        // The key is still included in its bucket's count, so a second check fails too.
+        let missing = failed_checks_on_disk(|txn| txn.delete(Table::Keys, b"k01"));
         assert_eq!(missing, ["index-names-newest", "counts-are-true"]);
     }
 }

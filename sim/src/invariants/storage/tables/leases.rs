@@ -1,10 +1,9 @@
-//! The lease of each live key exists, because a lease and its keys end in the same revision (etcd's
-//! API).
+//! No live key refers to a lease that doesn't exist, because revoking a lease deletes its keys
+//! atomically.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let tables = &image.tables;
     let mut live = tables.keys.iter().filter(|key| !key.tombstone && key.lease.0 != 0);
@@ -20,11 +19,11 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_store::storage::Table;
 
-    use crate::invariants::storage::tests::fires_on;
+    use crate::invariants::storage::tests::failed_checks_on_disk;
 
     #[test]
-    fn a_lease_that_leaves_its_keys_behind_is_seen() {
-        let gone = fires_on(|txn| txn.delete(Table::Leases, &7_i64.to_be_bytes()));
+    fn a_lease_that_leaves_its_keys_behind_is_detected() {
+        let gone = failed_checks_on_disk(|txn| txn.delete(Table::Leases, &7_i64.to_be_bytes()));
         assert_eq!(gone, ["leases-exist"]);
     }
 }

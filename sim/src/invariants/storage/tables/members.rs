@@ -1,12 +1,11 @@
-//! The members are those of Raft's configuration, with the same learners. One entry changes both
-//! tables, because a membership change takes effect as a whole (Ongaro's thesis, §4.1).
+//! The member list has the same voters and learners as the Raft configuration, and contains no
+//! removed member. A membership change updates both in a single entry (Ongaro's thesis, §4.1).
 
 use std::collections::BTreeSet;
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (conf, members) = (&image.conf, &image.tables.membership);
     let voters: BTreeSet<_> = members.voters().collect();
@@ -24,15 +23,15 @@ mod tests {
     use mainstay_store::storage::Table;
     use mainstay_types::NodeId;
 
-    use crate::invariants::storage::tests::{fires, fires_on};
+    use crate::invariants::storage::tests::{failed_checks, failed_checks_on_disk};
 
     #[test]
-    fn a_member_that_raft_does_not_know_is_seen() {
-        let known = fires(|image| {
+    fn a_member_that_raft_does_not_know_is_detected() {
+        let known = failed_checks(|image| {
             image.conf.learners.insert(NodeId(77));
         });
         assert_eq!(known, ["members-are-configured"]);
-        let lost = fires_on(|txn| txn.delete(Table::Members, b"63"));
+        let lost = failed_checks_on_disk(|txn| txn.delete(Table::Members, b"63"));
         assert_eq!(lost, ["members-are-configured"]);
     }
 }

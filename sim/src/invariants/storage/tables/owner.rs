@@ -1,16 +1,15 @@
-//! Log and store belong to the same cluster and the same data directory, because a vote counts only
-//! together with the directory that remembers it (`datadir::boot`).
+//! The WAL and the store belong to the same cluster, and the data directory is the one that the
+//! member has published. A member that ran on a different directory could have forgotten a vote
+//! (`datadir::boot`).
 //!
-//! The store names the cluster in its first entry. It names the directory of each member once that
-//! member has published itself. Before that, there is nothing to compare. published itself; before
-//! that there is nothing to compare.
+//! The store learns the cluster id from its first entry, and a member's directory id when that
+//! member publishes it. Until then, there is nothing to compare.
 
 use mainstay_types::NodeId;
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let (name, owner) = (&image.name, image.log.metadata);
     let membership = &image.tables.membership;
@@ -35,13 +34,13 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_types::NodeId;
 
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_log_or_a_directory_of_another_member_is_seen() {
-        let log = fires(|image| image.log.metadata.cluster += 1);
+    fn a_log_or_a_directory_of_another_member_is_detected() {
+        let log = failed_checks(|image| image.log.metadata.cluster += 1);
         assert_eq!(log, ["log-and-store-of-one"]);
-        let directory = fires(|image| {
+        let directory = failed_checks(|image| {
             let (own, elsewhere) = (NodeId(image.log.metadata.member), image.store_id + 1);
             let membership = &mut image.tables.membership;
             membership.tie_store(own, elsewhere, &mut Vec::new()).expect("it is not tied yet");

@@ -1,25 +1,24 @@
-//! Each revision above the compact one, up to the current one, has rows that are numbered from 0
-//! without a gap. There are none above the current revision. An entry makes all its changes in one
-//! revision, and an entry without changes makes no revision (`mvcc`).
+//! Every revision after the compact revision, up to the current one, has rows with sub-revisions 0,
+//! 1, 2, …, and no row is newer than the current revision. This holds because an entry makes all
+//! its changes in one revision, and creates none if it changes nothing.
 
 use mainstay_types::Revision;
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let tables = &image.tables;
     let current = tables.facts.revision.unwrap_or(Revision(1));
-    // The first write makes revision 2.
-    let solid = tables.facts.compact.unwrap_or(Revision(1)).max(Revision(1));
-    // Another check reports a compaction in the future.
-    if solid > current {
+    // An empty store is at revision 1, which has no rows.
+    let floor = tables.facts.compact.unwrap_or(Revision(1)).max(Revision(1));
+    // `compact.rs` reports this case.
+    if floor > current {
         return None;
     }
     let broken = |text| Some(Violation::new("revisions-contiguous", text));
-    let (mut main, mut next_sub) = (solid, 0);
-    for row in tables.rows.iter().filter(|row| row.id.main > solid) {
+    let (mut main, mut next_sub) = (floor, 0);
+    for row in tables.rows.iter().filter(|row| row.id.main > floor) {
         let follows = if row.id.main == main {
             row.id.sub == next_sub
         } else {
@@ -43,19 +42,19 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 mod tests {
     use mainstay_types::Revision;
 
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_revision_without_rows_is_seen() {
-        let lost = fires(|image| image.tables.facts.revision = Some(Revision(1_000)));
+    fn a_revision_without_rows_is_detected() {
+        let lost = failed_checks(|image| image.tables.facts.revision = Some(Revision(1_000)));
         assert_eq!(lost, ["revisions-contiguous"]);
-        let beyond = fires(|image| {
+        let beyond = failed_checks(|image| {
             let revision = image.tables.facts.revision.expect("there were writes");
             image.tables.facts.revision = revision.prev();
         });
         assert_eq!(beyond, ["revisions-contiguous"]);
-        let sub = fires(|image| {
-            // Only the key's entry in the index names the position of the last row.
+        let sub = failed_checks(|image| {
+            // Update the key's index entry too, so that only this check fails.
             let row = image.tables.rows.last_mut().expect("there are rows");
             row.id.sub = 1;
             let key = image.tables.keys.iter_mut().find(|key| key.key == row.key);

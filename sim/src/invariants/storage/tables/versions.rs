@@ -1,13 +1,12 @@
-//! The versions of a key count its writes since its creation. The first write has version 1, and
-//! its own revision as the create revision. Each further write adds one to the version and keeps
-//! the create revision. A tombstone has neither (etcd's data model).
+//! Versions follow etcd's data model. The write that creates a key has version 1 and its own
+//! revision as the create revision. Each later write increments the version and keeps the create
+//! revision. A tombstone has no version, create revision or lease.
 
 use std::collections::BTreeMap;
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
-/// Checks a disk.
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let mut newest = BTreeMap::new();
     for row in &image.tables.rows {
@@ -33,11 +32,11 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use crate::invariants::storage::tests::fires;
+    use crate::invariants::storage::tests::failed_checks;
 
     #[test]
-    fn a_version_that_was_skipped_is_seen() {
-        let skipped = fires(|image| {
+    fn a_version_that_was_skipped_is_detected() {
+        let skipped = failed_checks(|image| {
             let row = image.tables.rows.last_mut().expect("there are rows");
             row.version += 1;
             let key = image.tables.keys.iter_mut().find(|key| key.key == row.key);
