@@ -204,7 +204,7 @@ impl Nemesis {
                 length,
             };
             number += 1;
-            if !plan.mask.deals(number - 1, fault) {
+            if !plan.mask.allows(number - 1, fault) {
                 // A masked injection still takes up its time, so that masking it doesn't shift the
                 // later ones.
                 self.hold(if plan.overlap { Duration::ZERO } else { length }).await;

@@ -1,28 +1,25 @@
-//! Load that a cluster must bear. It is no fault: nothing breaks, and no message is late. But
-//! members have much to do.
-//!
-//! In a healthy cluster, no load may cause an election (`invariants/leaders.rs`).
+//! Extra load that keeps the members busy without being a fault: nothing breaks, and no message is
+//! delayed. In a healthy cluster, it must never cause an election (see `invariants/leaders.rs`).
 
 use std::fmt;
 
 use super::FaultLevel;
 use crate::runtime::rng::Rng;
 
-/// The load of a run, in addition to its clients. It is drawn from a random stream of its own.
+/// Drawn from its own random stream, independently of the rest of the plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackgroundLoad {
-    /// The longest time in milliseconds that a member needs to apply an entry or to read many keys;
-    /// 0 for the usual time.
+    /// The maximum time to apply an entry or to read many keys, in milliseconds; 0 for the default.
     pub computing: u64,
-    /// The longest time of a disk job in milliseconds; 0 for the usual time.
+    /// The maximum duration of a disk job, in milliseconds; 0 for the default.
     pub disk: u64,
-    /// How many requests a client sends at once, again and again; 0 for none.
+    /// How many concurrent requests an extra client sends in each burst; 0 for no such client.
     pub flood: u64,
 }
 
 impl BackgroundLoad {
-    /// Draws the load of a run with this election timeout, in milliseconds. A run without faults
-    /// always has some.
+    /// `election` is the election timeout in milliseconds. Calm runs always get some load, and the
+    /// others in one case out of four.
     pub(super) fn draw(seed: u64, fault_level: FaultLevel, election: u64) -> Self {
         let rng = &mut Rng::new(seed, "background load");
         let mut background_load = Self::default();
@@ -31,11 +28,13 @@ impl BackgroundLoad {
         }
         let kinds = rng.between(1, 7);
         if kinds & 1 != 0 {
-            // This is longer than a follower waits for its leader.
+            // At least an election timeout, so that followers would campaign if this delayed
+            // heartbeats.
             background_load.computing = rng.between(election, election * 3);
         }
         if kinds & 2 != 0 {
-            // A leader whose disk does nothing for too long rightly gives up its place.
+            // Far below the election timeout, because a leader whose disk stalls is supposed to
+            // step down.
             background_load.disk = rng.between(1, (election / 24).max(1));
         }
         if kinds & 4 != 0 {

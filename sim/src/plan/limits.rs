@@ -1,5 +1,5 @@
-//! Plans with limits. They have no faults. But memory, CPUs, disks and links are finite, and
-//! something strains them.
+//! Plans with resource limits. They inject no faults. Instead, memory, CPU, disk and bandwidth are
+//! finite, and some [`Trouble`] puts them under pressure.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,7 +8,6 @@ use super::{Abuse, Plan, calm, kinds};
 use crate::runtime::network::Bandwidth;
 use crate::runtime::rng::Rng;
 
-/// The limits of a run.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// `--memory-budget-bytes`.
@@ -17,57 +16,57 @@ pub struct Limits {
     pub request_max: usize,
     /// The number of threads that serve clients.
     pub serving_threads: usize,
-    /// The time of a unit of work: see [`crate::runtime::cpu`].
+    /// The simulated duration of one unit of CPU work (see [`crate::runtime::cpu`]).
     pub work_unit: Duration,
-    /// The writes and syncs that a disk does in a second.
+    /// Writes and fsyncs per second.
     pub disk_rate: u32,
-    /// How many times each abusive client runs at once, unless it [is costly](Abuse::is_costly).
+    /// How many concurrent copies of each abusive client run. [Costly](Abuse::is_costly) ones run
+    /// only once.
     pub copies: usize,
-    /// Whether authentication is on.
     pub has_auth: bool,
-    /// Whether the clients prefer the leader to a follower.
+    /// Whether the clients connect to the leader rather than to a follower.
     pub at_leader: bool,
-    /// What strains the limits.
     pub trouble: Trouble,
 }
 
-/// What strains the limits of a run.
+/// What puts the limits under pressure.
 #[derive(Clone, Debug)]
 pub enum Trouble {
-    /// Abusive clients, all at the same time.
+    /// These abusive clients run concurrently ("noisy neighbours").
     Neighbours(Vec<Abuse>),
-    /// Polite clients fill the member. They are spread over this many machines.
+    /// Well-behaved clients, spread over this many machines, keep arriving until the member is
+    /// full.
     Fleet(FleetLoad, usize),
-    /// A few of the largest values are written, and each needs more than an election timeout on the
-    /// links between members.
+    /// A few maximum-size values are written, each of which takes longer than an election timeout
+    /// to cross the links between members.
     SlowLinks(Link),
-    /// A member was away while this many bytes were written, and needs a snapshot over this link.
+    /// A member is down while this many bytes are written, and then needs a snapshot over this
+    /// link.
     CatchUp(usize, Link),
 }
 
-/// Both directions between two machines.
+/// A symmetric network link between two machines.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
-    /// The limits of each direction.
+    /// Applies to each direction separately.
     pub bandwidth: Bandwidth,
-    /// The time of a round trip.
     pub round_trip: Duration,
 }
 
 impl Link {
-    /// Returns how long it takes to send some bytes.
+    /// Returns the transmission time of `bytes`, excluding latency.
     pub fn time_for(self, bytes: usize) -> Duration {
         Duration::from_millis((bytes * 1_000 / self.bandwidth.rate) as u64)
     }
 
-    /// Tells whether it is fast and long, so that it holds many megabytes.
+    /// Returns `true` if the bandwidth-delay product exceeds 8 MiB (a "long fat network").
     pub fn is_long(self) -> bool {
         self.time_for(8 << 20) < self.round_trip
     }
 }
 
 kinds! {
-    /// The things with which a fleet of polite clients fills a member.
+    /// What the clients of a [`Trouble::Fleet`] fill the member with.
     FleetLoad {
         /// Each client has a connection with one watcher.
         Connections = "fleet-connections",
@@ -81,8 +80,8 @@ kinds! {
 }
 
 impl Plan {
-    /// Draws a plan with limits. It has nothing in common with the plan that [`Plan::draw`] makes
-    /// of the same seed.
+    /// Draws a plan with resource limits. It is unrelated to the plan that [`Plan::draw`] returns
+    /// for the same seed.
     pub fn draw_with_limits(seed: u64) -> Self {
         let rng = &mut Rng::new(seed, "limits");
         let mut budget = *rng.pick(&[32, 32, 32, 48]) << 20;
@@ -91,28 +90,29 @@ impl Plan {
         if fleet.below(5) == 0 {
             trouble = Trouble::Fleet(*fleet.pick(FleetLoad::ALL), *fleet.pick(&[1, 3, 50]));
         }
-        // A single member takes a third of the time to simulate.
+        // Use a single member sometimes, because it is three times as fast to simulate.
         let is_alone = matches!(trouble, Trouble::Neighbours(_)) && rng.below(3) == 0;
         let mut plan = calm(if is_alone { 1 } else { 3 }, seed);
         plan.tuning.segment = 4 << 20;
         if let Trouble::CatchUp(_, link) = trouble {
             (plan.tuning.snapshot_count, plan.tuning.catchup) = (10, rng.between(2, 10));
-            // The budget limits the data in flight.
+            // Data in flight counts against the budget, so filling a long link needs a larger one.
             budget = if link.is_long() { 256 << 20 } else { budget };
         }
-        // A snapshot has no tokens, so the member that returns would reject the operator.
+        // Auth tokens aren't part of a snapshot, so the returning member would reject the
+        // operator's token.
         let allows_auth = !matches!(trouble, Trouble::CatchUp(..));
-        let refuses =
+        let needs_auth =
             matches!(&trouble, Trouble::Neighbours(all) if all.contains(&Abuse::RejectedPuts));
         plan.limits = Some(Limits {
             budget,
             request_max,
             serving_threads: *rng.pick(&[1, 1, 2]),
-            // The slowest CPU is about ten times slower than a real one. So less real work shows
-            // the same delay.
+            // The slowest setting is about ten times slower than a real CPU, so that we need to
+            // simulate less work to provoke the same delay.
             work_unit: Duration::from_nanos(*rng.pick(&[200, 1_000, 1_000])),
             disk_rate: *rng.pick(&[1_000, 3_000, 20_000]),
-            has_auth: (rng.below(2) == 0 && allows_auth) || refuses,
+            has_auth: (rng.below(2) == 0 && allows_auth) || needs_auth,
             at_leader: rng.below(4) > 0,
             copies: *rng.pick(&[1, 1, 6]),
             trouble,
@@ -149,8 +149,8 @@ impl Trouble {
 }
 
 impl Limits {
-    /// Tells whether the run has a situation: an [`Abuse`], a [`FleetLoad`], `slow-links`,
-    /// `slow-snapshot` or `distant-snapshot`.
+    /// Returns `true` if `name` is one of this run's situations: the name of an [`Abuse`] or a
+    /// [`FleetLoad`], `slow-links`, `slow-snapshot` or `distant-snapshot`.
     pub fn has(&self, name: &str) -> bool {
         match &self.trouble {
             Trouble::Neighbours(abuses) => abuses.iter().any(|abuse| abuse.name() == name),

@@ -1,16 +1,15 @@
-//! The plan of a run: everything that the seed decides before the first event.
+//! The plan of a run: everything that the seed decides before the simulation starts. A failure
+//! report begins by printing it.
 //!
-//! The plan uses swarm testing (Groce and others, 2012). It does not give all kinds of operations
-//! and faults fixed weights. It first draws which kinds there are, how often they occur, and the
-//! ranges of delays and sizes. So some seeds have only power losses and tiny values, and others
-//! only partitions.
+//! We use swarm testing (Groce et al., 2012). Instead of mixing all operations and faults with
+//! fixed weights, each seed picks a random subset of them, along with their weights and the ranges
+//! of delays and sizes. One seed may have only power cuts and tiny values, and another only
+//! partitions. This finds bugs that need a lot of one thing, or the absence of another.
 //!
-//! If chance alone decided, most runs would have so many faults that no client ever got a response.
-//! Such a run proves nothing. So the plan first draws the run's [`FaultLevel`]. In most runs, the
-//! timeouts fit the delays and the disks, and the cluster can recover between two injections of the
-//! nemesis. The other runs have faults all the time.
-//!
-//! A plan can be printed. The report of a failed run begins with it.
+//! With all parameters drawn independently, most clusters would be so broken that no request ever
+//! succeeded, and such a run checks almost nothing. The plan therefore starts with a
+//! [`FaultLevel`]. In most runs, the timeouts are long enough for the network and disk latencies,
+//! and the cluster has time to recover between faults.
 
 mod background_load;
 mod rare;
@@ -27,81 +26,76 @@ pub use self::rare::Rare;
 use crate::runtime::network::Params;
 use crate::runtime::rng::Rng;
 
-/// The plan of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed.
     pub seed: u64,
-    /// How severe the faults are.
     pub fault_level: FaultLevel,
-    /// Members at the beginning: 1, 3 or 5.
+    /// The initial cluster size: 1, 3 or 5.
     pub members: u32,
-    /// The settings that the members are started with.
+    /// The members' configuration.
     pub tuning: Tuning,
-    /// How long faults are injected.
+    /// How long the fault phase lasts.
     pub fault_duration: Duration,
-    /// The properties of the network during that time.
+    /// Network delays and losses during the fault phase.
     pub network: Params,
-    /// Each member's clock: offset in milliseconds and rate in millionths.
+    /// For each member, the clock's offset in milliseconds and its rate in parts per million
+    /// (1,000,000 is exact).
     pub clocks: Vec<(i64, u32)>,
-    /// Each member's disk: the shortest and longest time of a job, in microseconds.
+    /// For each member, the minimum and maximum duration of a disk job, in microseconds.
     pub disks: Vec<(u64, u64)>,
     /// The kinds of faults to inject, with weights.
     pub faults: Vec<(Fault, u64)>,
-    /// Whether a fault may be injected while others last.
+    /// Whether a fault may start while another is still active.
     pub overlap: bool,
-    /// The pause between two faults (from the end of the one before, unless they overlap), in
-    /// milliseconds.
+    /// The range of pauses between faults, in milliseconds. Unless faults `overlap`, the pause
+    /// starts when the previous fault has been healed.
     pub fault_pause: (u64, u64),
-    /// How long a fault lasts, in milliseconds, if it is one that lasts.
+    /// The range of durations for faults that have one, such as partitions, in milliseconds.
     pub fault_length: (u64, u64),
-    /// What clients do.
     pub load: Load,
-    /// How many of a million rare code paths are active: see [`crate::runtime::buggify`].
+    /// The probability that a `buggify!` site is active in this run, in parts per million (see
+    /// [`crate::runtime::buggify`]).
     pub buggify: u32,
-    /// Whether all connections use TLS. That is so in one of sixteen runs, because the handshakes
-    /// take more CPU time than all the rest of a run.
+    /// Whether all connections use mutual TLS. Only one run in sixteen does, because the handshakes
+    /// cost more CPU time than the rest of the run.
     pub mtls: bool,
-    /// Whether the ids of two members agree in their low 16 bits.
+    /// Whether two members have ids with the same low 16 bits.
     pub colliding_ids: bool,
-    /// How many files and sockets a member may have open; `None` for no limit.
+    /// Each member's limit on file descriptors, if any.
     pub descriptors: Option<usize>,
-    /// The size of the members' disks in bytes, if they are small.
+    /// The capacity of each member's disk in bytes; `None` for practically unlimited.
     pub disk_size: Option<u64>,
-    /// The rare situations.
     pub rare: Rare,
-    /// The load that members must bear.
     pub background_load: BackgroundLoad,
-    /// The limits of the machines and links, and what strains them; `None` for a run with faults
-    /// instead.
+    /// Set only by [`Plan::draw_with_limits`], whose plans have no faults.
     pub limits: Option<Limits>,
-    /// The parts that are left out, to make a failing seed smaller. Usually empty.
+    /// What shrinking has disabled. Empty for a freshly drawn plan.
     pub mask: Mask,
 }
 
-/// The parts of a failing seed that are left out (see [`crate::run::shrink`]). The run waits
-/// instead of dealing a injection.
+/// The parts of a plan that [shrinking](crate::run::shrink) has disabled. The nemesis waits in
+/// place of a disabled injection, so that later ones keep their timing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mask {
-    /// Only these kinds of faults are injected.
+    /// If set, only these kinds of faults are injected.
     pub faults: Option<Vec<Fault>>,
-    /// Only these injections are made, by their number in the run, from 0.
+    /// If set, only these injections are performed, numbered from 0 in the order of the run.
     pub injections: Option<Vec<u64>>,
-    /// Whether the run ends with its faults, without healing and liveness checks.
+    /// Skips the liveness checks after the fault phase.
     pub no_liveness_checks: bool,
-    /// Whether the code takes no rare paths.
+    /// Disables all `buggify!` sites.
     pub no_buggify: bool,
 }
 
 impl Mask {
-    /// Tells whether an injection is made.
-    pub fn deals(&self, number: u64, fault: Fault) -> bool {
+    /// Returns `true` if injection `number`, of kind `fault`, is still enabled.
+    pub fn allows(&self, number: u64, fault: Fault) -> bool {
         self.faults.as_ref().is_none_or(|kept| kept.contains(&fault))
             && self.injections.as_ref().is_none_or(|kept| kept.contains(&number))
     }
 }
 
-/// The settings in a member's command line, apart from names and addresses.
+/// The members' configuration, apart from names and addresses.
 #[derive(Clone, Debug)]
 pub struct Tuning {
     /// `--heartbeat-interval`, in milliseconds.
@@ -122,85 +116,78 @@ pub struct Tuning {
     pub progress_interval: u64,
     /// `--pre-vote`.
     pub pre_vote: bool,
-    /// The length of a file of the log.
+    /// The size of a WAL segment, in bytes.
     pub segment: u64,
     /// `--auto-compaction-mode` and `--auto-compaction-retention`.
     pub auto_compaction: Option<(&'static str, String)>,
-    /// `--quota-backend-bytes`. With 0, the members have the default.
+    /// `--quota-backend-bytes`; 0 for the default.
     pub quota: u64,
 }
 
-/// What clients do.
 #[derive(Clone, Debug)]
 pub struct Load {
     /// Clients that read and write.
     pub clients: u32,
     /// Clients that watch.
     pub watchers: u32,
-    /// Clients that only read, almost without a pause. So they see what members return right after
-    /// a change of leader.
+    /// Clients that only read, with hardly any pause, to catch stale reads right after a leader
+    /// change.
     pub readers: u32,
-    /// Keys.
     pub keys: u64,
-    /// The longest value.
+    /// The maximum value size, in bytes.
     pub value_max: u64,
-    /// The pause between two operations, in milliseconds.
+    /// The range of a client's pauses between operations, in milliseconds.
     pub think: (u64, u64),
     /// How long a client waits for a response, in milliseconds.
     pub timeout: u64,
     /// The kinds of operations, with weights.
     pub mix: Vec<(Kind, u64)>,
-    /// How many of a million operations go to another member than the one before.
+    /// The probability that a client switches members before an operation, in parts per million.
     pub wander: u32,
-    /// How often all clients pause together, and for how long, in milliseconds; 0 for never.
+    /// The period and the length, in milliseconds, of pauses that all clients take together;
+    /// `(0, 0)` for none.
     pub lull: (u64, u64),
-    /// The shortest and longest TTL asked for, in seconds.
+    /// The minimum and maximum lease TTL, in seconds.
     pub ttl: (i64, i64),
 }
 
-// After the macro, because the module uses it.
 mod limits;
 
 kinds! {
     /// How severe the faults of a run are.
     FaultLevel {
-        /// Nothing goes wrong.
+        /// No faults.
         Calm = "calm",
-        /// Faults are injected, and the cluster can recover between them.
+        /// Faults, with enough time for the cluster to recover between them.
         Fair = "fair",
-        /// Slow links, slow disks, short timeouts and constant faults, all at once.
+        /// Slow links, slow disks, short timeouts and overlapping faults, all in the same run.
         Brutal = "brutal",
     }
 }
 
 kinds! {
-    /// The kinds of operations.
+    /// The kinds of client operations.
     Kind {
-        /// Put one key.
         Put = "put",
-        /// Read one key or some, linearizably.
+        /// A linearizable read of a key or a range.
         Get = "get",
-        /// Read from the member's own state.
+        /// A read of the member's local state, which may be stale.
         SerializableGet = "serializable-get",
-        /// Read at an older revision.
+        /// A read at an older revision.
         HistoricalGet = "historical-get",
-        /// Delete a key or some.
+        /// Deletes a key or a range.
         Delete = "delete",
-        /// Compare and set one key.
+        /// A compare-and-set transaction on one key.
         CompareAndSet = "cas",
         /// A transaction over several keys.
         Txn = "txn",
-        /// A transaction that only reads.
+        /// A read-only transaction.
         ReadTxn = "read-txn",
-        /// Grant a lease and attach a key to it.
+        /// Grants a lease and attaches a key to it.
         Lease = "lease",
-        /// Renew a lease.
         KeepAlive = "keep-alive",
-        /// Revoke a lease.
         Revoke = "revoke",
-        /// Ask how much time a lease has left.
         TimeToLive = "time-to-live",
-        /// Compact.
         Compact = "compact",
     }
 }
@@ -208,23 +195,23 @@ kinds! {
 kinds! {
     /// The kinds of faults.
     Fault {
-        /// One member cannot exchange messages with anybody.
+        /// One member is partitioned from all others.
         IsolateOne = "isolate-one",
-        /// The leader cannot.
+        /// The leader is partitioned from all others.
         IsolateLeader = "isolate-leader",
-        /// The members form two parts that do not hear each other.
+        /// The cluster is partitioned into two groups.
         Halves = "halves",
-        /// Each member hears only its neighbours in a ring: every member sees a different majority.
+        /// Each member can reach only its neighbours in a ring, so each sees a different majority.
         Ring = "ring",
-        /// The members form two parts that share one member.
+        /// The cluster is partitioned into two groups, but one member can reach both.
         Bridge = "bridge",
         /// One link is cut in one direction.
         OneWay = "one-way",
-        /// A member hears nobody, but is heard.
+        /// A member can send but not receive.
         Deaf = "deaf",
-        /// A member is heard by nobody, but hears.
+        /// A member can receive but not send.
         Mute = "mute",
-        /// Links are cut one after the other, and healed in another order.
+        /// Links are cut one by one, and healed in a different order.
         Swizzle = "swizzle",
         /// Some clients cannot reach a member.
         CutClients = "cut-clients",
@@ -232,92 +219,94 @@ kinds! {
         Reset = "reset",
         /// One link is slow.
         SlowLink = "slow-link",
-        /// A burst of losses and delays everywhere.
+        /// A burst of packet loss and delay on all links.
         Storm = "storm",
-        /// A process is killed, and started again.
+        /// A process is killed and restarted.
         Kill = "kill",
         /// The leader's process is killed.
         KillLeader = "kill-leader",
         /// All processes are killed.
         KillAll = "kill-all",
-        /// One process is killed again and again.
+        /// One process is killed and restarted repeatedly.
         RestartStorm = "restart-storm",
-        /// A process is stopped by SIGTERM, and started again.
+        /// A process is stopped with SIGTERM and restarted.
         Stop = "stop",
-        /// A process gets no CPU time for a while.
+        /// A process is suspended for a while, as by SIGSTOP.
         Pause = "pause",
-        /// The leader's process gets none, for longer than leases and elections last.
+        /// The leader is suspended for longer than lease TTLs and the election timeout.
         PauseLeader = "pause-leader",
-        /// A process dies in the n-th disk call from now.
+        /// A process crashes at its n-th disk call from now.
         DieInCall = "die-in-call",
-        /// A process dies at a crash point.
+        /// A process crashes at one of the named crash points in the code.
         DieAtPoint = "die-at-point",
-        /// A machine loses its power.
+        /// One machine has a power cut, which can lose unsynced writes.
         PowerLoss = "power-loss",
-        /// All machines lose their power.
+        /// All machines have a power cut.
         PowerLossAll = "power-loss-all",
-        /// A machine loses its power in the n-th disk call from now.
+        /// A machine has a power cut at its n-th disk call from now.
         PowerLossInCall = "power-loss-in-call",
         /// A disk is slow.
         SlowDisk = "slow-disk",
-        /// A disk, or only the log on it, does nothing for a while.
+        /// A disk, or only the WAL on it, hangs for a while.
         StallDisk = "stall-disk",
         /// A disk is full for a while.
         FullDisk = "full-disk",
-        /// Writes fail.
+        /// Disk writes fail.
         WriteError = "write-error",
-        /// A sync fails.
+        /// An fsync fails.
         SyncError = "sync-error",
-        /// A disk is lost. The member rejoins, or an operator replaces it.
+        /// A member loses its disk, and then rejoins by itself or is replaced by an operator.
         Wipe = "wipe",
-        /// A member is added as a learner, promoted, and another removed.
+        /// A learner is added and promoted, and another member is removed.
         Grow = "grow",
-        /// Leadership is moved.
+        /// Leadership is transferred.
         MoveLeader = "move-leader",
         /// A wall clock jumps.
         ClockJump = "clock-jump",
-        /// A clock's rate changes (with the next start).
+        /// A clock's rate changes, from the next process start.
         ClockRate = "clock-rate",
         /// A wall clock stands still for a while.
         ClockFreeze = "clock-freeze",
-        /// A process gets CPU time only now and then.
+        /// A process is repeatedly suspended, as on an overloaded machine.
         SlowCpu = "slow-cpu",
-        /// A machine loses its power in the n-th sync from now, when the data is written but not
-        /// yet durable.
+        /// A machine has a power cut during its n-th fsync from now, when the data is written but
+        /// not yet durable.
         PowerLossInSync = "power-loss-in-sync",
-        /// Reads fail while a process starts.
+        /// Disk reads fail during startup.
         ReadError = "read-error",
-        /// A bit is flipped in the data that a process reads while it starts.
+        /// A disk read returns a flipped bit during startup.
         CorruptRead = "corrupt-read",
-        /// A bit of the stored log is flipped.
+        /// A bit flips in the WAL on disk.
         CorruptAtRest = "corrupt-at-rest",
-        /// A bit is flipped in the data that is written to the log.
+        /// A bit flips in a write to the WAL.
         CorruptWrite = "corrupt-write",
-        /// A write to the log lands elsewhere in its file.
+        /// A write to the WAL lands at the wrong offset.
         MisdirectedWrite = "misdirected-write",
-        /// A write to the log is lost without an error.
+        /// A write to the WAL is silently dropped.
         LostWrite = "lost-write",
-        /// A file of the log is cut off.
+        /// A WAL segment is truncated.
         TruncatedFile = "truncated-file",
-        /// An operator raises an alarm that stops writes, and takes it back.
+        /// An operator raises an alarm that blocks writes, and later disarms it.
         Alarm = "alarm",
-        /// A member gets more connections than it may have files, and nothing is sent on them.
+        /// A member gets more idle connections than it has file descriptors.
         IdleConnections = "idle-connections",
-        /// A caller asks a member without a leader for a write, and disconnects.
+        /// A client sends a write to a member that has no leader, and disconnects.
         ForsakenWrite = "forsaken-write",
-        /// A member can connect to the others, but none of them can connect to it.
+        /// A member can connect to its peers, but they can't connect to it.
         Undialled = "undialled",
         /// A member is started on a directory that holds etcd's data.
         ForeignData = "foreign-data",
     }
 }
 
-/// The faults that were added last. Each has its own draw, apart from the other faults. So most
-/// seeds that once found something keep their course.
+/// These faults are drawn from a separate random stream, so that they don't shift the draws of the
+/// older faults and invalidate seeds that once found a bug. They must be the last variants of
+/// [`Fault`].
 const DRAWN_APART: [Fault; 4] =
     [Fault::IdleConnections, Fault::ForsakenWrite, Fault::Undialled, Fault::ForeignData];
 
-/// Draws a number, and prefers small ones: first the order of magnitude, then the number.
+/// Draws from `low..=high` with a bias towards small values: the upper bound is halved for as long
+/// as a coin comes up heads.
 fn skewed(rng: &mut Rng, low: u64, high: u64) -> u64 {
     let mut high = high;
     while high > low * 2 && rng.below(2) == 0 {
@@ -326,14 +315,15 @@ fn skewed(rng: &mut Rng, low: u64, high: u64) -> u64 {
     rng.between(low, high.max(low))
 }
 
-/// Draws a range within bounds.
+/// Draws a `(min, max)` pair within `low..=high`.
 fn range(rng: &mut Rng, low: u64, high: u64) -> (u64, u64) {
     let (a, b) = (skewed(rng, low, high), skewed(rng, low, high));
     (a.min(b), a.max(b))
 }
 
-/// Draws some of the kinds, at least one, with a weight for each.
-fn some<T: Copy>(rng: &mut Rng, all: &[T], per_million: u32) -> Vec<(T, u64)> {
+/// Picks each of `all` with probability `per_million` (but at least one), and gives it a random
+/// weight.
+fn weighted_subset<T: Copy>(rng: &mut Rng, all: &[T], per_million: u32) -> Vec<(T, u64)> {
     let mut chosen: Vec<(T, u64)> =
         all.iter().filter(|_| rng.chance(per_million)).map(|kind| (*kind, 1)).collect();
     if chosen.is_empty() {
@@ -346,7 +336,7 @@ fn some<T: Copy>(rng: &mut Rng, all: &[T], per_million: u32) -> Vec<(T, u64)> {
 }
 
 impl Plan {
-    /// Draws a run's plan.
+    /// Derives the plan of a run with faults from `seed`.
     pub fn draw(seed: u64) -> Self {
         let rng = &mut Rng::new(seed, "plan");
         let fault_level = match rng.below(20) {
@@ -358,7 +348,7 @@ impl Plan {
         let members = *rng.pick(&[1, 3, 3, 3, 3, 3, 3, 3, 5, 5]);
         let density = *rng.pick(&[100_000, 250_000, 500_000, 900_000]);
         let together = &Fault::ALL[..Fault::ALL.len() - DRAWN_APART.len()];
-        let mut faults = some(rng, together, density);
+        let mut faults = weighted_subset(rng, together, density);
         let machines = &mut Rng::new(seed, "machines");
         for fault in DRAWN_APART {
             if machines.below(6) == 0 {
@@ -368,7 +358,7 @@ impl Plan {
         if fault_level == FaultLevel::Calm {
             faults.clear();
         }
-        // This fault needs five members, so it gets more weight there.
+        // A ring needs five members, which few plans have, so favour it in those.
         for (_, weight) in faults.iter_mut().filter(|(f, _)| members == 5 && *f == Fault::Ring) {
             *weight *= 8;
         }
@@ -389,7 +379,7 @@ impl Plan {
             clocks.push((shift, u32::try_from(rate).unwrap_or(1_000_000)));
             disks.push(range(rng, 50, disk_longest));
         }
-        // One step of the protocol is a message in each direction, and a write on each side.
+        // The worst case for one protocol step: a round trip, plus a disk write on each side.
         let step = 2 * network.delay.1 + 2 * Duration::from_micros(disk_longest);
         let mut plan = Self {
             seed,
@@ -412,8 +402,8 @@ impl Plan {
             mtls: Rng::new(seed, "tls").below(16) == 0,
             colliding_ids: machines.below(4) == 0,
             descriptors: (machines.below(3) == 0).then(|| 200 + machines.index(200)),
-            // A single member is always needed, so it must accept writes whatever the size of its
-            // disk.
+            // Single-member clusters always get a small disk: no other member can step in, so a
+            // member that wrongly refuses writes is sure to be noticed.
             disk_size: (machines.below(4) == 0 || members == 1)
                 .then(|| machines.between(76, 95) << 20),
             rare: Rare::draw(seed, fault_level),
@@ -427,7 +417,7 @@ impl Plan {
             plan.disks.iter_mut().for_each(|(_, high)| *high = longest.max(*high));
         }
         if fault_level == FaultLevel::Calm {
-            // No message is late, so there is no reason for another election.
+            // Without delayed or lost packets, any further election is a bug.
             (plan.network.tail.0, plan.network.loss) = (0, 0);
         }
         plan.rare.restless &= members > 1;
@@ -439,23 +429,24 @@ impl Plan {
         if plan.rare.users {
             plan.make_room_for_users();
         }
-        // This needs a second member, and the operator's token could end meanwhile.
+        // `undialled` needs a peer and no concurrent fault. It is also off with authentication,
+        // where the operator's token could expire in the middle.
         plan.rare.undialled &= members > 1 && !plan.overlap && !plan.rare.users;
         plan
     }
 
-    /// Leaves out what does not work with authentication. The history of the usual clients could
-    /// not be judged, because it lacks the writes of the users.
+    /// Disables what doesn't work with authentication. That includes the regular clients: the
+    /// users' writes aren't recorded, so the checker would reject the history.
     fn make_room_for_users(&mut self) {
         (self.load.clients, self.load.readers, self.load.watchers) = (0, 0, 0);
         self.tuning.auto_compaction = None;
-        // This injection requires that a member serves soon, but the operator's token may have
-        // ended.
+        // This fault asserts that the member serves promptly, which an expired operator token would
+        // make fail.
         self.faults.retain(|(fault, _)| *fault != Fault::Undialled);
     }
 
-    /// Tells whether the run has a situation that a mutant needs. Returns `None` if no situation of
-    /// a run with faults has this name.
+    /// Returns whether the plan has the situation `name`, as used in a mutant's `draws`. Returns
+    /// `None` for other names, including those of [`Limits::has`].
     pub fn has(&self, name: &str) -> Option<bool> {
         let injects = |fault| self.faults.iter().any(|(it, _)| *it == fault);
         let sends = |kind| self.load.mix.iter().any(|(it, _)| *it == kind);
@@ -472,14 +463,13 @@ impl Plan {
         })
     }
 
-    /// Returns the longest time in milliseconds that a request may take while leadership moves and
-    /// nothing else happens.
+    /// The latency limit, in milliseconds, for requests in a run whose only faults are leadership
+    /// transfers.
     pub fn response_limit(&self) -> u64 {
         1_000 + 2 * self.tuning.election
     }
 
-    /// Tells whether all members and links are always healthy: there are no faults, and no message
-    /// is late.
+    /// Returns `true` if the plan has no faults and no delayed or lost packets.
     pub fn is_healthy(&self) -> bool {
         self.faults.is_empty()
             && self.fault_level == FaultLevel::Calm
@@ -487,8 +477,7 @@ impl Plan {
             && self.network.loss == 0
     }
 
-    /// Returns the largest difference between the rate of a member's clock and the simulation's, in
-    /// millionths.
+    /// Returns the largest clock drift that any member can have in this run, in parts per million.
     pub fn drift_max(&self) -> u64 {
         let of = |rate: u32| u64::from(rate.abs_diff(1_000_000));
         let drawn = self.clocks.iter().map(|(_, rate)| of(*rate)).max().unwrap_or(0);
@@ -497,10 +486,11 @@ impl Plan {
     }
 }
 
-/// The largest change of a rate by [`Fault::ClockRate`], in millionths.
+/// The largest drift that [`Fault::ClockRate`] causes, in parts per million.
 pub const CLOCK_RATE_CHANGE: u64 = 50_000;
 
-/// A plan without random faults.
+/// Returns a plan without faults or clients, as a starting point for scenarios and plans with
+/// limits.
 pub(crate) fn calm(members: u32, seed: u64) -> Plan {
     Plan {
         seed,
@@ -554,7 +544,7 @@ pub(crate) fn calm(members: u32, seed: u64) -> Plan {
 }
 
 fn draw_network(rng: &mut Rng, brutal: bool) -> Params {
-    // The members are in one machine room, in one city, or far apart.
+    // The members are in one data centre, in one city, or in different regions.
     let longest = *rng.pick(&[1_000, 1_000, 4_000, 4_000, 20_000]);
     let (low, high) = range(rng, 50, if brutal { 20_000 } else { longest });
     let (tails, tail_longest, losses): (&[u32], u64, &[u32]) = if brutal {
@@ -573,8 +563,8 @@ fn draw_network(rng: &mut Rng, brutal: bool) -> Params {
     }
 }
 
-/// Draws the server's automatic compaction, from its own random stream, so that older seeds keep
-/// their course. A quarter of the runs have it, and it compacts much more often than in production.
+/// Enables auto-compaction in a quarter of the runs, at a much higher frequency than in production.
+/// It has its own random stream, so that it doesn't shift the other draws.
 fn draw_auto_compaction(seed: u64) -> Option<(&'static str, String)> {
     let rng = &mut Rng::new(seed, "auto-compaction");
     match rng.below(8) {
@@ -585,7 +575,7 @@ fn draw_auto_compaction(seed: u64) -> Option<(&'static str, String)> {
 }
 
 impl Tuning {
-    /// Draws the settings. An election timeout must be at least ten times `step`.
+    /// The election timeout will be at least ten times `step`, the duration of one protocol step.
     fn draw(rng: &mut Rng, step: Duration) -> Self {
         let least = u64::try_from(step.as_millis()).unwrap_or(0);
         let heartbeat = (*rng.pick(&[20, 50, 100, 100])).max(least);
@@ -593,21 +583,20 @@ impl Tuning {
             heartbeat,
             election: heartbeat * *rng.pick(if least == 0 { &[5, 10, 20] } else { &[10, 10, 20] }),
             snapshot_count: skewed(rng, 5, 10_000),
-            // In a third of the runs, the log keeps so few entries that a member needs a snapshot
-            // after a short absence.
+            // In a third of the runs, keep so few entries that a member needs a snapshot after even
+            // a short outage.
             catchup: if rng.below(3) == 0 { rng.between(1, 20) } else { skewed(rng, 1, 5_000) },
             batch_interval: skewed(rng, 5, 500),
             compaction_rows: skewed(rng, 1, 1_000),
             compaction_pause: skewed(rng, 1, 20),
             progress_interval: skewed(rng, 200, 10_000),
             pre_vote: rng.chance(900_000),
-            // Mostly so short that several files are filled within the run.
+            // Usually small enough that a run fills several segments.
             segment: *rng.pick(&[64 << 10, 64 << 10, 256 << 10, 256 << 10, 1 << 20, 64 << 20]),
             auto_compaction: None,
             quota: 0,
         };
-        // With few trims, the log would usually hold many entries, even where it may keep only a
-        // few.
+        // A small `catchup` only has an effect if the log is also trimmed frequently.
         if tuning.catchup <= 20 {
             tuning.snapshot_count = tuning.snapshot_count.min(20);
         }
@@ -618,12 +607,12 @@ impl Tuning {
 impl Load {
     fn draw(rng: &mut Rng, brutal: bool) -> Self {
         let density = *rng.pick(&[300_000, 600_000, 900_000]);
-        let mut mix = some(rng, Kind::ALL, density);
-        // A run without writes proves nothing.
+        let mut mix = weighted_subset(rng, Kind::ALL, density);
+        // Always include puts and gets, or the checker would have nothing to check.
         mix.push((Kind::Put, rng.between(4, 12)));
         mix.push((Kind::Get, rng.between(1, 8)));
         let value_longest = *rng.pick(&[64, 64, 2_000, 40_000]);
-        let hurry = *rng.pick(&[50, 100, 200]);
+        let think_max = *rng.pick(&[50, 100, 200]);
         let shortest = i64::try_from(rng.between(1, 3)).unwrap_or(1);
         Self {
             clients: u32::try_from(rng.between(2, 8)).unwrap_or(2),
@@ -631,7 +620,7 @@ impl Load {
             readers: *rng.pick(&[0, 0, 0, 2]),
             keys: skewed(rng, 1, 60),
             value_max: skewed(rng, 8, value_longest),
-            think: range(rng, 2, hurry),
+            think: range(rng, 2, think_max),
             timeout: if brutal { rng.between(300, 8_000) } else { rng.between(1_000, 6_000) },
             mix,
             wander: *rng.pick(&[0, 50_000, 300_000, 1_000_000]),
@@ -682,7 +671,7 @@ impl fmt::Display for Plan {
             write!(f, "; mTLS")?;
         }
         if self.colliding_ids {
-            write!(f, "; two ids nearly agree")?;
+            write!(f, "; two ids share their low 16 bits")?;
         }
         if let Some(most) = self.descriptors {
             write!(f, "; {most} descriptors")?;

@@ -1,52 +1,52 @@
-//! Situations that single random faults hardly ever produce.
+//! Situations that we set up deliberately, because independent random faults would hardly ever
+//! produce them.
 
 use std::fmt;
 
 use super::{Fault, FaultLevel};
 use crate::runtime::rng::Rng;
 
-/// The rare situations of a run. They are drawn from random streams of their own, so a new one
-/// changes nothing else in a seed's plan.
+/// Drawn from separate random streams, so that adding a situation doesn't change the rest of any
+/// seed's plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rare {
-    /// How many watches one client opens at once that need compacted history; 0 for none.
+    /// How many watches one client opens together, for a compaction to cancel; 0 for none.
     pub crowd: u64,
-    /// Members of another cluster call a member of this one.
+    /// Members of another cluster connect to a member of this one.
     pub foreign_cluster: bool,
-    /// A removed member returns with its old disk after the others were started anew.
+    /// A removed member comes back with its old disk after the others have restarted.
     pub returning: bool,
-    /// One member is cut off while another one is replaced at the same URL.
+    /// One member is partitioned away while another is replaced at the same URL.
     pub lagging: bool,
-    /// Machines lose their power in syncs of the log, and any sectors of the last batch are on the
-    /// disk.
+    /// Power cuts hit during an fsync of the WAL, leaving an arbitrary subset of the last batch's
+    /// sectors on disk.
     pub torn_log: bool,
     /// A client opens watches that it never reads, and announces messages that it never sends.
     pub abusive_client: bool,
-    /// A sync of a member's log fails, and the machine loses its power later.
+    /// An fsync of a member's WAL fails, and a power cut follows later.
     pub failed_sync: bool,
-    /// A member needs a snapshot when the faults are over, and nobody compacts after that.
+    /// After the faults, a member is made to need a snapshot, and no compaction follows.
     pub late_snapshot: bool,
-    /// The cluster has authentication, and users and their permissions change. The usual clients
-    /// are absent.
+    /// Authentication is enabled, and users and permissions keep changing. The regular clients
+    /// don't run.
     pub users: bool,
-    /// The seconds for which a token lives when nobody uses it; 0 without users.
+    /// How long an idle auth token stays valid, in seconds; 0 unless `users` is set.
     pub token_ttl: u64,
-    /// Before the other faults, no member can connect to one of them. Nothing else disturbs that
-    /// member.
+    /// Before the other faults start, one member accepts no connections from its peers, but is
+    /// otherwise healthy.
     pub undialled: bool,
-    /// Leadership moves again and again in a cluster without faults.
+    /// Leadership is transferred repeatedly in an otherwise fault-free cluster.
     pub restless: bool,
     /// The members begin with a release that supports only the first format level.
     pub old_release: bool,
     /// These members are upgraded and rolled back, and at some time the upgrade is finalized.
     pub upgrade: bool,
-    /// One member loses data just before the other faults begin. If they overlap, they hit its
-    /// repair.
+    /// One member loses data just before the other faults start, so that they can hit its repair if
+    /// faults may overlap.
     pub repair: bool,
 }
 
 impl Rare {
-    /// Draws a run's rare situations.
     pub(super) fn draw(seed: u64, fault_level: FaultLevel) -> Self {
         if fault_level == FaultLevel::Calm {
             let restless = Rng::new(seed, "restless").below(3) == 0;
@@ -83,15 +83,15 @@ impl Rare {
     /// Returns the name of each situation, whether the run has it, and its description.
     fn situations(&self) -> [(&'static str, bool, &'static str); 13] {
         [
-            ("foreign-cluster", self.foreign_cluster, "another cluster calls"),
+            ("foreign-cluster", self.foreign_cluster, "another cluster connects"),
             ("returning", self.returning, "a removed member returns"),
             ("lagging", self.lagging, "a member misses a replacement"),
-            ("torn-log", self.torn_log, "syncs of the log are torn"),
+            ("torn-log", self.torn_log, "WAL writes are torn"),
             ("abusive-client", self.abusive_client, "a client is abusive"),
-            ("failed-sync", self.failed_sync, "a sync of the log fails"),
-            ("late-snapshot", self.late_snapshot, "a snapshot comes late"),
-            ("undialled", self.undialled, "at first, nobody can connect to one member"),
-            ("restless", self.restless, "leadership moves without a reason"),
+            ("failed-sync", self.failed_sync, "a WAL fsync fails"),
+            ("late-snapshot", self.late_snapshot, "a snapshot is sent after the faults"),
+            ("undialled", self.undialled, "at first, no peer can connect to one member"),
+            ("restless", self.restless, "leadership is transferred repeatedly"),
             ("old-release", self.old_release, "the members begin at the first format level"),
             ("upgrade", self.upgrade, "they are upgraded"),
             ("repair", self.repair, "a member repairs itself"),
@@ -99,12 +99,12 @@ impl Rare {
         ]
     }
 
-    /// Tells whether the run has a situation. Returns `None` if no situation has this name.
+    /// Returns whether the situation `name` is enabled, or `None` if the name is unknown.
     pub fn has(&self, name: &str) -> Option<bool> {
         self.situations().into_iter().find(|(known, ..)| *known == name).map(|(_, on, _)| on)
     }
 
-    /// Returns the faults without which nothing comes of these situations. Each of them is injected
+    /// Returns the faults that the enabled situations depend on. The nemesis injects each of them
     /// at least once.
     pub fn faults(&self, members: u32) -> Vec<Fault> {
         let needed = [

@@ -1,8 +1,9 @@
-//! Records what each revision changed, on the first member that applied it.
+//! Records the changes of each revision, as seen on the first member that applies it.
 //!
-//! If many writes have unknown outcomes and no watcher has seen them, the checker cannot try all
-//! their orders. This record tells it the order. The checker must still find a request or an
-//! expired lease for each revision, so a wrong record cannot make a wrong history pass.
+//! If many writes have unknown outcomes and no watcher saw them, there are too many possible orders
+//! for the checker to try, and this record tells it the actual one. It is only a hint: the checker
+//! must still explain each revision by a request or a lease expiry, so a wrong record can't make a
+//! bad history pass.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -20,7 +21,7 @@ use crate::runtime::memory::Heap;
 #[derive(Default)]
 struct Recorder {
     truth: GroundTruth,
-    /// The keys that exist. A lazy deletion names only its range.
+    /// The keys that currently exist, needed to expand a lazy deletion, which names only a range.
     live: BTreeSet<Blob>,
 }
 
@@ -28,13 +29,13 @@ thread_local! {
     static RECORDER: RefCell<Option<Recorder>> = const { RefCell::new(None) };
 }
 
-/// Starts to record the run on this thread.
+/// Starts recording on the current thread.
 pub(super) fn begin() {
     mainstay_runtime::observe::install(observe);
     RECORDER.set(Some(Recorder::default()));
 }
 
-/// Ends the recording. Returns `None` if there was none.
+/// Stops recording. Returns `None` if [`begin`] wasn't called.
 pub(super) fn end() -> Option<GroundTruth> {
     RECORDER.take().map(|recorder| recorder.truth)
 }

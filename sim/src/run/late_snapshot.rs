@@ -1,4 +1,7 @@
-//! Forces a snapshot at the end of a run, when no compaction can hide its errors.
+//! Forces a snapshot transfer at the end of a run.
+//!
+//! If a snapshot is installed incorrectly in the middle of a run, a later compaction often removes
+//! the evidence before the disks are checked. After this snapshot, there is no compaction.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,16 +16,15 @@ use crate::workload::{self, ClientContext};
 use crate::world::admin::Admin;
 use crate::world::{Phase, World};
 
-/// The most entries that a member may miss to need a snapshot at the end of a run. If the log is
-/// kept for longer, there is no such snapshot.
+/// We skip the late snapshot if it would take more entries than this to make the leader trim its
+/// log.
 const LATE_ENTRIES_MAX: u64 = 300;
 
-/// How long these entries may take.
+/// The time limit for the whole procedure.
 const LATE_LIMIT: Duration = Duration::from_secs(30);
 
-/// Lets one member of a healed cluster miss so many entries that it needs a snapshot. Nobody
-/// compacts after that, because a later compaction could hide what the snapshot got wrong. Returns
-/// how many snapshots were sent.
+/// Kills a follower of the healed cluster, writes until the leader has trimmed the entries that the
+/// follower needs, and restarts it. Returns how many snapshots were sent.
 pub(super) async fn late_snapshot(
     world: &Arc<World>,
     names: &[String],
@@ -42,7 +44,7 @@ pub(super) async fn late_snapshot(
             break leader;
         }
         if world.time.elapsed() > until {
-            // The following liveness checks report what is wrong.
+            // The liveness checks that follow will report the missing leader.
             return 0;
         }
         sleep(Duration::from_millis(100)).await;
@@ -54,7 +56,7 @@ pub(super) async fn late_snapshot(
     let before = snapshots_sent(&admin, names).await;
     let first = admin.status(&leader).await.map_or(0, |status| status.raft_applied_index);
     *lock(&shared.members) = names.iter().filter(|name| **name != away).cloned().collect();
-    // The compactions leave keys of which the snapshot has only a tombstone.
+    // Deletes plus compactions produce keys for which the snapshot has only a tombstone.
     let mix = vec![
         (Kind::Put, 4),
         (Kind::Delete, 4),
@@ -81,7 +83,7 @@ pub(super) async fn late_snapshot(
         sleep(Duration::from_millis(50)).await;
     }
     shared.stop.store(true, Ordering::SeqCst);
-    // The client ends after its last operation.
+    // The client returns after its current operation.
     let _ = client.await;
     world.start(place).await;
     while world.phase(place) != Phase::Serving && world.time.elapsed() < until {
@@ -90,10 +92,10 @@ pub(super) async fn late_snapshot(
     snapshots_sent(&admin, names).await.saturating_sub(before)
 }
 
-/// The process number of the client that writes while one member is away.
+/// The process id, in the history, of the client that writes while the follower is down.
 const LATE_CLIENT: u64 = 600;
 
-/// Returns how many snapshots the members have sent since they started.
+/// Sums the members' metrics of sent snapshots, which count from each process's start.
 async fn snapshots_sent(admin: &Admin, names: &[String]) -> u64 {
     let mut sum = 0;
     for name in names {

@@ -1,14 +1,14 @@
-//! A run with [`Limits`]. There is no fault. A [well-behaved client](WellBehaved) works all the
-//! time, while abusive clients, slow links or a snapshot strain the members. The run ends at its
-//! first violation.
+//! A run with resource [`Limits`] instead of faults. A [well-behaved client](WellBehaved) keeps
+//! working while abusive clients, slow links or a snapshot transfer put the members under pressure.
+//! The run stops at the first violation.
 //!
-//! | checker | rule |
+//! | check | rule |
 //! |---|---|
-//! | `heap-within-budget` | a member never has more bytes allocated than its budget |
-//! | `needless-election` | the term does not change |
-//! | `large-write` | a large put succeeds over slow links |
-//! | `catches-up` | a member that was away needs at most twice the time that its link needs for the data |
-//! | `uses-long-link` | its snapshot has more than [`IN_FLIGHT_MIN`] bytes in flight on a long link |
+//! | `heap-within-budget` | a member's heap never exceeds its memory budget |
+//! | `needless-election` | the term doesn't change |
+//! | `large-write` | a maximum-size put succeeds over slow links |
+//! | `catches-up` | a lagging member catches up in about twice the data's transmission time |
+//! | `uses-long-link` | on a long link, a snapshot has over [`IN_FLIGHT_MIN`] bytes in flight |
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,25 +31,26 @@ use crate::world::admin::Admin;
 use crate::world::endpoint::Endpoint;
 use crate::world::{Phase, World};
 
-/// The link of an abusive client. It also bounds the time that the simulation needs for responses
-/// without an end.
+/// The link between an abusive client and its member. The bandwidth limit also caps the cost of
+/// simulating an endless response.
 const NEIGHBOUR_LINK: Link =
     Link { bandwidth: Bandwidth { rate: 20 << 20, window: 256 << 10 }, round_trip: Duration::ZERO };
 
 /// An abusive client gives up after this time.
 const ABUSE_MAX: Duration = Duration::from_secs(20);
 
-/// The time limit of a request that waits for the log. Entries are applied in order, so a long one
-/// delays it.
+/// The timeout for requests that go through the Raft log. It is generous because entries are
+/// applied in order, so one slow entry delays all later ones.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 
-/// The time limit for the start of the cluster.
+/// How long the cluster may take to start and elect a leader.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
-/// The bytes that a snapshot must send in its best round trip.
+/// On a long link, a snapshot transfer must send more than this many bytes in at least one round
+/// trip.
 const IN_FLIGHT_MIN: usize = 2 << 20;
 
-/// Does the whole run.
+/// The [`Situation`](super::Situation) of a run with limits.
 pub(super) async fn run(world: Arc<World>, found: Found, limits: Limits) -> Outcome {
     let names: Vec<String> = (1..=world.plan.members).map(|i| format!("m{i}")).collect();
     let operator = world.endpoint("operator");
@@ -84,12 +85,12 @@ pub(super) async fn run(world: Arc<World>, found: Found, limits: Limits) -> Outc
     result.unwrap_or_else(|violation| found.add(violation));
     let mut report = report_of(&world);
     report.heap_peak = peaks().into_iter().max();
-    // After an election, the first sign is often a request that fails.
+    // Check this even after another violation: an election often shows first as a failed request.
     run.has_same_term().await.unwrap_or_else(|violation| found.add(violation));
     Outcome { report, states: describe(&world, &names).await, ..Outcome::default() }
 }
 
-/// Returns the most bytes that each member has had allocated.
+/// Returns each member's peak heap usage, in bytes.
 fn heap_peaks(world: &World) -> Vec<usize> {
     world.slots.iter().filter_map(|slot| Some(lock(&slot.machine).cpu?.heap.usage().peak)).collect()
 }
@@ -105,7 +106,7 @@ struct Run {
     leader: usize,
     /// The slot of the member that the clients use.
     member: usize,
-    /// The term of the leader, or 0 before there is one.
+    /// The first leader's term, or 0 until one is elected.
     term: u64,
 }
 
@@ -145,7 +146,7 @@ impl Run {
                 Trouble::SlowLinks(link) => self.write_over(link).await?,
                 Trouble::CatchUp(bytes, link) => self.catch_up(bytes, link).await?,
             }
-            // A request that the trouble has delayed must still meet its limit.
+            // Keep the well-behaved client running, so that a request still in flight can time out.
             sleep(limit).await;
             Ok(())
         };
@@ -175,7 +176,7 @@ impl Run {
         }
     }
 
-    /// Enables authentication if the plan has it. Returns the token of the abusive clients' user.
+    /// Enables authentication if the plan asks for it, and returns a token for the abusive clients.
     async fn enable_auth(&mut self) -> Result<Option<String>, Status> {
         if !self.limits.has_auth {
             return Ok(None);
@@ -210,7 +211,7 @@ impl Run {
         Ok(Some(token))
     }
 
-    /// Runs the abusive clients, each kind on a machine of its own.
+    /// Runs the abusive clients, each kind on its own machine, and waits for all of them.
     async fn abuse(&self, abuses: &[Abuse], token: Option<String>) {
         let (running, mut done) = tokio::sync::mpsc::unbounded_channel::<()>();
         for &abuse in abuses {
@@ -237,7 +238,7 @@ impl Run {
         done.recv().await;
     }
 
-    /// Limits the links between a member and all others.
+    /// Applies `link` between `member` and each of its peers.
     fn limit_links(&self, member: usize, link: Link) {
         for other in (0..self.names.len()).filter(|other| *other != member) {
             self.world.limit_link(
@@ -257,7 +258,7 @@ impl Run {
         Ok(())
     }
 
-    /// Writes one of the largest values through a member, and returns its revision.
+    /// Puts a value of nearly the maximum size through `member`, and returns its revision.
     async fn put_large(&mut self, member: usize, number: usize) -> Result<i64, Violation> {
         let (name, size) = (&self.names[member], self.limits.request_max - 1_000);
         let response = within(
@@ -274,7 +275,8 @@ impl Run {
         }
     }
 
-    /// Lets a member miss some bytes, and return over a link.
+    /// Kills a follower, writes `bytes`, and checks that the follower catches up over `link` in
+    /// time.
     async fn catch_up(&mut self, bytes: usize, link: Link) -> Result<(), Violation> {
         let (world, away) = (self.world.clone(), (self.leader + 2) % self.names.len());
         world.kill(away).await;
@@ -289,8 +291,8 @@ impl Run {
 
         let limit = 2 * link.time_for(bytes) + 40 * link.round_trip + Duration::from_secs(10);
         let (name, began) = (self.names[away].clone(), world.time.elapsed());
-        // The bytes that the link had sent at five moments, which span a little less than a round
-        // trip.
+        // `sent` holds the last five samples of the link's byte counter. On a long link they span
+        // 4/5 of a round trip, so their difference is a lower bound on the bytes in flight.
         let (mut sent, mut in_flight) = (VecDeque::from([0; 5]), 0);
         let pause = if link.is_long() { link.round_trip / 5 } else { Duration::from_secs(1) };
         while world.phase(away) != Phase::Serving || self.revision(&name).await < revision {

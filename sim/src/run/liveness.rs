@@ -16,8 +16,8 @@ use crate::workload::{self};
 use crate::world::World;
 use crate::world::admin::Admin;
 
-/// Checks that a healed cluster works and that its members agree, within `limit`. Returns the
-/// members' states.
+/// Checks that, within `limit`, every member acknowledges a put, converges and reports ready, and
+/// then that all keyspace hashes match. Returns the members' final states for the checker.
 pub(crate) async fn check_liveness(
     world: &Arc<World>,
     admin: &mut Admin,
@@ -28,7 +28,6 @@ pub(crate) async fn check_liveness(
     LivenessChecks { world, admin, names, history }.all(limit).await
 }
 
-/// The liveness checks of a healed cluster.
 struct LivenessChecks<'a> {
     world: &'a Arc<World>,
     admin: &'a mut Admin,
@@ -36,7 +35,7 @@ struct LivenessChecks<'a> {
     history: &'a History,
 }
 
-/// The process number of the client that runs the liveness checks.
+/// The process id, in the history, of the client that runs the liveness checks.
 const JUDGE: u64 = 9_999;
 
 impl LivenessChecks<'_> {
@@ -47,13 +46,13 @@ impl LivenessChecks<'_> {
         }
         let revision = self.converge(until).await?;
         for name in self.names {
-            self.ready(name, until).await?;
+            self.wait_until_ready(name, until).await?;
         }
         self.equal_hashes(revision).await
     }
 
-    /// A member reports that it is ready. It may be a learner.
-    async fn ready(&mut self, name: &str, until: Duration) -> Result<(), Violation> {
+    /// Waits until the member's `/readyz` succeeds, ignoring whether it is a learner.
+    async fn wait_until_ready(&mut self, name: &str, until: Duration) -> Result<(), Violation> {
         let mut last = String::new();
         while self.world.time.elapsed() <= until {
             match self.admin.probe(name, "/readyz?exclude=non_learner").await {
@@ -69,7 +68,7 @@ impl LivenessChecks<'_> {
         ))
     }
 
-    /// Every member acknowledges a put.
+    /// Retries a put through member `name` until it is acknowledged.
     async fn put_through(&mut self, name: &str, until: Duration) -> Result<(), Violation> {
         use checker::history::What;
         use checker::op::{Operation, Put};
@@ -93,7 +92,8 @@ impl LivenessChecks<'_> {
                     last = text;
                 }
             }
-            // A request to raise an alarm may take effect late if nobody got its response.
+            // An alarm request that timed out during the faults can still take effect after
+            // healing.
             if last.contains("database space exceeded") || last.contains("corrupt cluster") {
                 self.disarm(name).await;
             }
@@ -102,7 +102,7 @@ impl LivenessChecks<'_> {
         Ok(())
     }
 
-    /// Removes every alarm that the nemesis may have raised.
+    /// Disarms every alarm that the nemesis may have raised.
     async fn disarm(&mut self, name: &str) {
         use pb::alarm_request::AlarmAction;
         let none = pb::AlarmMember::default();
@@ -115,8 +115,8 @@ impl LivenessChecks<'_> {
         }
     }
 
-    /// All members reach the same applied index and have the same leader. Leases still expire
-    /// meanwhile.
+    /// Waits until all members report the same applied index, leader and revision, and returns that
+    /// revision. These can still change without clients, because leases expire.
     async fn converge(&mut self, until: Duration) -> Result<i64, Violation> {
         let mut last = String::new();
         while self.world.time.elapsed() <= until {
@@ -143,14 +143,15 @@ impl LivenessChecks<'_> {
         ))
     }
 
-    /// HashKV is equal on all members, at the last revision and at some earlier ones.
+    /// Checks that HashKV matches on all members at `revision` and at three random uncompacted
+    /// revisions. Returns each member's hash and keys at `revision`.
     async fn equal_hashes(&mut self, revision: i64) -> Result<Vec<FinalState>, Violation> {
         let mut states = Vec::new();
         let mut compacted = 0;
         for name in self.names {
             let mut state =
                 FinalState { node: workload::number(name), revision, ..FinalState::default() };
-            let hash = self.ask(name, revision).await?;
+            let hash = self.hash_at(name, revision).await?;
             state.hash = Some(hash.0);
             state.compact_revision = hash.1;
             compacted = compacted.max(hash.1);
@@ -173,14 +174,14 @@ impl LivenessChecks<'_> {
         Ok(states)
     }
 
-    /// Compares the hashes at one revision. Automatic compaction goes on meanwhile, so a member may
-    /// already have compacted what another one has not. Then the members are asked again.
+    /// Compares the members' hashes at revision `at`. Auto-compaction is still running, and hashes
+    /// are comparable only at the same compact revision, so we retry if those differ.
     async fn equal_hashes_at(&mut self, at: i64) -> Result<(), Violation> {
         let mut text = String::new();
         for _ in 0..5 {
             let mut hashes = BTreeMap::new();
             for name in self.names {
-                hashes.insert(name.clone(), self.ask_unless_compacted(name, at).await?);
+                hashes.insert(name.clone(), self.hash_unless_compacted(name, at).await?);
             }
             let responses: Vec<_> = hashes.values().copied().collect();
             if responses.iter().all(|response| *response == responses[0]) {
@@ -197,17 +198,16 @@ impl LivenessChecks<'_> {
         Err(Violation::new("equal-hash", text))
     }
 
-    async fn ask(&mut self, name: &str, revision: i64) -> Result<(u32, i64), Violation> {
-        let hash = self.ask_unless_compacted(name, revision).await?;
+    async fn hash_at(&mut self, name: &str, revision: i64) -> Result<(u32, i64), Violation> {
+        let hash = self.hash_unless_compacted(name, revision).await?;
         hash.ok_or_else(|| {
             let text = format!("{name} has compacted its newest revision, r{revision}");
             Violation::new("equal-hash", text)
         })
     }
 
-    /// Returns the hash and the compact revision, or `None` if the member has compacted the
-    /// revision.
-    async fn ask_unless_compacted(
+    /// Returns the member's `(hash, compact revision)`, or `None` if `revision` has been compacted.
+    async fn hash_unless_compacted(
         &mut self,
         name: &str,
         revision: i64,

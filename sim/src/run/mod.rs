@@ -1,15 +1,17 @@
-//! One run: a time of faults, then healing, liveness checks and the verdict.
+//! Runs one simulation from start to verdict, on its own thread with its own madsim runtime.
 //!
-//! A run has its own thread and its own simulation. First, clients work and the nemesis injects
-//! faults. Then all faults are healed, and the run requires *liveness* within a bounded simulated
-//! time. Every member must acknowledge a put, all members must reach the same applied index, an
-//! open membership change must be completed, and every open watch must have received all its
-//! events.
+//! 1. **Faults.** Clients send requests while the nemesis injects faults.
+//! 2. **Liveness.** All faults are healed. Within a limit of simulated time, every member must
+//!    acknowledge a put, all members must reach the same applied index, any pending membership
+//!    change must complete, and every open watch must receive all its events.
+//! 3. **Safety.** All members are killed, and [`invariants::storage`](crate::invariants::storage)
+//!    checks their disks. The checker verifies the recorded history, and that the members' final
+//!    states match it and each other.
 //!
-//! After that, the run checks *safety*. The checker judges the recorded history. The members'
-//! states must be equal to one another and to what the history says. A panic anywhere in the server
-//! is a violation as well. At the end, all members are killed and their disks are checked
-//! ([`invariants::storage`](crate::invariants::storage)).
+//! A panic anywhere in the server also counts as a violation.
+//!
+//! `faults_then_checks` drives a normal run. Scenarios and plans with limits supply a different
+//! [`Situation`], but share the setup and the safety checks in [`on_fresh_thread`].
 
 mod ground_truth;
 mod late_snapshot;
@@ -57,96 +59,89 @@ use crate::world::World;
 use crate::world::admin::Admin;
 use crate::world::endpoint::RootToken;
 
-/// Options of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Print log lines as they come.
+    /// Print the members' logs during the run.
     pub echo: bool,
-    /// Mutants to switch on; needs the program that `scripts/long/mutation` builds.
+    /// Mutants to enable. Requires the binary that `scripts/mutation` builds.
     pub mutants: Vec<String>,
-    /// Write the history here.
+    /// Write the history to this file, as JSON lines.
     pub history: Option<std::path::PathBuf>,
-    /// The scenario's name, if it is one.
+    /// The name of the scenario being run, for the replay command.
     pub scenario: Option<String>,
-    /// Records the run for the page that shows it.
+    /// Records events for the timeline page.
     pub timeline: Option<crate::runtime::recording::Recorder>,
-    /// How long the liveness checks may take; without it, the plan's timeouts decide.
+    /// Overrides the time limit for the liveness checks, which normally depends on the plan's
+    /// election timeout.
     pub max_wait: Option<Duration>,
-    /// How many steps the run may take at most; without it, [`work::STEPS_MAX`].
+    /// Overrides [`work::STEPS_MAX`].
     pub steps_max: Option<u64>,
 }
 
-/// What happened in a run.
+/// Statistics of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The seed.
     pub seed: u64,
-    /// The run's hash, and the number of events in it.
+    /// The hash of the run's trace, and the number of events in the trace.
     pub hash: (u64, u64),
-    /// Simulated time.
     pub simulated: Duration,
-    /// The number of steps: see [`work`].
+    /// Task polls and clock reads (see [`work`]).
     pub steps: u64,
-    /// What clients did.
     pub score: Score,
-    /// Injections that took effect.
+    /// How many times each kind of fault was injected and took effect.
     pub fired: Fired,
-    /// How often the run passed and took each rare code path.
+    /// How many times each `buggify!` site was reached and fired.
     pub buggified: crate::runtime::buggify::Sites,
-    /// Faults that no injection caused: see [`ambient`].
+    /// Counts of fault effects that aren't injections of their own, such as lost packets and torn
+    /// writes, and of rare situations.
     pub ambient: Vec<(&'static str, u64)>,
-    /// The network's counts.
     pub network: network::Counters,
-    /// The counts of all disks together.
+    /// Summed over all disks.
     pub disk: disk::Counters,
-    /// Records in the history.
+    /// The number of records in the history.
     pub records: usize,
-    /// The revision reached.
+    /// The highest revision in the history.
     pub revision: i64,
-    /// Watch events judged.
+    /// The number of watch events that were checked.
     pub events: usize,
-    /// Terms in which a leader was seen.
+    /// The number of terms in which a leader was observed.
     pub terms: usize,
 
-    /// How much the checker judged.
+    /// The checker's statistics.
     pub judged: checker::verdict::Stats,
-    /// How severe the faults were.
     pub fault_level: Option<FaultLevel>,
-    /// Whether members and clients spoke TLS.
+    /// Whether the connections used mutual TLS.
     pub mtls: bool,
-    /// The most bytes that a member had allocated, in a run with limits.
+    /// The highest heap usage of any member, in bytes. Measured only in runs with limits.
     pub heap_peak: Option<usize>,
 }
 
-/// A run that failed.
+/// A failed run, with what is needed to debug it.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// What happened until then.
+    /// Statistics up to the failure.
     pub report: Report,
-    /// The plan, as text.
     pub plan: String,
     /// The violations, in the order in which they were found.
     pub violations: Vec<Violation>,
-    /// One line about the state of each member, with its newest log lines.
+    /// For each member, a status line followed by its most recent log lines.
     pub states: Vec<String>,
     /// The command that replays the run.
     pub replay: String,
 }
 
 impl Failure {
-    /// Returns the first violation that is certain. Without one, the checker has given up on the
-    /// history, which proves neither a defect nor its absence.
+    /// Returns the first violation other than `undecided`. `None` means that the checker merely
+    /// gave up on the history, which shows neither a bug nor its absence.
     pub fn proven(&self) -> Option<&Violation> {
         self.violations.iter().find(|violation| violation.checker != "undecided")
     }
 }
 
-/// Runs a seed on a fresh thread.
 pub fn run(seed: u64, options: &Options) -> Result<Report, Box<Failure>> {
     run_plan(Plan::draw(seed), options)
 }
 
-/// Runs a plan on a fresh thread.
 pub fn run_plan(plan: Plan, options: &Options) -> Result<Report, Box<Failure>> {
     let situation: Situation = Box::new(|world, base, plan| match plan.limits.clone() {
         Some(limits) => Box::pin(limits::run(world, base.found, limits)),
@@ -155,38 +150,38 @@ pub fn run_plan(plan: Plan, options: &Options) -> Result<Report, Box<Failure>> {
     on_fresh_thread(plan, options, situation)
 }
 
-/// A boxed future that stays on the thread of its run.
+/// A boxed future that need not be `Send`.
 pub type LocalFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// What happens in a run. It is boxed, so that the code around it is compiled only once.
+/// The body of a run. It is boxed rather than generic so that the surrounding code is compiled
+/// once, not once per scenario.
 pub type Situation =
     Box<dyn FnOnce(Arc<World>, Base, Plan) -> LocalFuture<'static, Outcome> + Send>;
 
-/// The result of a run, before it is judged.
+/// What a [`Situation`] hands over to the safety checks.
 #[derive(Default)]
 pub struct Outcome {
-    /// What was recorded.
+    /// The clients' history.
     pub records: Vec<Record>,
-    /// What the checker may assume.
+    /// What the checker may assume about this run.
     pub judgement: Judgement,
-    /// Violations that were found already.
+    /// Violations found so far.
     pub violations: Vec<Violation>,
-    /// The counts.
     pub report: Report,
-    /// The members' states.
     pub states: Vec<String>,
 }
 
-/// State that the run shares with the code that reports a panic.
+/// State that lives outside the madsim runtime, so that we can still report it after a panic.
 #[derive(Clone, Default)]
 pub struct Base {
-    /// Violations seen while the run goes on.
+    /// Violations detected during the run.
     pub found: Found,
     max_wait: Option<Duration>,
     world: Arc<Mutex<Option<Arc<World>>>>,
 }
 
-/// Runs a situation on a fresh thread, and judges the result.
+/// Runs `situation` and then the safety checks. Each run gets a new thread, because the simulator
+/// keeps per-run state in thread-locals.
 pub fn on_fresh_thread(
     plan: Plan,
     options: &Options,
@@ -197,12 +192,16 @@ pub fn on_fresh_thread(
     let thread = std::thread::Builder::new()
         .name(format!("seed {}", plan.seed))
         .stack_size(16 << 20)
-        .spawn(move || judged(plan, &options, situation))
+        .spawn(move || run_and_check(plan, &options, situation))
         .expect("the system starts a thread");
     thread.join().unwrap_or_else(|_| panic!("the simulator itself panicked"))
 }
 
-fn judged(plan: Plan, options: &Options, situation: Situation) -> Result<Report, Box<Failure>> {
+fn run_and_check(
+    plan: Plan,
+    options: &Options,
+    situation: Situation,
+) -> Result<Report, Box<Failure>> {
     crate::switch::activate(&options.mutants);
     options.timeline.iter().for_each(crate::runtime::recording::Recorder::install);
     let logs = Logs::new(options.echo);
@@ -214,10 +213,10 @@ fn judged(plan: Plan, options: &Options, situation: Situation) -> Result<Report,
     crate::runtime::crypto::begin(seed);
     crate::runtime::buggify::begin(seed, if plan.mask.no_buggify { 0 } else { plan.buggify });
     if plan.rare.crowd > 0 && !plan.mask.no_buggify {
-        // Otherwise, the first watchers of a crowd would be cut off before the last ones are there.
+        // Otherwise, the crowd's first watchers would be cancelled before the last ones exist.
         crate::runtime::buggify::want("watchers_catch_up_late");
     } else if plan.background_load.computing > 0 && !plan.mask.no_buggify {
-        // Otherwise, no entry of these small runs takes long.
+        // Otherwise, entries in these small runs would never be big enough to be applied slowly.
         crate::runtime::buggify::want("entry_is_offloaded");
     }
     work::begin(options.steps_max.unwrap_or(work::STEPS_MAX));
@@ -236,13 +235,13 @@ fn judged(plan: Plan, options: &Options, situation: Situation) -> Result<Report,
                 let violations = vec![Violation::new("does-not-end", text)];
                 Outcome { violations, ..Outcome::default() }
             });
-            // Tasks that wait for one another would outlive the runtime, and keep the stores'
-            // memory maps open.
+            // Without this, tasks that wait for each other would outlive the runtime and leak the
+            // stores' memory maps.
             world.finish().await;
             let on_disk = storage::check(&world.disks());
             (outcome, on_disk)
         });
-        // The runtime is dropped here, so that a panic in a destructor is caught.
+        // Drop the runtime inside `catch_unwind`, to catch panics in destructors too.
         drop(runtime);
         outcome
     }));
@@ -268,12 +267,13 @@ fn judged(plan: Plan, options: &Options, situation: Situation) -> Result<Report,
     outcome.report.seed = seed;
     outcome.report.steps = work::steps();
     outcome.report.buggified = crate::runtime::buggify::end();
-    let taken = between_members(&outcome.report.buggified);
+    let taken = peer_message_faults(&outcome.report.buggified);
     outcome.report.ambient.extend(taken);
     outcome.judgement.auto_compaction = compacts;
     let polls_late = outcome.report.buggified.get("driver_polls_leases_later");
     if polls_late.is_some_and(|passes| passes.fired > 0) {
-        // Then nobody can say when a leader writes the ends of leases to the log.
+        // The leader may then propose lease expiries arbitrarily late, so don't check that leases
+        // expire on time.
         outcome.judgement.lease_late = None;
     }
     outcome.violations.splice(0..0, base.found.take());
@@ -281,10 +281,10 @@ fn judged(plan: Plan, options: &Options, situation: Situation) -> Result<Report,
     if let Some(path) = &options.history
         && let Ok(file) = std::fs::File::create(path)
     {
-        // This file is for people. The verdict does not depend on it.
+        // The file is only for debugging, so a write error doesn't affect the verdict.
         let _ = checker::history::write(std::io::BufWriter::new(file), &outcome.records);
     }
-    judge(&mut outcome);
+    check_history(&mut outcome);
     outcome.violations.extend(on_disk);
     let Outcome { violations, report, states, .. } = outcome;
     if violations.is_empty() {
@@ -303,8 +303,8 @@ fn judged(plan: Plan, options: &Options, situation: Situation) -> Result<Report,
     Err(Box::new(Failure { report, plan: text, violations, states, replay }))
 }
 
-/// Judges the recorded history.
-fn judge(outcome: &mut Outcome) {
+/// Runs the history checks, and adds their violations and statistics to `outcome`.
+fn check_history(outcome: &mut Outcome) {
     if outcome.records.is_empty() {
         return;
     }
@@ -312,7 +312,8 @@ fn judge(outcome: &mut Outcome) {
     let check =
         |truth| checker::verdict::check_with_truth(&outcome.records, &outcome.judgement, truth);
     let truth = ground_truth::end();
-    // The first attempt uses only what the clients saw, as in a test of real processes.
+    // First use only what the clients saw, as a test with real processes must. Fall back to the
+    // ground truth only if that leaves the checker undecided.
     let mut verdict = check(None);
     if verdict.violations.is_empty() && !verdict.undecided.is_empty() && truth.is_some() {
         verdict = check(truth.as_ref());
@@ -353,8 +354,8 @@ pub(crate) fn report_of(world: &World) -> Report {
     }
 }
 
-/// Counts permanent faults of machines and links, and the effects of injections. For each fault,
-/// this is how often it took effect, and for clocks, how many are wrong.
+/// Returns how many times each low-level network and disk fault occurred, whether it came from the
+/// plan's background rates or from an injection. For clocks, counts the skewed members.
 fn ambient(
     plan: &Plan,
     network: &network::Counters,
@@ -386,9 +387,9 @@ fn ambient(
     ]
 }
 
-/// Counts faults of messages between members. The network's streams cause none of them, but the
-/// rare code paths do.
-fn between_members(sites: &crate::runtime::buggify::Sites) -> [(&'static str, u64); 4] {
+/// Counts lost, duplicated, reordered and damaged peer messages. The simulated network provides
+/// reliable streams, so only `buggify!` sites can cause these.
+fn peer_message_faults(sites: &crate::runtime::buggify::Sites) -> [(&'static str, u64); 4] {
     let of = |site| sites.get(site).map_or(0, |passes| passes.fired);
     [
         ("message-lost", of("message_is_lost") + of("transport_loses_a_batch")),
@@ -407,18 +408,20 @@ fn states_from_logs(world: &World) -> Vec<String> {
     lines
 }
 
-/// How long clients that only read pause between two reads, in milliseconds.
+/// The range of pauses between the reads of a read-only client, in milliseconds.
 const READERS_THINK: (u64, u64) = (3, 15);
 
-/// How long a run may last in simulated time. This is much more than all its limits together.
+/// A run that exceeds its fault phase by this much simulated time fails as `does-not-end`. It is
+/// far more than the sum of all other timeouts.
 const SIMULATED_MAX: Duration = Duration::from_secs(4 * 3600);
 
-/// How long the liveness checks may take.
-pub(crate) fn bound(plan: &Plan) -> Duration {
+/// How long the liveness checks may take after healing.
+pub(crate) fn liveness_timeout(plan: &Plan) -> Duration {
     Duration::from_millis(plan.tuning.election * 40) + Duration::from_secs(90)
 }
 
-/// Does the whole run.
+/// The [`Situation`] of a normal run: starts the cluster and the clients, runs the nemesis, heals,
+/// and checks liveness.
 async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcome {
     ground_truth::begin();
     let names: Vec<String> = (1..=plan.members).map(|i| format!("m{i}")).collect();
@@ -469,7 +472,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     }
     let mut watchers = Vec::new();
     let numbers = Numbers::default();
-    // One more client has the crowd.
+    // The crowd of watches, if the plan has one, gets an extra client.
     for w in 0..u64::from(plan.load.watchers) + u64::from(plan.rare.crowd > 0) {
         let watcher = Watcher {
             process: 1_000 + w,
@@ -486,7 +489,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     }
     let book = users::Book::default();
     if plan.rare.users {
-        clients.extend(admit_users(&world, &shared(&stop_clients), &book, &base.found));
+        clients.extend(start_auth_clients(&world, &shared(&stop_clients), &book, &base.found));
     } else {
         let inspector = Inspector {
             endpoint: world.endpoint("inspector"),
@@ -538,10 +541,11 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     nemesis.run().await;
 
     stop_clients.store(true, Ordering::SeqCst);
-    // Heals once more, because a long injection, such as a stop, may have left its member down.
+    // Heal again, because a slow injection such as a graceful stop may have left its member down.
     nemesis.heal().await;
     for client in clients {
-        // A client ends after its last operation. A cancelled client has none.
+        // Each client returns after its current operation. An error only means that it was
+        // cancelled.
         let _ = client.await;
     }
     let mut outcome = Outcome::default();
@@ -552,7 +556,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
         late_snapshots = late_snapshot(&world, &names, shared).await;
     }
     if !base.found.any() && !plan.mask.no_liveness_checks {
-        let limit = base.max_wait.unwrap_or_else(|| bound(&plan));
+        let limit = base.max_wait.unwrap_or_else(|| liveness_timeout(&plan));
         let mut admin = Admin::new(world.endpoint("judge"), Duration::from_secs(5).min(limit));
         let names = lock(&members).clone();
         match check_liveness(&world, &mut admin, &names, &history, limit).await {
@@ -574,34 +578,35 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     }
     stop_watchers.store(true, Ordering::SeqCst);
     for watcher in watchers {
-        // Without liveness checks, or after a violation, nobody waits until the watchers have
-        // received everything.
+        // Don't wait for the watchers to catch up if liveness isn't being checked or the run has
+        // already failed.
         if plan.mask.no_liveness_checks || base.found.any() {
             watcher.abort();
         }
         let _ = watcher.await;
     }
     let drift = plan.drift_max();
-    // A lease gets at least one and a half election timeouts, in whole seconds.
+    // The server raises a TTL to at least 1.5 election timeouts, rounded up to whole seconds.
     let least = (plan.tuning.election * 3 / 2).div_ceil(1_000);
     let ttl_max = u64::try_from(plan.load.ttl.1).unwrap_or(0).max(least) * 1_000_000_000;
     outcome.judgement.lease_slack_ns = ttl_max / 1_000_000 * drift * 2;
-    // A leader that hands over rejects its own writes about leases as well.
-    let hands_over = plan.faults.iter().any(|(fault, _)| *fault == Fault::MoveLeader);
-    // A lease's time starts when the leader applies the grant. If the leader applies slowly, that
-    // can be long after a follower has acknowledged it.
+    // During a leadership transfer, the leader also rejects its own lease proposals, so leases may
+    // expire late.
+    let moves_leader = plan.faults.iter().any(|(fault, _)| *fault == Fault::MoveLeader);
+    // A lease's TTL starts when the leader applies the grant. If the leader is slow to apply, that
+    // can be long after a follower has responded to the client.
     let applies_slowly = plan.background_load != BackgroundLoad::default()
         || ["entry_is_offloaded", "pages_are_offloaded"].map(crate::runtime::buggify::fired)
             != [0; 2];
-    let in_time = !hands_over && !applies_slowly;
-    outcome.judgement.lease_late = in_time.then_some(drift);
+    let leases_expire_on_time = !moves_leader && !applies_slowly;
+    outcome.judgement.lease_late = leases_expire_on_time.then_some(drift);
     outcome.records = history.take();
     if plan.rare.restless {
         let limit = Duration::from_millis(plan.response_limit());
         late_response(&outcome.records, limit).into_iter().for_each(|found| base.found.add(found));
     }
     if plan.rare.users {
-        // The history lacks the writes of the users, so it cannot be judged.
+        // The users' writes aren't recorded, so the checker would reject this history.
         outcome.records.clear();
     }
     let settled = std::mem::take(&mut outcome.report.ambient);
@@ -617,8 +622,8 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     outcome
 }
 
-/// Starts the operator of a cluster with authentication, and its users.
-fn admit_users(
+/// Starts the clients of a run with authentication: an administrator and two clients per user.
+fn start_auth_clients(
     world: &Arc<World>,
     shared: &ClientContext,
     book: &users::Book,
@@ -651,7 +656,7 @@ fn admit_users(
     tasks
 }
 
-/// Returns one line about each member, and its newest log lines.
+/// Returns a status line for each member, followed by its most recent log lines.
 pub(crate) async fn describe(world: &Arc<World>, members: &[String]) -> Vec<String> {
     let mut admin = Admin::new(world.endpoint("judge"), Duration::from_secs(2));
     let mut lines = Vec::new();

@@ -1,4 +1,4 @@
-//! Compares the members' leaders and hashes while a run goes on.
+//! Checks the members' leaders and keyspace hashes continuously during a run.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::runtime::trace::lock;
 use crate::workload::Members;
 use crate::world::admin::Admin;
 
-/// Asks every member for its status, again and again, and compares the responses.
+/// Polls every member's status until the run is over, checking for two leaders in one term and, if
+/// the plan is `healthy`, for unnecessary elections. One round in eight also compares hashes.
 pub(super) async fn observe(
     mut admin: Admin,
     mut rng: Rng,
@@ -45,30 +46,30 @@ pub(super) async fn observe(
     }
 }
 
-/// Asks two members for the hash of their keys while clients write. At the same revision and after
-/// the same compaction, the hashes must be equal.
+/// Asks two random members for their HashKV while clients are writing. The hashes must match if
+/// they are for the same revision and the same compact revision.
 async fn compare_hashes(admin: &mut Admin, rng: &mut Rng, names: &[String]) -> Option<Violation> {
     let (one, other) =
         (names.get(rng.index(names.len().max(1)))?, names.get(rng.index(names.len()))?);
     let newest = admin.status(one).await.ok()?.header?.revision;
     let revision = (newest - i64::try_from(rng.below(5)).unwrap_or(0)).max(1);
     let hash = admin.hash_kv(one, revision).await.ok()?;
-    let same = admin.hash_kv(other, revision).await.ok()?;
-    let alike = |a: &pb::HashKvResponse, b: &pb::HashKvResponse| {
+    let other_hash = admin.hash_kv(other, revision).await.ok()?;
+    let comparable = |a: &pb::HashKvResponse, b: &pb::HashKvResponse| {
         (a.compact_revision, a.hash_revision) == (b.compact_revision, b.hash_revision)
     };
-    if !alike(&hash, &same) || hash.hash == same.hash {
+    if !comparable(&hash, &other_hash) || hash.hash == other_hash.hash {
         return None;
     }
-    // NB: At exactly a compaction's revision, both responses may be right. A member that has
-    // applied the compaction returns the hash that it remembers from then, which still belongs to
-    // the compaction before (seed 31000194).
+    // At exactly the revision of a compaction, different hashes can both be right: a member that
+    // has applied the compaction returns a cached hash, which still refers to the previous compact
+    // revision (seed 31000194). Report a mismatch only if we can rule that out.
     for name in [one, other] {
         let now = admin.hash_kv(name, 0).await.ok()?;
         if now.hash_revision <= revision || now.compact_revision != hash.compact_revision {
             return None;
         }
     }
-    let text = format!("{one} and {other} at r{revision}: {hash:?}, {same:?}");
+    let text = format!("{one} and {other} at r{revision}: {hash:?}, {other_hash:?}");
     Some(Violation::new("equal-hash", text))
 }

@@ -1,21 +1,20 @@
-//! Makes a failing seed small: it leaves out more and more of the plan, as long as the same check
-//! still fails.
+//! Simplifies a failing seed by removing more and more of its plan while the same check still
+//! fails.
 //!
-//! A seed draws more than a person can read. [`Cuts`] lists what is left out: injections, kinds of
-//! faults, time, members, clients, watchers, kinds of operations, keys, and the final liveness
-//! checks. The rest stays as the seed drew it. The run waits for as long as an injection that is
-//! left out would take, and each client has its own random stream. So the remaining events happen
-//! when they happened before, and the failure often stays.
+//! A full run has far too many events to read. [`Cuts`] describes what to remove: individual
+//! injections, kinds of faults or operations, time, members, clients, keys, and the liveness
+//! checks. Everything else stays as the seed drew it. The failure often survives a cut because the
+//! remaining events keep their timing: the nemesis waits in place of a removed injection, and each
+//! client has its own random stream.
 //!
-//! [`shrink`] is greedy. It tries one cut after the other, the largest ones first, and keeps each
-//! one with which the same check still fails. It ends when no cut helps or the time is up. It
-//! measures the number of *events* in the run's trace. The result is not minimal, but small, and
-//! one command replays it.
+//! [`shrink`] is a greedy search that minimizes the number of events in the run's trace. It tries
+//! one cut at a time, and keeps it if the same check still fails. The result isn't necessarily
+//! minimal, and can be replayed with a single command.
 //!
-//! If the liveness checks fail, most events belong to the long wait for a cluster that never
-//! recovers. [`Cuts::max_wait`] ends that wait early. By itself that would be a new failure, of a
-//! cluster that only needs longer. So a cut with it is kept only if the same check also fails
-//! within all of the plan's time.
+//! When a liveness check fails, most events come from waiting for a cluster that will never
+//! recover. [`Cuts::max_wait`] shortens that wait, but it would also fail a cluster that is merely
+//! slow. While it is set, we therefore keep a cut only if the check also fails with the full
+//! timeout.
 
 use std::fmt;
 use std::time::Duration;
@@ -23,15 +22,14 @@ use std::time::Duration;
 use crate::plan::{Fault, Kind, Plan};
 use crate::run::{self, Failure, Options, Report};
 
-/// The parts of a seed's plan that are left out. The command line has an option for each, such as
-/// `--only-faults` and `--injections`, and [`Cuts`] prints itself as these options.
+/// Overrides that make a seed's plan smaller; `None` and `false` leave the plan as drawn. `Display`
+/// prints them as options of `sim run`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cuts {
     /// Only these kinds of faults are injected.
     pub faults: Option<Vec<Fault>>,
-    /// Only these injections, by their number in the run.
+    /// Only these injections are performed, numbered from 0 in the order of the run.
     pub injections: Option<Vec<u64>>,
-    /// How long faults are injected.
     pub fault_duration: Option<Duration>,
     /// Clients that read and write.
     pub clients: Option<u32>,
@@ -39,21 +37,19 @@ pub struct Cuts {
     pub watchers: Option<u32>,
     /// Only these kinds of operations.
     pub operations: Option<Vec<Kind>>,
-    /// Keys.
     pub keys: Option<u64>,
-    /// Members at the beginning.
+    /// The initial cluster size.
     pub members: Option<u32>,
-    /// The run ends with its faults. There is no healing and no liveness check, and only the
-    /// history until then is judged.
+    /// Skips the liveness checks. The history is still checked.
     pub no_liveness_checks: bool,
-    /// The code takes no rare paths.
+    /// Disables all `buggify!` sites.
     pub no_buggify: bool,
-    /// The liveness checks must pass within this time.
+    /// The time limit for the liveness checks.
     pub max_wait: Option<Duration>,
 }
 
 impl Cuts {
-    /// Returns the seed's plan without what is cut.
+    /// Draws the plan for `seed`, and applies the cuts to it.
     pub fn apply(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
         plan.mask.faults.clone_from(&self.faults);
@@ -116,38 +112,36 @@ impl fmt::Display for Cuts {
     }
 }
 
-/// How a run with cuts failed.
+/// The parts of a [`Failure`] that the search needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShrinkFailure {
-    /// The checks that fired, the first one first.
+    /// The checks that failed, in order.
     pub checks: Vec<String>,
-    /// Events in its trace.
+    /// The number of events in the run's trace.
     pub events: u64,
-    /// Injections that were made or left out.
+    /// An upper bound on the number of injections, including the disabled ones.
     pub injections: u64,
 }
 
 /// The result of shrinking.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// What is left out.
     pub cuts: Cuts,
-    /// The check that fires, before and after.
+    /// The first check that failed in the original run. It still fails with `cuts`.
     pub check: String,
-    /// The run without cuts.
     pub before: ShrinkFailure,
-    /// The run with the cuts.
     pub after: ShrinkFailure,
-    /// Runs that were tried.
+    /// How many runs the search took.
     pub tries: u64,
 }
 
-/// Shrinks a seed. `run` runs it with cuts and returns how it failed, if it did. `over` tells that
-/// the time is up. Returns `None` if the whole seed holds.
+/// Shrinks `seed`. `run` runs it with the given cuts and returns the failure, if any, and the
+/// search stops early once `out_of_time` returns `true`. Returns `None` if the seed doesn't fail in
+/// the first place.
 pub fn shrink(
     seed: u64,
     mut run: impl FnMut(&Cuts) -> Option<ShrinkFailure>,
-    over: impl Fn() -> bool,
+    out_of_time: impl Fn() -> bool,
 ) -> Option<Shrunk> {
     let cuts = Cuts::default();
     let before = run(&cuts)?;
@@ -157,7 +151,7 @@ pub fn shrink(
         seed,
         shrunk: Shrunk { cuts, check, before, after, tries: 1 },
         run: &mut run,
-        over: &over,
+        out_of_time: &out_of_time,
     };
     loop {
         let events = search.shrunk.after.events;
@@ -171,14 +165,14 @@ pub fn shrink(
         search.injections();
         search.operations();
         search.fault_duration();
-        // If a round gained little, it is the last one.
-        if search.shrunk.after.events * 10 > events * 9 || over() {
+        // Stop when a round removes less than 10% of the events.
+        if search.shrunk.after.events * 10 > events * 9 || out_of_time() {
             return Some(search.shrunk);
         }
     }
 }
 
-/// Runs a seed with cuts. The command that replays it names the cuts and the mutants.
+/// Runs `seed` with `cuts`, and adds them to the replay command if it fails.
 pub fn run(seed: u64, cuts: &Cuts, options: &Options) -> Result<Report, Box<Failure>> {
     let with = Options { max_wait: cuts.max_wait.or(options.max_wait), ..options.clone() };
     run::run_plan(cuts.apply(seed), &with).map_err(|mut failure| {
@@ -190,14 +184,13 @@ pub fn run(seed: u64, cuts: &Cuts, options: &Options) -> Result<Report, Box<Fail
     })
 }
 
-/// Extracts from a failure what [`shrink`] needs.
 pub fn failure_of(seed: u64, cuts: &Cuts, failure: &Failure) -> ShrinkFailure {
     let plan = cuts.apply(seed);
     let fault_duration = u64::try_from(plan.fault_duration.as_millis()).unwrap_or(u64::MAX);
     ShrinkFailure {
         checks: failure.violations.iter().map(|violation| violation.checker.clone()).collect(),
         events: failure.report.hash.1,
-        // No run has more injections than pauses fit into its time for faults.
+        // Injections are separated by pauses, so at most this many fit into the fault phase.
         injections: (fault_duration / plan.fault_pause.0.max(50) + 2).min(256),
     }
 }
@@ -206,15 +199,16 @@ struct Search<'a> {
     seed: u64,
     shrunk: Shrunk,
     run: &'a mut dyn FnMut(&Cuts) -> Option<ShrinkFailure>,
-    over: &'a dyn Fn() -> bool,
+    out_of_time: &'a dyn Fn() -> bool,
 }
 
 impl Search<'_> {
-    /// Tries further cuts. Keeps them if the same check still fails and the run has fewer events.
+    /// Tries `change` on top of the current cuts. Keeps it and returns `true` if the same check
+    /// still fails and the number of events doesn't grow.
     fn cut(&mut self, change: impl FnOnce(&mut Cuts)) -> bool {
         let mut cuts = self.shrunk.cuts.clone();
         change(&mut cuts);
-        if cuts == self.shrunk.cuts || (self.over)() {
+        if cuts == self.shrunk.cuts || (self.out_of_time)() {
             return false;
         }
         let Some(failed) = self.fails(&cuts) else { return false };
@@ -232,7 +226,8 @@ impl Search<'_> {
         true
     }
 
-    /// Returns how the seed fails with the cuts, if the same check fails.
+    /// Runs with `cuts`, and returns the failure if it includes the check that we are shrinking
+    /// for.
     fn fails(&mut self, cuts: &Cuts) -> Option<ShrinkFailure> {
         self.shrunk.tries += 1;
         (self.run)(cuts).filter(|failed| failed.checks.contains(&self.shrunk.check))
@@ -283,7 +278,7 @@ impl Search<'_> {
         }
     }
 
-    /// Ends the faults earlier, by halves and then by quarters.
+    /// Shortens the fault phase as far as possible, in large steps first and then in smaller ones.
     fn fault_duration(&mut self) {
         for (part, of) in [(1, 4), (1, 2), (3, 4), (7, 8)] {
             loop {
@@ -301,13 +296,13 @@ impl Search<'_> {
         let plan = self.plan();
         let all: Vec<Fault> = plan.faults.iter().map(|(fault, _)| *fault).collect();
         let kept = plan.mask.faults.unwrap_or(all);
-        self.without(kept, |cuts, faults| cuts.faults = Some(faults));
+        self.remove_chunks(kept, |cuts, faults| cuts.faults = Some(faults));
     }
 
     fn injections(&mut self) {
         let all = (0..self.shrunk.after.injections).collect();
         let kept = self.shrunk.cuts.injections.clone().unwrap_or(all);
-        self.without(kept, |cuts, injections| cuts.injections = Some(injections));
+        self.remove_chunks(kept, |cuts, injections| cuts.injections = Some(injections));
     }
 
     fn operations(&mut self) {
@@ -315,16 +310,16 @@ impl Search<'_> {
         let mut kept: Vec<Kind> = mix.iter().map(|(kind, _)| *kind).collect();
         kept.sort_unstable();
         kept.dedup();
-        self.without(kept, |cuts, kinds| {
+        self.remove_chunks(kept, |cuts, kinds| {
             if !kinds.is_empty() {
                 cuts.operations = Some(kinds);
             }
         });
     }
 
-    /// Leaves out all elements of a list, then halves, quarters, and so on. This is Zeller's delta
-    /// debugging, without its tests of the complements.
-    fn without<T: Clone>(&mut self, mut kept: Vec<T>, set: impl Fn(&mut Cuts, Vec<T>)) {
+    /// Tries to remove the whole list, then each half, each quarter, and so on down to single
+    /// elements. This is a simplified form of Zeller's delta debugging.
+    fn remove_chunks<T: Clone>(&mut self, mut kept: Vec<T>, set: impl Fn(&mut Cuts, Vec<T>)) {
         let mut size = kept.len();
         while size > 0 {
             let mut from = 0;
@@ -346,16 +341,19 @@ impl Search<'_> {
 mod tests {
     use super::*;
 
-    /// A seed whose failure needs one kind of fault, a part of the time, and one injection.
-    fn needs(cuts: &Cuts, seed: u64, fault: Fault) -> Option<ShrinkFailure> {
+    /// A fake run that fails only if injection 3 is of kind `fault` and the fault phase lasts at
+    /// least two seconds.
+    fn fake_run(cuts: &Cuts, seed: u64, fault: Fault) -> Option<ShrinkFailure> {
         let plan = cuts.apply(seed);
         let fault_duration = plan.fault_duration >= Duration::from_millis(2_000);
-        let injected = plan.mask.deals(3, fault) && plan.faults.iter().any(|(f, _)| *f == fault);
-        let dealt = (0..12).filter(|n| plan.mask.deals(*n, fault)).count() as u64;
+        let injected = plan.mask.allows(3, fault) && plan.faults.iter().any(|(f, _)| *f == fault);
+        let injections = (0..12).filter(|n| plan.mask.allows(*n, fault)).count() as u64;
         let load = u64::from(plan.load.clients + plan.load.watchers) * 100;
         let kinds = plan.load.mix.len() as u64 * 10;
-        let events =
-            u64::try_from(plan.fault_duration.as_millis()).unwrap() + dealt * 50 + load + kinds;
+        let events = u64::try_from(plan.fault_duration.as_millis()).unwrap()
+            + injections * 50
+            + load
+            + kinds;
         let checks = vec!["other".to_owned(), "lost-write".to_owned()];
         let checks = if plan.load.clients == 1 { checks[1..].to_vec() } else { checks };
         (fault_duration && injected).then_some(ShrinkFailure { checks, events, injections: 12 })
@@ -365,8 +363,8 @@ mod tests {
     fn what_the_failure_does_not_need_is_cut() {
         let seed = (0..).find(|seed| Plan::draw(*seed).faults.len() > 6).unwrap();
         let fault = Plan::draw(seed).faults[2].0;
-        let whole = needs(&Cuts::default(), seed, fault).expect("the whole seed fails");
-        let shrunk = shrink(seed, |cuts| needs(cuts, seed, fault), || false).unwrap();
+        let whole = fake_run(&Cuts::default(), seed, fault).expect("the whole seed fails");
+        let shrunk = shrink(seed, |cuts| fake_run(cuts, seed, fault), || false).unwrap();
         assert_eq!(shrunk.before, whole);
         assert_eq!(shrunk.cuts.faults, Some(vec![fault]));
         assert_eq!(shrunk.cuts.injections, Some(vec![3]));
@@ -375,23 +373,23 @@ mod tests {
             "{}",
             shrunk.cuts
         );
-        // With one client, another check fails first. That is another failure.
+        // With one client, only a different check fails, so that cut must be rejected.
         assert_eq!((shrunk.check.as_str(), shrunk.cuts.apply(seed).load.clients), ("other", 2));
         assert_eq!(shrunk.cuts.operations.map(|kinds| kinds.len()), Some(1));
         assert!(shrunk.tries < 200, "{}", shrunk.tries);
     }
 
     #[test]
-    fn a_seed_that_holds_is_not_shrunk_and_time_is_kept() {
+    fn a_passing_seed_is_not_shrunk_and_the_time_limit_is_respected() {
         assert!(shrink(1, |_| None, || false).is_none());
         let fault = Plan::draw(1).faults[0].0;
-        let shrunk = shrink(1, |cuts| needs(cuts, 1, fault), || true).unwrap();
+        let shrunk = shrink(1, |cuts| fake_run(cuts, 1, fault), || true).unwrap();
         assert_eq!((shrunk.tries, shrunk.cuts), (1, Cuts::default()));
     }
 
     #[test]
-    fn the_end_of_the_wait_is_no_failure_by_itself() {
-        // A single member recovers after two seconds. Several members never do.
+    fn a_failure_caused_only_by_max_wait_is_not_kept() {
+        // A single member recovers after two seconds, whereas a larger cluster never does.
         let run = |cuts: &Cuts| {
             let max_wait = cuts.max_wait.unwrap_or(Duration::from_secs(100));
             let alone = cuts.members == Some(1);

@@ -1,9 +1,8 @@
-//! Shows a run as a page for a browser: the members with their roles and terms, the clients'
-//! operations, the faults, log lines, messages between members on demand, and the place of the
-//! failure.
+//! Renders a run as an HTML timeline: the members' roles and terms, client operations, faults,
+//! logs, messages between members, and the violations.
 //!
-//! The page is one file that needs nothing else: `timeline.html` with the [`Recorder`]'s events in
-//! it as JSON.
+//! The result is one self-contained file: `timeline.html` with the [`Recorder`]'s events embedded
+//! as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -20,7 +19,7 @@ use crate::runtime::trace::lock;
 const PAGE: &str = include_str!("timeline.html");
 
 impl Recorder {
-    /// Writes the page of a run, with its plan, its history and its failure, if there was one.
+    /// Writes the timeline page to `path`.
     pub fn write(
         &self,
         path: &Path,
@@ -29,7 +28,7 @@ impl Recorder {
         failure: Option<&Failure>,
     ) -> io::Result<()> {
         let data = json(&lock(&self.0), plan, history, failure);
-        // A `</script>` within a string must not end the script of the page.
+        // A `</script>` inside a JSON string would close the page's script element.
         let data = data.replace("</", "<\\/");
         std::fs::write(path, PAGE.replacen("/*DATA*/null", &data, 1))
     }
@@ -75,7 +74,7 @@ fn json(
         let to = to.unwrap_or(end);
         format!("[{from:.6},{to:.6},{},{fired}]", quoted(fault))
     });
-    let broken = marks(recording, history, failure, end)
+    let broken = violation_marks(recording, history, failure, end)
         .into_iter()
         .map(|(at, checker, text)| format!("[{at:.6},{},{}]", quoted(&checker), quoted(&text)));
     let packets = recording.packets.iter().map(|packet| {
@@ -97,8 +96,9 @@ fn json(
     )
 }
 
-/// Returns the place of the failure: where a check saw it, or the evidence in the history.
-fn marks(
+/// Returns `(time, check, message)` for each violation. The time is when the check failed during
+/// the run, or else the time of its evidence in the history or the log, or else `end`.
+fn violation_marks(
     recording: &Recording,
     history: &[Record],
     failure: Option<&Failure>,
@@ -107,7 +107,7 @@ fn marks(
     let mut seen = recording.broken.iter();
     let mut marks = Vec::new();
     for violation in failure.iter().flat_map(|failure| &failure.violations) {
-        // The verdict names the records that it rests on, the last one last.
+        // The checker's messages end with a list of "record N: …". Use the last of them.
         let evidence = violation.message.rsplit("record ").next();
         let evidence = evidence.and_then(|rest| rest.split(':').next()?.parse::<usize>().ok());
         let evidence = evidence.and_then(|at| history.get(at)).map(|r| r.time as f64 / 1e9);
@@ -115,7 +115,7 @@ fn marks(
         if live.is_some() {
             seen.next();
         }
-        // If a log line is the violation, it begins with its time.
+        // A `protocol` violation is a log line, which starts with its timestamp.
         let logged = violation.message.split_whitespace().next();
         let logged = logged.filter(|_| violation.checker == "protocol");
         let at = live.or(evidence).or(logged.and_then(|word| word.parse().ok())).unwrap_or(end);
@@ -124,7 +124,7 @@ fn marks(
     marks
 }
 
-/// A state of a member, with its beginning and end.
+/// Builds one member's lane: the finished spans as JSON, and the state of the current span.
 struct Spans {
     spans: Vec<String>,
     since: f64,
@@ -134,7 +134,7 @@ struct Spans {
 }
 
 impl Spans {
-    fn turn(&mut self, at: f64, kind: &'static str) {
+    fn switch_to(&mut self, at: f64, kind: &'static str) {
         if at > self.since {
             let Self { since, kind, term, leader, .. } = self;
             let leader = quoted(leader);
@@ -144,11 +144,11 @@ impl Spans {
     }
 }
 
-/// Returns each member's states, from its processes and its log lines.
+/// Returns each member's lane as JSON, reconstructed from its process starts, exits and log lines.
 fn members(recording: &Recording, end: f64) -> Vec<String> {
     let hosts: BTreeMap<u64, String> =
         recording.processes.iter().map(|p| (p.host, format!("m{}", p.host))).collect();
-    // Members log their own ids. A slot whose member was replaced has had several.
+    // Map member ids to host names. A host has several ids if its member was replaced.
     let mut names: BTreeMap<&str, &str> = BTreeMap::new();
     for line in &recording.lines {
         if let Some(id) = field(&line.fields, "local_member_id") {
@@ -169,7 +169,7 @@ fn members(recording: &Recording, end: f64) -> Vec<String> {
             if is_process {
                 let process = &recording.processes[i];
                 let down = if process.power { "no power" } else { "down" };
-                spans.turn(at, if process.starts { "starting" } else { down });
+                spans.switch_to(at, if process.starts { "starting" } else { down });
                 continue;
             }
             let line = &recording.lines[i];
@@ -179,12 +179,12 @@ fn members(recording: &Recording, end: f64) -> Vec<String> {
             match line.text.as_str() {
                 "elected leader" => {
                     let leader = field(&line.fields, "leader").unwrap_or_default();
-                    spans.turn(at, if leader == own { "leader" } else { "follower" });
+                    spans.switch_to(at, if leader == own { "leader" } else { "follower" });
                     spans.leader = names.get(leader).copied().unwrap_or(leader).to_owned();
                     spans.term = number(&line.fields, "term").unwrap_or(spans.term);
                 }
                 "lost leader" => {
-                    spans.turn(at, "no leader");
+                    spans.switch_to(at, "no leader");
                     spans.leader.clear();
                     spans.term = number(&line.fields, "term").unwrap_or(spans.term);
                 }
@@ -192,7 +192,7 @@ fn members(recording: &Recording, end: f64) -> Vec<String> {
             }
         }
         let last = spans.kind;
-        spans.turn(end, last);
+        spans.switch_to(end, last);
         format!("{{\"name\":{},\"spans\":{}}}", quoted(name), list(spans.spans))
     };
     hosts.iter().map(|(host, name)| life(*host, name)).collect()
@@ -208,7 +208,7 @@ fn number(fields: &str, name: &str) -> Option<u64> {
     field(fields, name)?.parse().ok()
 }
 
-/// Returns each client's operations, from the request to the response.
+/// Returns each client's lane as JSON, with one bar from each request to its response.
 fn clients(history: &[Record], end: f64) -> Vec<String> {
     let mut open: BTreeMap<u64, (&Record, &Operation)> = BTreeMap::new();
     let mut lanes: BTreeMap<u64, Vec<String>> = BTreeMap::new();
@@ -246,7 +246,7 @@ fn clients(history: &[Record], end: f64) -> Vec<String> {
         let from = begun.time as f64 / 1e9;
         add(process, from, end, "unknown", begun.node, name(operation), &text);
     }
-    let executor = |(process, operations): (u64, Vec<String>)| {
+    let lane = |(process, operations): (u64, Vec<String>)| {
         let name = match process {
             9_999 => "judge".to_owned(),
             1_000.. => format!("watcher {}", process - 1_000),
@@ -254,13 +254,13 @@ fn clients(history: &[Record], end: f64) -> Vec<String> {
         };
         format!("{{\"name\":{},\"ops\":{}}}", quoted(&name), list(operations))
     };
-    lanes.into_iter().map(executor).collect()
+    lanes.into_iter().map(lane).collect()
 }
 
-/// Nobody reads long values.
+/// Truncates `text` to keep the page small.
 fn shorten(text: &str) -> String {
-    const MOST: usize = 600;
-    match text.char_indices().nth(MOST) {
+    const CHARS_MAX: usize = 600;
+    match text.char_indices().nth(CHARS_MAX) {
         Some((at, _)) => format!("{}…", &text[..at]),
         None => text.to_owned(),
     }
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_told_from_its_lines() {
+    fn a_members_states_are_derived_from_its_log() {
         let line = |at, text: &str, fields: &str| Line {
             at,
             who: "m2".to_owned(),

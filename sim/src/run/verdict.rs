@@ -1,4 +1,4 @@
-//! Formats the report of a run and of a failure.
+//! Formats a [`Report`] and a [`Failure`] for the terminal.
 
 use std::fmt;
 

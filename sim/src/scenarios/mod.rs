@@ -357,7 +357,7 @@ impl Scene {
     /// their final states, for comparison with the history.
     async fn check_final_state(&mut self) -> Result<Vec<FinalState>, Violation> {
         let names = self.names.clone();
-        let limit = run::bound(&self.world.plan);
+        let limit = run::liveness_timeout(&self.world.plan);
         run::check_liveness(&self.world, &mut self.admin, &names, &self.history, limit).await
     }
 }
