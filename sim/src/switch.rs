@@ -1,4 +1,4 @@
-//! Enables mutants. This is the stub for normal builds, which contain none: `scripts/mutation`
+//! Enables mutants. This is the stub for normal builds, which contain none: `scripts/long/mutation`
 //! replaces it with `sim/mutants/copy/sim/src/switch.rs`.
 
 /// Whether mutants are compiled into this binary.
@@ -13,5 +13,5 @@ pub fn program() -> String {
 
 /// Enables exactly the mutants `ids` on the current thread.
 pub fn activate(ids: &[String]) {
-    assert!(ids.is_empty(), "this binary has no mutants; build one with scripts/mutation");
+    assert!(ids.is_empty(), "this binary has no mutants; build one with scripts/long/mutation");
 }

@@ -2,10 +2,10 @@
 //! wrong, then passing seeds prove little. Each mutant is a file `edits/SUBJECT/ID.edit`, and is
 //! *killed* when a seed fails because of it.
 //!
-//! The bugs are never in the server's own source. `scripts/mutation` copies the workspace, applies
-//! all mutants to the copy, and builds it. Since one build per mutant would take too long, each
-//! mutant is guarded by a runtime switch, `crate::mutants::active("ID")`. With all switches off,
-//! the copy must behave exactly like the original.
+//! The bugs are never in the server's own source. `scripts/long/mutation` copies the workspace,
+//! applies all mutants to the copy, and builds it. Since one build per mutant would take too long,
+//! each mutant is guarded by a runtime switch, `crate::mutants::active("ID")`. With all switches
+//! off, the copy must behave exactly like the original.
 //!
 //! # File format
 //!

@@ -27,7 +27,7 @@ pub(crate) struct CrashMatrix {
     /// Skip the power cuts.
     #[arg(long)]
     flips_only: bool,
-    /// Enable a mutant (requires the binary that `scripts/mutation` builds).
+    /// Enable a mutant (requires the binary that `scripts/long/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
 }

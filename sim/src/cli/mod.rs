@@ -39,7 +39,7 @@ enum Action {
     /// Run seeds of the Raft core alone.
     RaftSim(RaftSim),
     /// Record a run of the Raft core as a trace, to validate it against a TLA+ specification (see
-    /// scripts/tla).
+    /// scripts/long/tla).
     Trace(Trace),
     /// Check determinism: run each seed in two processes and compare their event hashes.
     Twice(Twice),
@@ -54,7 +54,7 @@ enum Action {
     Report(Report),
     /// List all checks, with their level, name, source and rule.
     Invariants,
-    /// Report which check kills each mutant, and after how many seeds (use scripts/mutation).
+    /// Report which check kills each mutant, and after how many seeds (use scripts/long/mutation).
     Mutation(mutation::Mutation),
     /// Check crash recovery: cut the power at every disk call of each operation, and flip a bit in
     /// every byte of a member's files.
@@ -81,7 +81,7 @@ struct Run {
     /// Print only the event hash.
     #[arg(long)]
     hash: bool,
-    /// Enable a mutant (requires the binary that `scripts/mutation` builds).
+    /// Enable a mutant (requires the binary that `scripts/long/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
     /// Write an HTML timeline of the members, clients, faults and logs to this file.
@@ -120,7 +120,7 @@ struct RaftSim {
     /// Continue after a seed fails.
     #[arg(long)]
     keep_going: bool,
-    /// Enable a mutant (requires the binary that `scripts/mutation` builds).
+    /// Enable a mutant (requires the binary that `scripts/long/mutation` builds).
     #[arg(long)]
     mutant: Option<String>,
     /// Print the number of events of each seed, to find the long-running ones.

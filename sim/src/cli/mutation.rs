@@ -37,7 +37,9 @@ pub(crate) struct Mutation {
 
 pub(crate) fn run(args: &Mutation) -> ExitCode {
     if !sim::switch::HAS_MUTANTS {
-        eprintln!("this binary has no mutants; use scripts/mutation, which builds and runs one");
+        eprintln!(
+            "this binary has no mutants; use scripts/long/mutation, which builds and runs one"
+        );
         return ExitCode::FAILURE;
     }
     let mut mutants: Vec<&'static Mutant> = Vec::new();

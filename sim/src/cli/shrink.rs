@@ -51,7 +51,7 @@ pub(crate) struct Shrink {
     /// A seed that fails.
     #[arg(long)]
     seed: u64,
-    /// Enable a mutant (requires the binary that `scripts/mutation` builds).
+    /// Enable a mutant (requires the binary that `scripts/long/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
     /// Stop shrinking after this many seconds of wall time.

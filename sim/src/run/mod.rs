@@ -63,7 +63,7 @@ use crate::world::endpoint::RootToken;
 pub struct Options {
     /// Print the members' logs during the run.
     pub echo: bool,
-    /// Mutants to enable. Requires the binary that `scripts/mutation` builds.
+    /// Mutants to enable. Requires the binary that `scripts/long/mutation` builds.
     pub mutants: Vec<String>,
     /// Write the history to this file, as JSON lines.
     pub history: Option<std::path::PathBuf>,

@@ -1,4 +1,4 @@
-//! Replaces `sim/src/switch.rs` in the mutated copy that `scripts/mutation` builds.
+//! Replaces `sim/src/switch.rs` in the mutated copy that `scripts/long/mutation` builds.
 
 /// Whether mutants are compiled into this binary.
 pub const HAS_MUTANTS: bool = true;

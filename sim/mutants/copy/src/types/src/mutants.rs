@@ -1,9 +1,9 @@
 //! Runtime switches for the mutants. This module exists only in the mutated copy that
-//! `scripts/mutation` builds.
+//! `scripts/long/mutation` builds.
 //!
 //! The set of active mutants is thread-local, so that the simulator can test different mutants in
 //! parallel. Each thread starts with the mutant named in the `MUTANT` environment variable, which
-//! is how `scripts/jepsen --mutants` enables one in a real server process.
+//! is how `scripts/long/jepsen --mutants` enables one in a real server process.
 
 use std::cell::RefCell;
 
