@@ -1,5 +1,5 @@
-//! Writes the files of a stopped member in etcd's formats: the write-ahead log, the database and
-//! the old snapshots.
+//! Writes a stopped member's files in etcd's formats: the write-ahead log, the bbolt database and
+//! the v2 `.snap` file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,18 +10,18 @@ use mainstay_proto::{etcdserverpb as pb, leasepb, mvccpb, raftpb, snappb, walpb}
 use mainstay_store::etcdfile::Writer;
 use prost::Message;
 
-use super::raft::{Entry, Hard, Record, upto};
+use super::raft::{Entry, HardState, Record, upto};
 use super::state::{self, Member, NOSPACE, State};
 use super::{Cluster, Stopped};
 
-/// The types of records, and the head of each segment.
+/// The values of `walpb::Record::type`.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
 const HARD_STATE: i64 = 3;
 const CHECKSUM: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
-/// etcd reserves space at the end of a segment.
+/// etcd preallocates segments, so the last one ends in zeros.
 const SPARE_BYTES: usize = 4_096;
 
 #[derive(Clone, PartialEq, Message)]
@@ -32,7 +32,6 @@ struct Metadata {
     cluster: Option<u64>,
 }
 
-/// Writes all files of a member into its data directory.
 pub(crate) fn write(cluster: &Cluster, member: &Stopped, data_dir: &Path) -> io::Result<()> {
     let (wal, snap) = (data_dir.join("member/wal"), data_dir.join("member/snap"));
     for dir in [&wal, &snap] {
@@ -51,13 +50,14 @@ pub(crate) fn write(cluster: &Cluster, member: &Stopped, data_dir: &Path) -> io:
     if let Some(index) = member.snapshot() {
         let term = upto(&member.log, index).last().map_or(0, |entry| entry.term);
         let name = format!("{term:016x}-{index:016x}.snap");
-        std::fs::write(snap.join(name), old_snapshot(cluster, member, index, term))?;
+        std::fs::write(snap.join(name), v2_snapshot(cluster, member, index, term))?;
     }
     std::fs::write(snap.join("db"), database(cluster, member))
 }
 
 fn conf_state(members: &BTreeMap<u64, Member>) -> raftpb::ConfState {
-    let ids = |learns| members.iter().filter(move |(_, member)| member.learns == learns);
+    let ids =
+        |is_learner| members.iter().filter(move |(_, member)| member.is_learner == is_learner);
     raftpb::ConfState {
         voters: ids(false).map(|(id, _)| *id).collect(),
         learners: ids(true).map(|(id, _)| *id).collect(),
@@ -66,8 +66,9 @@ fn conf_state(members: &BTreeMap<u64, Member>) -> raftpb::ConfState {
     }
 }
 
-/// The old store had its own snapshots. Nobody reads them, but they are there.
-fn old_snapshot(cluster: &Cluster, member: &Stopped, index: u64, term: u64) -> Vec<u8> {
+/// Returns a `.snap` file of the v2 store. We only need it to exist, as it does in a real data
+/// directory.
+fn v2_snapshot(cluster: &Cluster, member: &Stopped, index: u64, term: u64) -> Vec<u8> {
     let members = State::after(upto(&member.log, index)).members;
     let conf_state = Some(conf_state(&members));
     let metadata = raftpb::SnapshotMetadata { conf_state, index: Some(index), term: Some(term) };
@@ -79,12 +80,12 @@ fn old_snapshot(cluster: &Cluster, member: &Stopped, index: u64, term: u64) -> V
 struct WalWriter<'a> {
     cluster: &'a Cluster,
     member: &'a Stopped,
-    /// The finished segments, with the index in their names.
+    /// The finished segments, each with the first index for its file name.
     segments: Vec<(u64, Vec<u8>)>,
     index: u64,
     bytes: Vec<u8>,
     checksum: u32,
-    hard: Hard,
+    hard: HardState,
     last: u64,
     snapshot: u64,
 }
@@ -98,7 +99,7 @@ impl<'a> WalWriter<'a> {
             index: 0,
             bytes: Vec::new(),
             checksum: 0,
-            hard: Hard::default(),
+            hard: HardState::default(),
             last: 0,
             snapshot: 0,
         };
@@ -110,7 +111,7 @@ impl<'a> WalWriter<'a> {
         writer
     }
 
-    /// Since version 3.7, etcd leaves out zeros.
+    /// Encodes an optional protobuf field. Since version 3.7, etcd omits those that are zero.
     fn number(&self, number: u64) -> Option<u64> {
         (number != 0 || !self.cluster.version.starts_with("3.7")).then_some(number)
     }
@@ -127,7 +128,8 @@ impl<'a> WalWriter<'a> {
         self.frame(kind, Some(data));
     }
 
-    /// The length of the padding is in the highest byte of the record's length.
+    /// Appends a record padded to 8 bytes. The top byte of its length prefix holds the amount of
+    /// padding.
     fn frame(&mut self, kind: i64, data: Option<Vec<u8>>) {
         let data = data.map(Into::into);
         let record = walpb::Record { r#type: Some(kind), crc: Some(self.checksum), data };
@@ -142,7 +144,7 @@ impl<'a> WalWriter<'a> {
     fn add(&mut self, record: &Record) {
         match record {
             Record::Entry(index, entry) => self.entry(*index, entry),
-            Record::Hard(hard) => {
+            Record::HardState(hard) => {
                 self.hard = *hard;
                 self.hard_state();
             }
@@ -179,12 +181,13 @@ impl<'a> WalWriter<'a> {
     }
 
     fn hard_state(&mut self) {
-        let Hard { term, vote, commit } = self.hard;
+        let HardState { term, vote, commit } = self.hard;
         let (term, vote, commit) = (Some(term), self.number(vote), self.number(commit));
         self.record(HARD_STATE, &raftpb::HardState { term, vote, commit });
     }
 
-    /// Returns the segments. etcd deletes those that end before its last snapshot, sooner or later.
+    /// Returns each segment's file name and content. With `is_purged`, omits the segments that end
+    /// before the last snapshot, which etcd eventually deletes.
     fn finish(mut self) -> Vec<(String, Vec<u8>)> {
         self.bytes.resize(self.bytes.len() + SPARE_BYTES, 0);
         self.segments.push((self.index, self.bytes));
@@ -197,7 +200,7 @@ impl<'a> WalWriter<'a> {
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Returns the position of a revision's change in the bucket `key`.
+/// Encodes a revision as etcd's key in the `key` bucket.
 fn revision_key(main: i64, sub: usize, is_tombstone: bool) -> Vec<u8> {
     let mut key = main.to_be_bytes().to_vec();
     key.push(b'_');
@@ -206,7 +209,7 @@ fn revision_key(main: i64, sub: usize, is_tombstone: bool) -> Vec<u8> {
     key
 }
 
-/// Returns the rows of all revisions that etcd still has.
+/// Returns the contents of the `key` bucket.
 fn key_rows(state: &State, is_physically_compacted: bool) -> Rows {
     let (timeline, compacted) = (state.store.timeline(), state.store.compacted());
     let mut rows = Rows::new();
@@ -214,8 +217,8 @@ fn key_rows(state: &State, is_physically_compacted: bool) -> Rows {
     for revision in (2..=timeline.revision()).rev() {
         for (sub, change) in timeline.at(revision).iter().enumerate().rev() {
             let (kv, is_tombstone) = (&change.kv, change.kind == EventKind::Delete);
-            // A compaction leaves the newest row of each key. Of the deleted keys, it only leaves
-            // those that were deleted in the compact revision itself.
+            // At or below the compact revision, only each key's newest row survives, and a
+            // tombstone survives only if it is exactly at that revision.
             if is_physically_compacted && revision <= compacted {
                 let is_newest = seen.insert(kv.key.clone());
                 if !is_newest || (is_tombstone && revision < compacted) {
@@ -300,7 +303,7 @@ fn database(cluster: &Cluster, member: &Stopped) -> Vec<u8> {
     bytes
 }
 
-/// Returns the files of etcd. What is only half written has another name, and is left out.
+/// Reads etcd's files below the disk root `root`, by file name. Skips half-written `.tmp` files.
 pub fn files_of_etcd(root: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::new();
     for dir in ["wal", "snap"] {
@@ -309,7 +312,7 @@ pub fn files_of_etcd(root: &Path) -> BTreeMap<String, Vec<u8>> {
             let path = entry.expect("an entry").path();
             let name =
                 path.file_name().expect("an entry has a name").to_string_lossy().into_owned();
-            // The first start renames etcd's database, and puts a directory in its place.
+            // The import renames etcd's `db`, and puts a directory in its place.
             let name = name.replace("db.before-import", "db");
             if !name.ends_with(".tmp") && path.is_file() {
                 files.insert(name, std::fs::read(&path).expect("a file can be read"));

@@ -1,24 +1,26 @@
-//! The members of an etcd cluster, as they were stopped one after the other to be replaced.
+//! Generates the data directories of an etcd cluster whose members were stopped one by one, to test
+//! migration to Mainstay.
 //!
-//! No etcd runs in the simulator. Mainstay and etcd never understand each other, so only the files
-//! of a stopped member matter. This module makes these files:
-//! - [`raft`] is a small model of Raft. It leaves three members with the logs, terms, votes and
-//!   commit indexes of a history that is possible. The members stop at different times. The last
-//!   ones go on, as long as they have a majority.
-//! - [`state`] says what etcd makes of the log: keys, leases, users, members, an alarm.
-//! - [`files`] writes log and database in etcd's formats, which differ between its versions.
+//! No real etcd runs in the simulator. Mainstay and etcd never talk to each other, so only the
+//! files that a stopped member leaves behind matter:
+//! - [`raft`] is a small Raft model that produces plausible logs, terms, votes and commit indexes
+//!   for three members. They stop at different times, and the rest keep committing while they have
+//!   a quorum.
+//! - [`state`] applies the log as etcd would, giving keys, leases, users, members and alarms.
+//! - [`files`] writes the WAL and the bbolt database in the format of the chosen etcd version.
 //!
-//! The files vary as those of real members do:
-//! - The log ends in entries that nobody committed, or that others have overwritten. Old segments
-//!   are missing.
-//! - The database is behind the log if etcd was killed, or even ahead of it.
-//! - A compaction was not finished.
+//! The files cover the awkward states of real members:
+//! - The log may end in entries that are uncommitted, or were overwritten on other members, and old
+//!   segments may have been purged.
+//! - If etcd was killed, the database may be behind the log, or even ahead of it.
+//! - A compaction may be unfinished.
 //!
-//! [`Stopped::compare`] says what an import must keep of the log. For the data, the history of the
-//! clients begins in etcd ([`Cluster::completed`]), so the usual checks cover both programs.
+//! [`Stopped::compare`] checks that an import preserves the Raft state. The data is covered by the
+//! usual history checks, because the client history starts with etcd's operations
+//! ([`Cluster::completed`]).
 //!
-//! Left out, because the import rejects it: a change of the members that etcd has not applied, and
-//! damaged files. Also left out are snapshots that one member of etcd sends to another.
+//! We don't generate unapplied membership changes or damaged files, which the import rejects, nor
+//! snapshots sent from one etcd member to another.
 
 mod files;
 mod raft;
@@ -38,68 +40,62 @@ use mainstay_store::machine::bootstrap_entries;
 use mainstay_store::wal::Recovered;
 
 pub use self::files::files_of_etcd;
-use self::raft::{Entry, Group, Hard, Record, len, upto};
+use self::raft::{Entry, Group, HardState, Record, len, upto};
 use self::state::Request;
 pub use self::state::State;
 use crate::runtime::network::PEER_PORT;
 use crate::runtime::rng::Rng;
 
-/// The number of members.
 pub const MEMBERS: usize = 3;
-/// The token of the cluster, as in the members' command lines.
+/// Must match the `--initial-cluster-token` that `World` passes.
 const TOKEN: &str = "sim";
-/// The versions of etcd that write different files.
+/// One etcd version for each variant of the file formats.
 const VERSIONS: [&str; 3] = ["3.5.0", "3.6.0", "3.7.0"];
-/// All leases outlive the run.
+/// Long enough that no lease expires during the run.
 const LEASE_SECONDS: i64 = 3_600;
-/// A learner that never starts.
+/// The id of a learner that is added but never started.
 const LEARNER: u64 = 0x1ea4_0000_0000_0001;
 
-/// The cluster, with the members in the order in which they stopped.
+/// The generated history of an etcd cluster.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// Its id.
     pub id: u64,
-    /// Its version.
     pub version: &'static str,
-    /// Its members.
+    /// The members' final states, in the order in which they stopped.
     pub stopped: Vec<Stopped>,
-    /// Its members at an earlier stop, after which etcd has run again.
+    /// The members' states at an earlier shutdown, after which etcd ran again.
     pub earlier: Vec<Stopped>,
     committed: Vec<Entry>,
     leaders: BTreeMap<u64, u64>,
 }
 
-/// A member that was stopped.
+/// The on-disk state of a stopped etcd member.
 #[derive(Clone, Debug)]
 pub struct Stopped {
-    /// Its name.
     pub name: String,
-    /// Its id.
     pub id: u64,
     log: Vec<Entry>,
-    hard: Hard,
+    hard: HardState,
     records: Vec<Record>,
-    /// The last entry whose effect is in the database.
+    /// The index of the last entry applied to the database (etcd's `consistent_index`).
     applied: u64,
-    /// Whether the last compaction is finished.
+    /// Whether the last compaction has finished deleting rows.
     is_physically_compacted: bool,
-    /// Whether old segments of the log were deleted.
+    /// Whether the WAL segments before the last snapshot have been deleted.
     is_purged: bool,
 }
 
-/// An operation of a client that etcd has completed.
+/// A client operation that etcd answered.
 pub struct Completed {
-    /// The member that responded.
+    /// The id of the member that responded.
     pub member: u64,
-    /// The operation.
     pub operation: Operation,
-    /// The response, or the message of the rejection.
+    /// The response, or the error message.
     pub reply: Result<Reply, String>,
 }
 
-/// Draws the requests of the clients. No two requests have the same value or grant the same lease,
-/// so that the judgement of the history can tell them apart.
+/// Generates client requests. Values and lease ids are unique, so that the history checker can tell
+/// which request had which effect.
 #[derive(Default)]
 struct Clients {
     requests: u64,
@@ -118,7 +114,8 @@ impl Clients {
         keys[rng.index(keys.len())]
     }
 
-    /// Picks a lease. It may be one that was revoked, or whose grant was lost.
+    /// Picks one of the most recent lease ids. It may have been revoked, or its grant never
+    /// committed.
     fn lease(&self, rng: &mut Rng) -> i64 {
         let newest = self.leases.unsigned_abs();
         i64::try_from(rng.between(newest.saturating_sub(3), newest)).expect("a small number")
@@ -147,7 +144,8 @@ impl Clients {
         Request::Client(self.requests, operation)
     }
 
-    /// Two changes in one revision if a key exists, and another one if it does not.
+    /// Returns a transaction that makes up to two changes in one revision if a random key exists,
+    /// and a single put otherwise.
     fn txn(&self, rng: &mut Rng) -> Operation {
         let exists = Compare {
             key: self.key(rng).into(),
@@ -172,7 +170,7 @@ fn peer_url(name: &str) -> String {
 }
 
 impl Cluster {
-    /// Draws the history of a cluster.
+    /// Generates the cluster's history from `seed`.
     pub fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed, "etcd");
         let rng = &mut rng;
@@ -198,20 +196,20 @@ impl Cluster {
         let mut group = Group::new(&ids, &first);
         let mut clients = Clients::default();
 
-        group.agree(rng);
+        group.converge(rng);
         for (name, id) in names.iter().zip(&ids) {
             group.propose(Arc::new(Request::Publish(*id, name.clone())));
         }
         group.propose(Arc::new(Request::Version(version)));
 
-        group.agree(rng);
-        live(&mut group, &mut clients, rng, 60);
-        administrate(&mut group, &ids, rng);
-        // From here on, nobody changes the members, because the replacement begins.
+        group.converge(rng);
+        run_workload(&mut group, &mut clients, rng, 60);
+        run_admin_requests(&mut group, &ids, rng);
+        // Membership is fixed from here on, and every database has applied at least this much.
         let frozen = len(&group.committed);
         let pause = |i: usize| stop(&group, i, &names[i], frozen, &mut Rng::new(seed, &names[i]));
         let earlier = (0..MEMBERS).map(pause).collect();
-        live(&mut group, &mut clients, rng, 80);
+        run_workload(&mut group, &mut clients, rng, 80);
 
         let mut order: Vec<usize> = (0..MEMBERS).collect();
         let mut stopped = Vec::new();
@@ -220,27 +218,27 @@ impl Cluster {
             stopped.push(stop(&group, i, &names[i], frozen, rng));
             group.stop(i);
             if !order.is_empty() {
-                live(&mut group, &mut clients, rng, 40);
+                run_workload(&mut group, &mut clients, rng, 40);
             }
         }
         let Group { committed, leaders, .. } = group;
         Self { id: cluster_id.0, version, stopped, earlier, committed, leaders }
     }
 
-    /// Writes the files of a member into its data directory, in place of its earlier ones.
+    /// Writes `member`'s files into `data_dir`, replacing any earlier etcd files.
     ///
     /// # Errors
-    /// If the disk returns an error.
+    /// Any I/O error.
     pub fn write(&self, member: &Stopped, data_dir: &Path) -> std::io::Result<()> {
         files::write(self, member, data_dir)
     }
 
-    /// Returns the state after everything that was committed.
+    /// Returns the state after all committed entries.
     pub fn state(&self) -> State {
         State::after(&self.committed)
     }
 
-    /// Returns everything that clients got a response for, in order.
+    /// Returns the committed client operations with their responses, in log order.
     pub fn completed(&self) -> Vec<Completed> {
         let mut state = State::default();
         let mut completed = Vec::new();
@@ -258,8 +256,8 @@ impl Cluster {
         completed
     }
 
-    /// Returns the operations that are in the logs and were never committed. Mainstay may still
-    /// commit them.
+    /// Returns the operations that are in some member's log but were never committed. Mainstay may
+    /// still commit them after the import.
     pub fn pending(&self) -> Vec<Operation> {
         let mut found = BTreeMap::new();
         for entry in self.stopped.iter().flat_map(|member| &member.log) {
@@ -276,34 +274,35 @@ impl Cluster {
     }
 }
 
-/// Lets the running members go on for a while.
-fn live(group: &mut Group, clients: &mut Clients, rng: &mut Rng, steps_max: u64) {
+/// Runs up to `steps_max` random steps on the members that are still up.
+fn run_workload(group: &mut Group, clients: &mut Clients, rng: &mut Rng, steps_max: u64) {
     for _ in 0..rng.between(0, steps_max) {
         group.step(rng, |rng| clients.request(rng));
     }
 }
 
-/// An operator adds a learner, and perhaps removes it again. There is a user, and sometimes a full
-/// disk.
-fn administrate(group: &mut Group, ids: &[u64], rng: &mut Rng) {
+/// Commits some operator requests: adds a learner (and usually removes it again), adds a user, and
+/// sometimes raises a NOSPACE alarm.
+fn run_admin_requests(group: &mut Group, ids: &[u64], rng: &mut Rng) {
     let mut requests = vec![Request::AddLearner(LEARNER, peer_url("m4"))];
     if rng.chance(700_000) {
         requests.push(Request::Remove(LEARNER));
     }
     requests.push(Request::User("anna".to_owned()));
     if rng.chance(200_000) {
-        requests.push(Request::Full(*rng.pick(ids)));
+        requests.push(Request::NoSpaceAlarm(*rng.pick(ids)));
     }
     for request in requests {
-        group.agree(rng);
+        group.converge(rng);
         group.propose(Arc::new(request));
-        group.agree(rng);
+        group.converge(rng);
     }
 }
 
-/// Stops a member. A killed one has not written everything to its database. If the other members
-/// have committed more meanwhile, the database can even be ahead of the log, because etcd applies
-/// entries while it still writes them.
+/// Captures the files of member `i` as if it stopped now. Half of the time it is killed, so its
+/// database may lag behind its commit index, though never behind `frozen`. If its whole log is
+/// committed and the others have committed more, a kill instead leaves the database ahead of the
+/// log, because etcd applies entries while it is still writing them.
 fn stop(group: &Group, i: usize, name: &str, frozen: u64, rng: &mut Rng) -> Stopped {
     let peer = group.peers[i].clone();
     let (commit, all) = (peer.hard.commit, len(&group.committed));
@@ -329,7 +328,7 @@ fn stop(group: &Group, i: usize, name: &str, frozen: u64, rng: &mut Rng) -> Stop
 }
 
 impl Stopped {
-    /// Returns the index of its last snapshot.
+    /// Returns the index of the member's last snapshot.
     fn snapshot(&self) -> Option<u64> {
         let index = |record: &Record| match record {
             Record::Snapshot(index) => Some(*index),
@@ -338,10 +337,11 @@ impl Stopped {
         self.records.iter().rev().find_map(index)
     }
 
-    /// Compares the log of the imported member with what this member has promised as etcd.
+    /// Checks the imported Raft log `found` against this member's state under etcd.
     ///
     /// # Errors
-    /// If it forgot its vote, its term or an entry, or if it regards more as committed.
+    /// If the owner, term, vote, commit index or entries differ, or if the log starts after the
+    /// applied index.
     pub fn compare(&self, cluster: &Cluster, found: &Recovered) -> Result<(), String> {
         let owner = (found.metadata.cluster, found.metadata.member);
         if owner != (cluster.id, self.id) {
@@ -382,7 +382,7 @@ impl Stopped {
 mod tests {
     use super::*;
 
-    /// The model is worth something only if its histories contain the difficult cases.
+    /// Guards against a model that never produces the difficult cases.
     #[test]
     fn histories_differ_in_everything_that_an_import_reads() {
         let mut seen = BTreeMap::<&str, u32>::new();

@@ -1,13 +1,12 @@
-//! A small model of Raft, which only knows what a member of etcd writes to its disk.
+//! A small Raft model that tracks only what an etcd member writes to disk.
 //!
-//! There are no messages. A step moves the result of a whole exchange from one member to another,
-//! for example an election or a part of the leader's log. The seed decides which members hear of
-//! it. So the logs, terms and votes that are left are those of a real history, with members that
-//! lag and with entries that nobody committed.
+//! There are no messages: each step applies the outcome of a whole exchange, such as an election or
+//! the replication of part of the leader's log, and the seed decides which members take part. The
+//! resulting logs, terms and votes are ones that real Raft could produce, including lagging members
+//! and uncommitted entries.
 //!
-//! Invariants, which the model asserts:
-//! - A term has one leader.
-//! - A committed entry never changes.
+//! The model asserts that each term has at most one leader, and that committed entries never
+//! change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +14,9 @@ use std::sync::Arc;
 use super::state::Request;
 use crate::runtime::rng::Rng;
 
-/// An entry of the log.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// The term of the leader that made it.
     pub term: u64,
-    /// The request in it.
     pub request: Arc<Request>,
 }
 
@@ -30,60 +26,56 @@ impl Entry {
     }
 }
 
-/// The term, vote and commit index that etcd stores beside its entries. The vote is 0 if there is
-/// none.
+/// etcd's `HardState`. A `vote` of 0 means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Hard {
-    /// The latest term.
+pub(crate) struct HardState {
     pub term: u64,
-    /// The candidate that got the member's vote in that term.
     pub vote: u64,
-    /// An index that is committed.
     pub commit: u64,
 }
 
-/// A record of the write-ahead log, in the order of writing.
+/// A record in etcd's write-ahead log.
 #[derive(Clone, Debug)]
 pub(crate) enum Record {
     /// An entry with its index.
     Entry(u64, Entry),
-    /// The term, the vote and the commit index.
-    Hard(Hard),
+    HardState(HardState),
     /// The member saved a snapshot of its state at this index.
     Snapshot(u64),
-    /// The next segment begins.
+    /// The WAL rolls over to a new segment.
     Cut,
 }
 
-/// A member of the group.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
-    /// Its id.
     pub id: u64,
-    /// Its entries, from index 1.
+    /// The current log. Element 0 is index 1.
     pub log: Vec<Entry>,
-    /// The hard state on its disk.
-    pub hard: Hard,
-    /// Everything that it wrote.
+    pub hard: HardState,
+    /// Every WAL record in the order written, including entries that were later overwritten.
     pub records: Vec<Record>,
     is_up: bool,
 }
 
-/// Returns the number of entries.
 pub(crate) fn len(log: &[Entry]) -> u64 {
     log.len() as u64
 }
 
-/// Returns the entries up to an index.
+/// Returns the entries up to and including `index`.
 pub(crate) fn upto(log: &[Entry], index: u64) -> &[Entry] {
     &log[..usize::try_from(index).expect("logs are short")]
 }
 
 impl Peer {
     fn new(id: u64, first: &[Entry]) -> Self {
-        let hard = Hard { term: 1, vote: 0, commit: len(first) };
-        let mut peer =
-            Self { id, log: Vec::new(), hard: Hard::default(), records: Vec::new(), is_up: true };
+        let hard = HardState { term: 1, vote: 0, commit: len(first) };
+        let mut peer = Self {
+            id,
+            log: Vec::new(),
+            hard: HardState::default(),
+            records: Vec::new(),
+            is_up: true,
+        };
         first.iter().for_each(|entry| peer.append(entry));
         peer.save(hard);
         peer
@@ -94,35 +86,33 @@ impl Peer {
         self.records.push(Record::Entry(len(&self.log), entry.clone()));
     }
 
-    fn save(&mut self, hard: Hard) {
+    fn save(&mut self, hard: HardState) {
         if hard != self.hard {
             self.hard = hard;
-            self.records.push(Record::Hard(hard));
+            self.records.push(Record::HardState(hard));
         }
     }
 
-    /// Returns the position of the last entry, as elections compare it.
+    /// Returns the last entry's `(term, index)`, which orders logs as elections do.
     fn last(&self) -> (u64, u64) {
         (self.log.last().map_or(0, |entry| entry.term), len(&self.log))
     }
 }
 
-/// A group of members.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
-    /// The members.
     pub peers: Vec<Peer>,
     /// Everything that was ever committed.
     pub committed: Vec<Entry>,
-    /// The leader of each term that had one.
+    /// The leader's id for each term that had one.
     pub leaders: BTreeMap<u64, u64>,
     leader: Option<usize>,
-    /// For each member, how much of the leader's log it has acknowledged.
+    /// The leader's match index for each member.
     matched: Vec<u64>,
 }
 
 impl Group {
-    /// Bootstraps a group. Each member begins with the same entries.
+    /// Bootstraps a group in which every member starts with the committed entries `first`.
     pub(crate) fn new(ids: &[u64], first: &[Entry]) -> Self {
         let peers = ids.iter().map(|id| Peer::new(*id, first)).collect();
         let (committed, matched) = (first.to_vec(), vec![0; ids.len()]);
@@ -133,13 +123,13 @@ impl Group {
         (0..self.peers.len()).filter(|i| self.peers[*i].is_up).collect()
     }
 
-    /// Ends a member for ever.
+    /// Stops member `i` permanently.
     pub(crate) fn stop(&mut self, i: usize) {
         self.peers[i].is_up = false;
         self.leader = self.leader.filter(|leader| *leader != i);
     }
 
-    /// A member campaigns. Some of the others may not hear of it.
+    /// Makes a random member campaign. Each other member misses the request with probability 0.15.
     pub(crate) fn elect(&mut self, rng: &mut Rng) {
         let up = self.up();
         let candidate = *rng.pick(&up);
@@ -147,7 +137,7 @@ impl Group {
         let term = self.peers[candidate].hard.term + 1;
         let last = self.peers[candidate].last();
         let hard = self.peers[candidate].hard;
-        self.peers[candidate].save(Hard { term, vote: id, ..hard });
+        self.peers[candidate].save(HardState { term, vote: id, ..hard });
         let mut votes = 1;
         for i in up.into_iter().filter(|i| *i != candidate) {
             let peer = &mut self.peers[i];
@@ -158,7 +148,7 @@ impl Group {
             let agrees = (vote == 0 || vote == id) && peer.last() <= last;
             votes += usize::from(agrees);
             let vote = if agrees { id } else { vote };
-            peer.save(Hard { term, vote, ..peer.hard });
+            peer.save(HardState { term, vote, ..peer.hard });
         }
         self.leader = None;
         if votes * 2 > self.peers.len() {
@@ -166,11 +156,11 @@ impl Group {
             let before = self.leaders.insert(term, id);
             assert!(before.is_none(), "the model has two leaders in term {term}");
             self.matched.fill(0);
-            self.propose(Arc::new(Request::Nothing));
+            self.propose(Arc::new(Request::Noop));
         }
     }
 
-    /// The leader appends a request to its log. Returns whether there is a leader.
+    /// Appends `request` to the leader's log. Returns `false` if there is no leader.
     pub(crate) fn propose(&mut self, request: Arc<Request>) -> bool {
         let Some(leader) = self.leader else { return false };
         let peer = &mut self.peers[leader];
@@ -180,7 +170,7 @@ impl Group {
         true
     }
 
-    /// A member gets a part of the leader's log, and acknowledges it.
+    /// Replicates the leader's log up to index `end` to member `to`, and commits what that allows.
     pub(crate) fn replicate(&mut self, to: usize, end: u64) {
         let Some(leader) = self.leader.filter(|leader| *leader != to) else { return };
         let (log, own) = (self.peers[leader].log.clone(), self.peers[leader].hard);
@@ -197,13 +187,14 @@ impl Group {
         }
         let vote = if peer.hard.term == own.term { peer.hard.vote } else { 0 };
         let commit = peer.hard.commit.max(own.commit.min(len(sent)));
-        peer.save(Hard { term: own.term, vote, commit });
+        peer.save(HardState { term: own.term, vote, commit });
         self.matched[to] = self.matched[to].max(len(sent));
-        self.settle();
+        self.advance_commit();
     }
 
-    /// The leader commits what a majority has.
-    fn settle(&mut self) {
+    /// Advances the leader's commit index to the majority's match index, if that entry is from its
+    /// term.
+    fn advance_commit(&mut self) {
         let Some(leader) = self.leader else { return };
         let mut matched = self.matched.clone();
         matched.sort_unstable();
@@ -223,16 +214,16 @@ impl Group {
         if entries.len() > self.committed.len() {
             self.committed = entries.to_vec();
         }
-        peer.save(Hard { commit: index, ..peer.hard });
+        peer.save(HardState { commit: index, ..peer.hard });
     }
 
-    /// Brings all running members to the same log, of which everything is committed.
-    pub(crate) fn agree(&mut self, rng: &mut Rng) {
+    /// Elects and replicates until all running members have the same, fully committed log.
+    pub(crate) fn converge(&mut self, rng: &mut Rng) {
         loop {
             while self.leader.is_none() {
                 self.elect(rng);
             }
-            // The second round tells the members what the first one has committed.
+            // The second round propagates the commit index that the first one advanced.
             for _ in 0..2 {
                 for i in self.up() {
                     self.replicate(i, u64::MAX);
@@ -249,7 +240,8 @@ impl Group {
         }
     }
 
-    /// One random step of the running members.
+    /// Takes one random step: a proposal, a replication, an election, a segment rollover or a
+    /// snapshot.
     pub(crate) fn step(&mut self, rng: &mut Rng, request: impl FnOnce(&mut Rng) -> Request) {
         let up = self.up();
         let i = *rng.pick(&up);

@@ -1,5 +1,5 @@
-//! Applies the log as etcd's state machine does. The keys and leases are those of `checker`'s
-//! sequential model, so this state owes nothing to the code of Mainstay.
+//! Applies the log as etcd's state machine does. Keys and leases come from `checker`'s sequential
+//! model, so the expected state is independent of Mainstay's own state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,35 +13,34 @@ use prost::Message;
 use super::raft::Entry;
 use crate::world::endpoint::CLIENT_PORT;
 
-/// The number of the alarm NOSPACE.
+/// The protobuf value of `AlarmType::NOSPACE`.
 pub(crate) const NOSPACE: i32 = 1;
 
-/// The request in an entry.
+/// The content of a log entry. Except in `Client`, a `u64` is a member id.
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// A new leader begins its term.
-    Nothing,
+    /// The empty entry that a new leader appends.
+    Noop,
     /// A client's request, with a number that is unique in the history.
     Client(u64, Operation),
     /// Adds a voter with this peer URL.
     AddVoter(u64, String),
     /// Adds a learner with this peer URL.
     AddLearner(u64, String),
-    /// Removes a member.
     Remove(u64),
     /// A member publishes its name.
     Publish(u64, String),
-    /// The leader raises the version of the cluster.
+    /// Sets the cluster version.
     Version(&'static str),
-    /// A member has no space.
-    Full(u64),
+    /// Raises the NOSPACE alarm for a member.
+    NoSpaceAlarm(u64),
     /// Adds a user without a password.
     User(String),
 }
 
-/// A request of etcd's first API. etcd 3.5 publishes members in this form.
+/// A request of etcd's v2 API, which etcd 3.5 still uses to publish member attributes.
 #[derive(Clone, PartialEq, Message)]
-struct OldRequest {
+struct V2Request {
     #[prost(uint64, tag = "1")]
     id: u64,
     #[prost(string, tag = "2")]
@@ -57,7 +56,7 @@ fn client_url(name: &str) -> String {
 }
 
 impl Request {
-    /// Returns the type and the content of the entry, as a release of etcd writes them.
+    /// Returns the entry's type and data as etcd `version` would write them.
     pub fn encode(&self, version: &str) -> (raftpb::EntryType, Vec<u8>) {
         use raftpb::ConfChangeType as Type;
         let change = |kind: Type, id: u64, context: String| {
@@ -71,18 +70,18 @@ impl Request {
         };
         let mut request = pb::InternalRaftRequest::default();
         match self {
-            Self::Nothing => return (raftpb::EntryType::EntryNormal, Vec::new()),
+            Self::Noop => return (raftpb::EntryType::EntryNormal, Vec::new()),
             Self::AddVoter(id, url) => {
                 return change(Type::ConfChangeAddNode, *id, Member::new(url).json(*id));
             }
             Self::AddLearner(id, url) => {
-                let member = Member { learns: true, ..Member::new(url) };
+                let member = Member { is_learner: true, ..Member::new(url) };
                 return change(Type::ConfChangeAddLearnerNode, *id, member.json(*id));
             }
             Self::Remove(id) => return change(Type::ConfChangeRemoveNode, *id, String::new()),
             Self::Publish(id, name) if version.starts_with("3.5") => {
                 let url = client_url(name);
-                let old = OldRequest {
+                let old = V2Request {
                     id: 0x77,
                     method: "PUT".to_owned(),
                     path: format!("/0/members/{id:x}/attributes"),
@@ -102,7 +101,7 @@ impl Request {
                 let ver = (*ver).to_owned();
                 request.cluster_version_set = Some(membershippb::ClusterVersionSetRequest { ver });
             }
-            Self::Full(member_id) => {
+            Self::NoSpaceAlarm(member_id) => {
                 let action = pb::alarm_request::AlarmAction::Activate.into();
                 request.alarm =
                     Some(pb::AlarmRequest { action, member_id: *member_id, alarm: NOSPACE });
@@ -146,19 +145,18 @@ fn put_operation(request: &mut pb::InternalRaftRequest, operation: &Operation) {
 pub struct Member {
     url: String,
     name: String,
-    /// Whether it does not vote yet.
-    pub learns: bool,
+    pub is_learner: bool,
 }
 
 impl Member {
     fn new(url: &str) -> Self {
-        Self { url: url.to_owned(), name: String::new(), learns: false }
+        Self { url: url.to_owned(), name: String::new(), is_learner: false }
     }
 
-    /// Returns the member as etcd stores it.
+    /// Returns the JSON that etcd stores in the `members` bucket.
     pub fn json(&self, id: u64) -> String {
         let mut json = format!(r#"{{"id":{id},"peerURLs":["{}"]"#, self.url);
-        if self.learns {
+        if self.is_learner {
             json.push_str(r#","isLearner":true"#);
         }
         if !self.name.is_empty() {
@@ -170,41 +168,38 @@ impl Member {
     }
 }
 
-/// The state after a part of the log.
+/// etcd's state after a prefix of the log.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     /// Keys, revisions and leases.
     pub store: Etcd,
-    /// The members that have raised the alarm NOSPACE.
+    /// The ids of the members with a NOSPACE alarm.
     pub full: BTreeSet<u64>,
-    /// Users. None of them has a password or a role.
+    /// User names. No user has a password or a role.
     pub users: BTreeSet<String>,
-    /// Members by id.
     pub members: BTreeMap<u64, Member>,
     /// The ids of removed members.
     pub removed: BTreeSet<u64>,
-    /// The version of the cluster.
     pub version: &'static str,
 }
 
 impl State {
-    /// Returns the state after some entries.
     pub fn after(entries: &[Entry]) -> Self {
         let mut state = Self::default();
         for entry in entries {
-            // The clients got the responses, and the state does not contain them.
+            // Only the state matters here, not the responses.
             let _ = state.apply(&entry.request);
         }
         state
     }
 
-    /// Applies a request, and returns what its client gets.
+    /// Applies `request`, and returns the response if it came from a client.
     pub fn apply(&mut self, request: &Request) -> Option<Result<Reply, String>> {
         match request {
-            Request::Nothing => {}
+            Request::Noop => {}
             Request::AddVoter(id, url) => drop(self.members.insert(*id, Member::new(url))),
             Request::AddLearner(id, url) => {
-                let member = Member { learns: true, ..Member::new(url) };
+                let member = Member { is_learner: true, ..Member::new(url) };
                 self.members.insert(*id, member);
             }
             Request::Remove(id) => {
@@ -217,7 +212,7 @@ impl State {
                 }
             }
             Request::Version(version) => self.version = version,
-            Request::Full(id) => self.full.extend([*id]),
+            Request::NoSpaceAlarm(id) => self.full.extend([*id]),
             Request::User(name) => self.users.extend([name.clone()]),
             Request::Client(_, operation) if !self.full.is_empty() && takes_space(operation) => {
                 return Some(Err("etcdserver: mvcc: database space exceeded".to_owned()));
@@ -230,7 +225,7 @@ impl State {
     }
 }
 
-/// Tells whether the alarm NOSPACE rejects an operation.
+/// Returns `true` if etcd rejects `operation` during a NOSPACE alarm.
 fn takes_space(operation: &Operation) -> bool {
     match operation {
         Operation::Put(_) | Operation::LeaseGrant(_) => true,
@@ -239,7 +234,7 @@ fn takes_space(operation: &Operation) -> bool {
     }
 }
 
-/// Returns a user as etcd stores it.
+/// Encodes a user as etcd stores it in the `authUsers` bucket.
 pub(crate) fn user(name: &str) -> Vec<u8> {
     let options = Some(authpb::UserAddOptions { no_password: true });
     let name = Bytes::copy_from_slice(name.as_bytes());

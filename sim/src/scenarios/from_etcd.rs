@@ -216,7 +216,8 @@ async fn compare(scene: &mut Scene, cluster: &Cluster, name: &str, endpoint: &mu
     let members = members.map_err(|text| Violation::new("scenario", text))?;
     let mut members: Vec<_> = members.iter().map(|member| (member.id, member.is_learner)).collect();
     members.sort_unstable();
-    let wanted: Vec<_> = state.members.iter().map(|(id, member)| (*id, member.learns)).collect();
+    let wanted: Vec<_> =
+        state.members.iter().map(|(id, member)| (*id, member.is_learner)).collect();
     must(members == wanted, format!("{name}: the members are {members:x?}, not {wanted:x?}"))?;
     let users = endpoint.auth(name).user_list(pb::AuthUserListRequest {}).await;
     let users = users.map(|reply| reply.into_inner().users);
