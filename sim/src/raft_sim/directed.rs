@@ -1,18 +1,18 @@
-//! Directed situations. Each one needs several coincidences in a row, which chance brings about
-//! once in thousands of seeds. A share of the seeds arranges them on purpose.
+//! Scripted situations that need so many coincidences that random faults produce them only once in
+//! thousands of seeds. A fraction of the seeds sets them up deliberately.
 //!
-//! - *Late responses*. The responses to a leader's heartbeats take very long. Then the leader is
-//!   cut off, another one is elected, and clients go on reading at the old one. The late responses
-//!   keep the old leader in power, but they must not confirm these reads.
-//! - *Old tails*. A leader is cut off with many entries that nobody else has. It comes back when
-//!   the others have trimmed their logs, so it has to install a snapshot that ends before its own
-//!   log does. Meanwhile the term changes, so the old leader hands the end of its log to the disk
-//!   once more.
-//! - *Returns*. After the faults, a follower is cut off and comes back. The final liveness checks
-//!   contain this one.
+//! There are three:
+//! - *Late responses*: the responses to a leader's heartbeats are delayed. The leader is then
+//!   isolated and replaced, while clients keep reading from it. The delayed responses keep it from
+//!   stepping down, but must not confirm those reads.
+//! - *Old tails*: a leader is isolated and appends many entries that no other node has. It rejoins
+//!   after the others have trimmed their logs, so it must install a snapshot that ends before its
+//!   own log does. The term changes during the installation, which makes it issue another write for
+//!   the old log.
+//! - *Returns*: after the fault phase, a follower is isolated and rejoins (see
+//!   `check_stable_leader_when_one_returns`).
 //!
-//! All draws come from a random stream of their own. A run without a directed situation is the same
-//! run as it would be without this file.
+//! This module has its own random stream, so it doesn't affect seeds without a directed situation.
 
 use mainstay_raft::{Envelope, Input, Message, Random};
 use mainstay_types::NodeId;
@@ -20,48 +20,42 @@ use mainstay_types::NodeId;
 use super::plan::Draw;
 use super::world::{Event, Outcome, World};
 
-/// The name of the random stream. With this one, the seeds that `seeds_that_once_failed_hold` lists
-/// draw no situation that would change their course.
+/// Mixed into the seed to derive this module's stream. Don't change it: with this value, the seeds
+/// in `seeds_that_once_failed_hold` draw no situation that would alter their runs.
 const STREAM: u64 = u64::from_be_bytes(*b"direct-2");
 
-/// The situations that a run arranges.
+/// Which situations a run sets up. The module documentation describes them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Directed {
-    /// Whether late responses reach a leader that was deposed.
     pub late_responses: bool,
-    /// Whether snapshots meet logs that are longer.
     pub old_tails: bool,
-    /// Whether a follower comes back in calm.
     pub returns: bool,
-    /// The seed of the random stream for everything that is drawn later.
+    /// Seeds the `Director`'s random stream.
     seed: u64,
 }
 
-/// One step of a situation.
+/// One stage of a situation.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Stage {
-    /// A situation begins.
     Begin,
-    /// The leader whose responses are late loses its links.
+    /// Isolate the leader whose heartbeat responses have been delayed.
     CutOff(NodeId),
-    /// Clients read at this node, and this many times more.
+    /// Read at this node, for this many more rounds.
     Reads(NodeId, u32),
-    /// The node with the old tail gets its links back.
+    /// Reconnect the old leader with its uncommitted tail.
     Return(NodeId),
 }
 
-/// The state of the situations in one run.
 #[derive(Debug)]
 pub(super) struct Director {
     rng: Random,
-    /// The responses to this leader's heartbeats are late.
+    /// The leader whose heartbeat responses are being delayed.
     late_to: Option<NodeId>,
-    /// No other fault happens before this time.
+    /// Random faults are suppressed until this time.
     undisturbed_until: u64,
 }
 
 impl Directed {
-    /// Draws the situations of a seed.
     pub(super) fn draw(seed: u64) -> Self {
         let mut rng = Random::new(seed ^ STREAM);
         Self {
@@ -72,7 +66,7 @@ impl Directed {
         }
     }
 
-    /// Tells whether anything happens before the run ends.
+    /// Returns `true` if a situation takes place during the fault phase.
     pub(super) fn has_faults(self) -> bool {
         self.late_responses || self.old_tails
     }
@@ -94,9 +88,9 @@ impl World<'_> {
         }
     }
 
-    /// Takes one step of a situation, and schedules the next step.
+    /// Runs `stage`, and schedules the next one.
     pub(super) fn direct(&mut self, stage: Stage) -> Outcome {
-        if self.calm {
+        if self.healed {
             return Ok(());
         }
         match stage {
@@ -107,7 +101,7 @@ impl World<'_> {
                 self.after(0, Event::Direct(Stage::Reads(leader, 20)));
                 Ok(())
             }
-            Stage::Reads(at, left) => self.read_again_and_again(at, left),
+            Stage::Reads(at, left) => self.read_repeatedly(at, left),
             Stage::Return(id) => self.return_to_trimmed_logs(id),
         }
     }
@@ -117,7 +111,7 @@ impl World<'_> {
         let Some(leader) = self.some_leader() else { return Ok(()) };
         self.counts.targeted_faults += 1;
         let timeout = self.plan.timeout();
-        // Other faults end most situations too early, so half of them are left alone.
+        // Random faults usually break up a situation, so suppress them half of the time.
         if self.director.rng.chance(500_000) {
             self.director.undisturbed_until = self.now + timeout * 7;
         }
@@ -140,21 +134,21 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Tells whether a situation must go on without other faults.
+    /// Returns `true` while random faults are suppressed for a situation.
     pub(super) fn is_undisturbed(&self) -> bool {
         self.now < self.director.undisturbed_until
     }
 
-    /// Cuts all links of one node, and of no other.
+    /// Isolates `id`, and heals all other links.
     pub(super) fn cut_off(&mut self, id: NodeId) {
         let ids = self.ids.clone();
         self.net.cut(&ids, |a, b| a == id || b == id);
     }
 
-    /// Delays a message if it is a response to the heartbeat of a leader whose responses are late.
+    /// Redraws `delays` if `envelope` is a heartbeat response to `Director::late_to`.
     pub(super) fn hold_back(&mut self, envelope: &Envelope, delays: &mut [u64]) {
         let is_response = matches!(envelope.message, Message::HeartbeatResponse { .. });
-        if !self.calm && is_response && self.director.late_to == Some(envelope.to) {
+        if !self.healed && is_response && self.director.late_to == Some(envelope.to) {
             let longest = self.plan.echo_longest();
             for delay in delays {
                 *delay = self.director.rng.within(1, longest);
@@ -162,7 +156,7 @@ impl World<'_> {
         }
     }
 
-    fn read_again_and_again(&mut self, at: NodeId, left: u32) -> Outcome {
+    fn read_repeatedly(&mut self, at: NodeId, left: u32) -> Outcome {
         if left == 0 {
             self.net.heal();
             return Ok(());
@@ -175,8 +169,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Gives a node its links back when no other log reaches back to where its own log ends in
-    /// agreement.
+    /// Trims the other nodes' logs and then reconnects `id`, so that it needs a snapshot to catch
+    /// up.
     fn return_to_trimmed_logs(&mut self, id: NodeId) -> Outcome {
         for other in self.ids.clone() {
             if other != id && self.members[&other].is_up() {
@@ -187,9 +181,10 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Changes the term while a node installs a snapshot on a slow disk.
+    /// Slows the disk of a node that is installing a snapshot, and forces a new term meanwhile with
+    /// a leader transfer.
     pub(super) fn disturb_installation(&mut self, id: NodeId) {
-        if self.calm || !self.plan.directed.old_tails {
+        if self.healed || !self.plan.directed.old_tails {
             return;
         }
         let timeout = self.plan.timeout();
@@ -208,9 +203,9 @@ impl World<'_> {
         }
     }
 
-    /// Takes the power of some nodes soon after they have installed a snapshot.
+    /// In an *old tails* run, may cut the node's power just after it has installed a snapshot.
     pub(super) fn crash_after_installation(&mut self, id: NodeId) {
-        let directed = !self.calm && self.plan.directed.old_tails;
+        let directed = !self.healed && self.plan.directed.old_tails;
         if directed && self.director.rng.chance(300_000) {
             let (tick, epoch) = (self.plan.tick, self.members[&id].epoch);
             let delay = self.director.rng.within(1, tick * 2);

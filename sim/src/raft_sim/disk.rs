@@ -1,7 +1,6 @@
-//! A disk that is slow and loses unsynced data. Hand-overs queue and are written in order. All
-//! hand-overs that are queued when a write begins become durable together (group commit). A power
-//! loss keeps any prefix of the unfinished writes. It may also tear the first hand-over that it
-//! loses, so that any of its parts are on the disk.
+//! A slow disk that loses unsynced data. Writes are queued and complete in order, and all those
+//! queued when an fsync starts become durable together (group commit). A power cut keeps a random
+//! prefix of the unfinished writes, and may tear the first one that it loses.
 
 use std::collections::VecDeque;
 
@@ -11,25 +10,22 @@ use mainstay_types::{Index, LogPosition, Term};
 use super::machine::Machine;
 use super::plan::Draw;
 
-/// What is durable on one node's disk, and what is being written.
+/// One node's durable state, and its queue of unfinished writes.
 #[derive(Clone, Debug)]
 pub(super) struct Disk {
     /// The position before the first entry.
     pub(super) base: LogPosition,
-    /// The log after it.
     pub(super) entries: VecDeque<Entry>,
-    /// Term, vote, commit.
     pub(super) hard: HardState,
-    /// The machine's last checkpoint or installed snapshot.
+    /// The state machine as of the last checkpoint or installed snapshot.
     pub(super) machine: Machine,
     queue: VecDeque<Write>,
     writing: usize,
 }
 
-/// One thing to be written.
 #[derive(Clone, Debug)]
 pub(super) enum Write {
-    /// A hand-over of the core.
+    /// The persistent part of one `Ready`, with the messages to send once it is durable.
     Log {
         ticket: Ticket,
         hard: Option<HardState>,
@@ -37,7 +33,7 @@ pub(super) enum Write {
         entries: Vec<Entry>,
         promises: Vec<Envelope>,
     },
-    /// A staged snapshot that replaces machine and log.
+    /// A staged snapshot, which replaces both the state machine and the log.
     Install { meta: SnapshotMeta, machine: Machine },
 }
 
@@ -58,8 +54,8 @@ impl Disk {
         self.entries.get(usize::try_from(slot).ok()?).map(|entry| entry.term)
     }
 
-    /// Tells whether the disk holds the entry, either in the log or, if it is older, in the
-    /// machine's state.
+    /// Returns `true` if the entry at `position` is in the log, or is old enough to have been
+    /// trimmed.
     pub(super) fn holds(&self, position: LogPosition) -> bool {
         position.index < self.base.index || self.term_at(position.index) == Some(position.term)
     }
@@ -68,19 +64,18 @@ impl Disk {
         self.queue.push_back(write);
     }
 
-    /// Begins to write what is queued. Returns false if a write is in progress or nothing is
-    /// queued.
+    /// Starts writing the queue. Returns `false` if it is empty or a write is already in progress.
     pub(super) fn begin(&mut self) -> bool {
         if self.writing > 0 || self.queue.is_empty() {
             return false;
         }
-        // Group commit, but an installation is a write of its own.
+        // Batch everything up to the next snapshot installation, which is written on its own.
         let installs = |write: &Write| matches!(write, Write::Install { .. });
         self.writing = self.queue.iter().position(installs).unwrap_or(self.queue.len()).max(1);
         true
     }
 
-    /// Ends the present write and returns what has become durable.
+    /// Completes the batch in progress, and returns its writes.
     pub(super) fn finish(&mut self) -> Vec<Write> {
         let done: Vec<Write> = self.queue.drain(..self.writing).collect();
         self.writing = 0;
@@ -123,14 +118,15 @@ impl Disk {
         self.base = base;
     }
 
-    /// Drops entries that the durable machine contains.
+    /// Drops the entries up to and including `upto`, which the durable state machine must cover.
     pub(super) fn trim(&mut self, upto: Index) {
         while self.entries.front().is_some_and(|entry| entry.index <= upto) {
             self.base = self.entries.pop_front().expect("there is a first one").position();
         }
     }
 
-    /// Loses power. Tells whether the log became invalid, because a snapshot took its place.
+    /// Simulates a power cut. `torn` is the chance per million of a torn write. Returns `true` if a
+    /// snapshot has replaced the log.
     pub(super) fn crash(&mut self, rng: &mut Random, torn: u64) -> bool {
         let base = self.base;
         let queue: Vec<Write> = self.queue.drain(..).collect();
@@ -143,8 +139,8 @@ impl Disk {
                 self.tear(write, rng);
             }
         }
-        // The driver does the same at a start: if the log does not reach the machine's position,
-        // the log is invalid. That happens after a crash in the middle of an installation.
+        // Recover as the real driver does at startup: discard a log that doesn't contain the state
+        // machine's position, which happens after a crash in the middle of a snapshot installation.
         let position = self.machine.position;
         assert!(position.index >= self.base.index, "the log was trimmed beyond the machine");
         if !self.holds(position) {
@@ -153,8 +149,8 @@ impl Disk {
         self.base != base
     }
 
-    /// Loses power but no data: everything that was handed over is on the disk, with the commit
-    /// index of the last hand-over. The public spec of recorded runs knows no other disk.
+    /// Simulates a power cut that loses nothing: all queued writes and `commit` become durable.
+    /// Recorded runs use this, because the TLA+ spec can't lose a write.
     pub(super) fn keep_all(&mut self, commit: Index) {
         let queue: Vec<Write> = self.queue.drain(..).collect();
         self.writing = 0;
@@ -174,7 +170,7 @@ impl Disk {
                     self.append(&entries[..some]);
                 }
             }
-            // The node replaced the machine, and died before it replaced the log.
+            // The node crashed after replacing its state machine, but before resetting its log.
             Write::Install { machine, .. } => self.machine = machine.clone(),
         }
     }

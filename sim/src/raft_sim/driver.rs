@@ -1,6 +1,6 @@
-//! The smallest driver that fulfils the core's contract. It handles the fields of [`Ready`] in
-//! their order and writes in the order of the tickets. It sends promises after their writes, and
-//! stages a snapshot before it announces it.
+//! A minimal driver that fulfils the core's contract. It handles the fields of [`Ready`] in order,
+//! persists in ticket order, holds back *promises* (votes and acknowledgements) until their write
+//! is durable, and stages a snapshot before telling the core about it.
 
 use mainstay_raft::{
     AppendResponse, Entry, Envelope, Input, Message, Payload, Ready, SnapshotMeta, SnapshotRequest,
@@ -13,26 +13,27 @@ use super::machine::{Machine, mix};
 use super::plan::Draw;
 use super::world::{Event, Outcome, World};
 
-/// No input may cause more turns than this: pages of one entry each, for thousands of entries.
+/// More consecutive `Ready`s than this count as a livelock. The limit is high because the core may
+/// legitimately deliver thousands of committed entries one at a time.
 const READIES_MAX: u32 = 1_000_000;
 
 impl World<'_> {
-    /// Does everything the node wants done.
+    /// Handles the node's `Ready`s until there are none left.
     pub(super) fn drive(&mut self, id: NodeId) -> Outcome {
         for _ in 0..READIES_MAX {
             let member = self.members.get_mut(&id).expect("a member");
             let Some(node) = member.node.as_mut() else { return Ok(()) };
             let Some(ready) = node.take_ready() else { return Ok(()) };
-            self.honour(id, ready)?;
+            self.handle_ready(id, ready)?;
         }
         let detail = format!("{id} still has work after {READIES_MAX} turns, at {} µs", self.now);
         Err(Broken { name: "does_not_end", detail })
     }
 
-    fn honour(&mut self, id: NodeId, ready: Ready) -> Outcome {
+    fn handle_ready(&mut self, id: NodeId, ready: Ready) -> Outcome {
         if let Some(violation) = ready.violations.first() {
             let detail = format!("{id}: {violation}");
-            self.judge(Err(Broken { name: "protocol_is_kept", detail }))?;
+            self.enforce(Err(Broken { name: "protocol_is_kept", detail }))?;
         }
         let Self { recorder, members, .. } = self;
         if let Some(recorder) = recorder {
@@ -42,12 +43,13 @@ impl World<'_> {
             recorder.handed_over(node, &ready);
         }
         for envelope in ready.messages_now {
-            self.judge_message(id, &envelope)?;
-            // Messages that leave at once must keep the same rules.
+            self.check_message(id, &envelope)?;
+            // If the core wrongly sends a promise without waiting for the disk, hold it to that
+            // too.
             self.note_promise(id, &envelope);
             self.send(envelope, None);
         }
-        self.judge_entries(id, ready.truncate_from, &ready.entries)?;
+        self.check_entries(id, ready.truncate_from, &ready.entries)?;
         let member = self.members.get_mut(&id).expect("a member");
         if let Some(ticket) = ready.ticket {
             member.disk.push(Write::Log {
@@ -80,9 +82,9 @@ impl World<'_> {
         }
         self.counts.failed_reads += u64::try_from(ready.failed_reads.len()).unwrap_or(u64::MAX);
         self.counts.rejected += u64::try_from(ready.rejected.len()).unwrap_or(u64::MAX);
-        self.judge(contiguous)?;
+        self.enforce(contiguous)?;
         for (floor, index) in reads {
-            self.judge(must::reads_are_linearizable(id, floor, index))?;
+            self.enforce(must::reads_are_linearizable(id, floor, index))?;
             self.counts.reads += 1;
             self.note(4, id, index.get());
         }
@@ -96,8 +98,7 @@ impl World<'_> {
         self.begin_apply(id)
     }
 
-    /// Checks a message before the node sends it.
-    fn judge_message(&mut self, id: NodeId, envelope: &Envelope) -> Outcome {
+    fn check_message(&mut self, id: NodeId, envelope: &Envelope) -> Outcome {
         let Self { members, oracle, .. } = self;
         let member = &members[&id];
         let verdicts = [
@@ -107,17 +108,18 @@ impl World<'_> {
             must::one_vote_per_term(oracle, envelope),
             must::appends_are_earned(oracle, envelope),
         ];
-        verdicts.into_iter().try_for_each(|verdict| self.judge(verdict))
+        verdicts.into_iter().try_for_each(|verdict| self.enforce(verdict))
     }
 
-    /// Checks what a node hands to its disk, and notes the membership changes in it.
-    fn judge_entries(&mut self, id: NodeId, cut: Option<Index>, entries: &[Entry]) -> Outcome {
+    /// Checks the entries that a node is about to persist after truncating its log at `cut`, and
+    /// records the membership changes among them.
+    fn check_entries(&mut self, id: NodeId, cut: Option<Index>, entries: &[Entry]) -> Outcome {
         let Self { members, oracle, .. } = self;
         let member = members.get_mut(&id).expect("a member");
         let node = member.node.as_ref().expect("it lives");
         if let Some(from) = cut {
             member.changes.retain(|change| *change < from);
-            // A promise about an entry ends when a newer leader's log replaces it.
+            // An acknowledgement no longer binds the node once a newer leader overwrites the entry.
             if member.accepted.index >= from {
                 let left = from.prev().expect("the base is before it");
                 let term = node.term_at(left).unwrap_or_default();
@@ -129,7 +131,7 @@ impl World<'_> {
             .and_then(|()| must::one_change_at_a_time(node, entries, last_change));
         let changes = entries.iter().filter(|e| matches!(e.payload, Payload::ConfChange(_)));
         member.changes.extend(changes.map(|entry| entry.index));
-        self.judge(verdict)
+        self.enforce(verdict)
     }
 
     pub(super) fn send(&mut self, envelope: Envelope, bytes: Option<Machine>) {
@@ -155,9 +157,9 @@ impl World<'_> {
             return;
         }
         let (epoch, slow) = (member.epoch, member.slow);
-        let stalls = !self.calm && (slow || self.rng.chance(self.plan.disk_stall));
+        let stalls = !self.healed && (slow || self.rng.chance(self.plan.disk_stall));
         let usual =
-            if self.calm { self.plan.disk.min(self.plan.tick / 10) } else { self.plan.disk };
+            if self.healed { self.plan.disk.min(self.plan.tick / 10) } else { self.plan.disk };
         let most = if stalls { self.plan.disk_stall_time } else { usual };
         let delay = self.rng.within(1, most.max(1));
         self.after(delay, Event::DiskDone(id, epoch));
@@ -168,14 +170,14 @@ impl World<'_> {
         let before = member.disk.hard;
         let done = member.disk.finish();
         let verdict = must::hard_state_only_grows(id, before, member.disk.hard);
-        self.judge(verdict)?;
+        self.enforce(verdict)?;
         for write in done {
             match write {
                 Write::Log { ticket, promises, .. } => {
                     self.step(id, Input::Persisted(ticket))?;
                     for envelope in promises {
                         self.note_promise(id, &envelope);
-                        self.judge_message(id, &envelope)?;
+                        self.check_message(id, &envelope)?;
                         self.send(envelope, None);
                     }
                 }
@@ -186,13 +188,13 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Records what other nodes may rely on from now on.
+    /// If `envelope` is a vote or an acknowledgement, records it for `promises_survive`.
     fn note_promise(&mut self, id: NodeId, envelope: &Envelope) {
         let member = self.members.get_mut(&id).expect("a member");
         let Some(node) = member.node.as_ref() else { return };
         match &envelope.message {
             Message::AppendResponse(AppendResponse::Accept { matched }) => {
-                // A promise to a leader of an older term covers only what is in the log now.
+                // Ignore acknowledgements from an older term, whose entries may have been replaced.
                 if envelope.term == node.term()
                     && *matched > member.accepted.index
                     && let Some(term) = node.term_at(*matched)
@@ -202,7 +204,7 @@ impl World<'_> {
             }
             Message::VoteResponse { granted: true } => {
                 member.voted = (envelope.term, Some(envelope.to));
-                self.crash_the_voter(id);
+                self.maybe_crash_voter(id);
             }
             _ => {}
         }
@@ -217,7 +219,7 @@ impl World<'_> {
         member.accepted = meta.position;
         let verdict = must::state_machine_safety(oracle, id, &machine);
         member.machine = machine;
-        self.judge(verdict)?;
+        self.enforce(verdict)?;
         self.counts.installs += 1;
         self.note(6, id, meta.position.index.get());
         self.crash_after_installation(id);
@@ -228,7 +230,7 @@ impl World<'_> {
         if self.members[&id].applying.is_empty() {
             return Ok(());
         }
-        if self.plan.apply == 0 || self.calm {
+        if self.plan.apply == 0 || self.healed {
             return self.apply_some(id);
         }
         let epoch = self.members[&id].epoch;
@@ -237,7 +239,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Applies everything that was delivered.
+    /// Applies all entries that the core has delivered, and reports the progress back to it.
     pub(super) fn apply_some(&mut self, id: NodeId) -> Outcome {
         loop {
             let Self { members, oracle, .. } = self;
@@ -248,7 +250,7 @@ impl World<'_> {
             if accepted.is_some() {
                 verdict = verdict.and(must::config_chain(oracle, id, &member.machine));
             }
-            self.judge(verdict)?;
+            self.enforce(verdict)?;
             self.counts.applied += 1;
             if let Some(accepted) = accepted {
                 self.counts.changes += 1;
@@ -260,11 +262,13 @@ impl World<'_> {
         self.step_only(id, Input::Applied(index))
     }
 
-    /// Makes the machine durable, and drops the log entries that it contains.
+    /// Makes the state machine durable, and trims the log up to [`Plan::keep`](super::Plan::keep)
+    /// entries before it.
     pub(super) fn checkpoint(&mut self, id: NodeId) -> Outcome {
         let keep = self.plan.keep;
         let member = self.members.get_mut(&id).expect("a member");
-        // In the middle of an installation, the disk already holds something newer.
+        // While a snapshot is being installed, the machine on disk may be newer than the one in
+        // memory.
         let logged = member.node.as_ref().expect("it lives").persisted();
         if member.disk.machine.position.index < member.machine.position.index
             && member.machine.position.index <= logged
@@ -283,13 +287,14 @@ impl World<'_> {
         assert!(at >= request.at_least, "the applied state is behind the log's base");
         let meta = SnapshotMeta { position: machine.position, conf_state: machine.conf.clone() };
         let envelope = request.envelope(from, meta);
-        let time = self.rng.within(1, if self.calm { self.plan.tick } else { self.plan.snapshot });
-        let lost = !self.calm && self.rng.chance(self.plan.loss * 2);
+        let time =
+            self.rng.within(1, if self.healed { self.plan.tick } else { self.plan.snapshot });
+        let lost = !self.healed && self.rng.chance(self.plan.loss * 2);
         let ok = !lost && self.net.passes(from, request.to);
         if ok {
             let envelope = Box::new(envelope);
             self.after(time, Event::Deliver(envelope.clone(), Some(Box::new(machine.clone()))));
-            if !self.calm && self.rng.chance(self.plan.duplicate) {
+            if !self.healed && self.rng.chance(self.plan.duplicate) {
                 let again = self.rng.within(1, self.plan.snapshot * 2);
                 self.after(again, Event::Deliver(envelope, Some(Box::new(machine))));
             }
@@ -305,8 +310,7 @@ impl World<'_> {
             return Ok(());
         }
         if let Some(machine) = bytes {
-            // The waiting work goes first, because the next `Ready` must contain this snapshot
-            // alone.
+            // Drain pending work first, because the next `Ready` must contain only this snapshot.
             self.drive(id)?;
             let member = self.members.get_mut(&id).expect("a member");
             member.staged = Some(machine);

@@ -1,13 +1,13 @@
-//! The smallest replicated state machine: a chained hash of everything that was applied, and the
-//! configuration. If two machines differ at the same index, the cluster is broken.
+//! A minimal replicated state machine: the configuration, plus a hash chain over all applied
+//! entries. Two machines that differ at the same index prove a safety violation.
 
 use mainstay_raft::{ConfChange, ConfState, Entry, Payload};
 use mainstay_types::LogPosition;
 
-/// The machine rejects a change whose context begins with this byte. Every node rejects it alike.
+/// Every machine rejects a membership change whose context starts with this byte.
 pub(super) const REJECTED: u8 = 0xff;
 
-/// Machine state; cloned, it is a snapshot.
+/// The state machine. A clone serves as a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Machine {
     pub(super) position: LogPosition,
@@ -16,7 +16,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// Applies the next entry. For a configuration entry, tells whether it was accepted.
+    /// Applies the next entry. For a membership change, returns whether it was accepted.
     pub(super) fn apply(&mut self, entry: &Entry) -> Option<bool> {
         self.position = entry.position();
         self.hash = mix(self.hash, digest(entry));
@@ -34,7 +34,7 @@ fn accepts(change: &ConfChange) -> bool {
     change.context.first() != Some(&REJECTED)
 }
 
-/// Returns a hash of an entry's content.
+/// Hashes an entry's index, term and payload.
 pub(super) fn digest(entry: &Entry) -> u64 {
     let content = match &entry.payload {
         Payload::Empty => 1,
@@ -44,7 +44,7 @@ pub(super) fn digest(entry: &Entry) -> u64 {
     mix(mix(content, entry.term.get()), entry.index.get())
 }
 
-/// A step of FNV-1a over whole words, with a rotation so that high bits count.
+/// One FNV-1a step on a whole word, with a rotation so that the high bits affect the low ones.
 pub(super) fn mix(hash: u64, word: u64) -> u64 {
     ((hash ^ word).wrapping_mul(0x0000_0100_0000_01b3)).rotate_left(23) ^ 0xcbf2_9ce4_8422_2325
 }

@@ -1,16 +1,16 @@
-//! The Raft simulation (L0): one to nine nodes of the bare Raft core run in a discrete-event loop,
-//! without a runtime and threads. The seed draws every parameter. The network loses, delays,
-//! repeats and reorders messages. Disks are slow, and lose what was not synced. Nodes crash, pause
-//! and are reconfigured.
+//! The Raft-only simulation (level 0): up to ten nodes of the bare Raft core in a discrete-event
+//! loop, with no async runtime or threads. The seed draws every parameter. The network drops,
+//! delays, duplicates and reorders messages, disks are slow and lose unsynced writes, and nodes
+//! crash, pause and are reconfigured.
 //!
-//! After every step, the loop checks every invariant in [`invariants`]. Then all faults end, and
-//! the run requires progress:
-//! - The cluster elects a leader, commits a new entry, and all machines become equal.
-//! - While there are no faults, nobody disturbs the leader.
-//! - The cluster makes progress again when only the links of one node work.
+//! The safety properties in [`invariants`] are checked throughout. At the end, we heal all faults
+//! and check liveness:
+//! - The cluster elects a leader and commits a new entry, and all state machines converge.
+//! - Without faults, the leader is never deposed.
+//! - The cluster still commits when only the links to and from one node work.
 //!
-//! The seed alone decides the verdict: the same seed gives the same event hash in any process. The
-//! whole-server simulation covers the real driver, disk formats, transport and state machine.
+//! The same seed gives the same result and event hash in any process. The real driver, disk
+//! formats, transport and state machine are covered by the whole-server simulation instead.
 
 mod directed;
 mod disk;
@@ -37,84 +37,77 @@ use self::plan::Draw;
 pub use self::plan::{Fault, Plan, TargetedFault};
 use self::world::{Outcome, World};
 
-/// How a run may differ from what its seed says.
+/// Settings of a run that don't come from its seed.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Properties that this run does not check. So a trial can find out which later symptom a
-    /// defect has.
+    /// Names of properties to ignore, which shows what later symptom a bug would have without them.
     pub blind_to: Vec<String>,
-    /// A run with more events than this counts as an endless loop; [`EVENTS_MAX`] if it is not set.
+    /// Overrides [`EVENTS_MAX`].
     pub events_max: Option<u64>,
-    /// Ends the run when it is raised, for callers with a time limit.
+    /// Lets a caller with a time limit abort the run.
     pub interrupt: Interrupt,
 }
 
-/// After this many events, a run counts as endless.
+/// A run that reaches this many events fails as `does_not_end`.
 pub const EVENTS_MAX: u64 = 20_000_000;
 
-/// The name of a run that was ended from outside. It is not a verdict.
+/// The [`Violation::name`] of a run aborted by an [`Interrupt`]. It doesn't indicate a bug.
 pub const INTERRUPTED: &str = "interrupted";
 
-/// A flag that someone else may raise. It can end a run and change nothing else about it.
+/// A flag with which another thread can abort a run. It has no other effect on the run.
 #[derive(Clone, Debug, Default)]
 pub struct Interrupt(Option<Arc<AtomicBool>>);
 
 impl Interrupt {
-    /// Makes a flag that is raised by storing true.
+    /// Storing `true` in `flag` aborts the run.
     pub fn new(flag: Arc<AtomicBool>) -> Self {
         Self(Some(flag))
     }
 
-    /// Tells whether it was raised.
     pub fn is_raised(&self) -> bool {
         self.0.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 }
 
-/// What happened in a run that held.
+/// The summary of a run that passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The seed.
     pub seed: u64,
     /// A hash of every event in order.
     pub hash: u64,
-    /// Simulated microseconds.
+    /// The run's length in simulated microseconds.
     pub simulated: u64,
-    /// How much happened.
     pub counts: Counts,
 }
 
-/// How much happened in a run. A run in which nothing happened proves nothing.
+/// Activity counts, which show whether a passing run actually exercised anything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Events.
     pub events: u64,
-    /// Messages sent.
     pub messages: u64,
     /// Leaders elected.
     pub elections: u64,
-    /// Entries applied, on all nodes together.
+    /// Entries applied, summed over all nodes.
     pub applied: u64,
     /// Reads served.
     pub reads: u64,
-    /// Reads given up.
+    /// Reads that the core reported as failed.
     pub failed_reads: u64,
     /// Proposals rejected.
     pub rejected: u64,
-    /// Membership changes applied, on all nodes together.
+    /// Membership changes applied, summed over all nodes.
     pub changes: u64,
     /// Snapshots installed.
     pub installs: u64,
-    /// Power losses.
+    /// Power cuts.
     pub kills: u64,
-    /// Faults of all kinds.
+    /// Random faults of any kind.
     pub faults: u64,
-    /// Faults at the moment of an election, a first commit, or a vote, and directed situations.
+    /// [`TargetedFault`]s and [`Directed`] situations.
     pub targeted_faults: u64,
 }
 
 impl Counts {
-    /// Adds another run's.
     pub fn add(&mut self, other: &Counts) {
         self.events += other.events;
         self.messages += other.messages;
@@ -131,16 +124,15 @@ impl Counts {
     }
 }
 
-/// A run that did not hold.
+/// The reason why a run failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The seed.
     pub seed: u64,
-    /// The property that broke; `panic` if the core's own assertion did.
+    /// The violated property, or `panic` if an assertion failed.
     pub name: String,
-    /// What was seen.
+    /// The observed values, or the panic message.
     pub detail: String,
-    /// Simulated microseconds until then.
+    /// The simulated time of the failure, in microseconds.
     pub at: u64,
 }
 
@@ -156,21 +148,22 @@ impl std::fmt::Display for Violation {
 pub fn run(seed: u64, options: &Options) -> Result<Report, Box<Violation>> {
     let mut rng = Random::new(seed);
     let plan = Plan::draw(&mut rng).direct(seed);
-    guarded(seed, |at| {
+    catch_violation(seed, |at| {
         let mut world = World::new(plan, rng, options);
-        let held = weather(&mut world);
+        let held = run_phases(&mut world);
         *at = world.now;
         held.map(|()| Report {
             seed,
-            hash: mix_in(&world),
+            hash: run_hash(&world),
             simulated: world.now,
             counts: world.counts,
         })
     })
 }
 
-/// Turns a broken property or a panic into a verdict. The run reports how far it came.
-fn guarded<T>(
+/// Turns a violated property or a panic in `runs` into a [`Violation`]. `runs` stores the simulated
+/// time that it reached in its argument.
+fn catch_violation<T>(
     seed: u64,
     runs: impl FnOnce(&mut u64) -> Result<T, Broken>,
 ) -> Result<T, Box<Violation>> {
@@ -188,17 +181,16 @@ fn guarded<T>(
     }
 }
 
-fn mix_in(world: &World) -> u64 {
+fn run_hash(world: &World) -> u64 {
     machine::mix(world.hash, invariants::fingerprint(&world.oracle))
 }
 
-/// Runs the phase with faults, and then the liveness checks.
-fn weather(world: &mut World) -> Outcome {
+/// Runs the fault phase, and then the liveness checks.
+fn run_phases(world: &mut World) -> Outcome {
     let fault_duration = world.plan.fault_timeouts * world.plan.timeout();
     world.run(fault_duration, |_| false)?;
-    clear_up(world)?;
-    // Messages on their way may still arrive late, and be repeated later. No new message is delayed
-    // or repeated.
+    heal_all(world)?;
+    // Messages already in flight may still arrive late or twice, so allow time for them to drain.
     let plan = &world.plan;
     let settle = plan.late_delay + plan.echo_longest() + plan.disk_stall_time + plan.snapshot * 2;
     let settled = world.now + settle;
@@ -213,10 +205,10 @@ fn weather(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// Ends all faults: every link works, every node runs, and no disk is slow.
-fn clear_up(world: &mut World) -> Outcome {
-    world.calm = true;
-    world.net.calm = true;
+/// Heals the network, resumes or restarts every node, and stops injecting faults.
+fn heal_all(world: &mut World) -> Outcome {
+    world.healed = true;
+    world.net.healed = true;
     world.net.heal();
     for id in world.ids.clone() {
         world.resume(id);
@@ -226,8 +218,9 @@ fn clear_up(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// Liveness: with a connected majority, there is soon a leader, it commits a new command, and every
-/// member's machine reaches that command (Thesis, §3.9 and chapter 9).
+/// Liveness: a connected majority soon elects a leader and commits a new command (Thesis, §3.9 and
+/// chapter 9). Fails unless `made` holds for the next index within `settle` plus about 60 election
+/// timeouts. `when` describes the situation in the failure message.
 fn check_progress(
     world: &mut World,
     settle: u64,
@@ -238,8 +231,8 @@ fn check_progress(
     let until = world.now + settle + longest * 30 + world.plan.apply * 4;
     let goal = world.oracle.commit().next();
     while world.now < until {
-        // Proposes another command now and then, because a leader that loses its leadership may
-        // lose one.
+        // Propose again after every election timeout, because a deposed leader may lose the
+        // command.
         if world.oracle.commit() < goal
             && let Some(leader) = world.some_leader()
         {
@@ -251,8 +244,8 @@ fn check_progress(
             return Ok(());
         }
     }
-    let detail = format!("no progress to {goal} while {when}: {}", lines(world));
-    world.judge(Err(Broken { name: "progress", detail }))
+    let detail = format!("no progress to {goal} while {when}: {}", describe_nodes(world));
+    world.enforce(Err(Broken { name: "progress", detail }))
 }
 
 fn has_converged(world: &World, goal: Index) -> bool {
@@ -268,8 +261,8 @@ fn has_converged(world: &World, goal: Index) -> bool {
     all && reached(&leader) && conf.members().iter().all(reached)
 }
 
-/// Without a fault, nobody takes the leader's term away. This includes nodes that were removed and
-/// do not know it (Thesis, §4.2.3). Also, every machine contains everything that was ever applied.
+/// Checks that without faults no node deposes the leader, not even one that was removed and doesn't
+/// know it (Thesis, §4.2.3), and that the state machines end up identical.
 fn check_stable_leader(world: &mut World) -> Outcome {
     let settle = world.plan.timeout() * 2;
     world.run(world.now + settle, |_| false)?;
@@ -278,21 +271,21 @@ fn check_stable_leader(world: &mut World) -> Outcome {
     must_still_lead(world, before)?;
     let goal = world.oracle.commit();
     if !has_converged(world, goal) {
-        let detail = format!("machines differ in calm: {}", lines(world));
-        world.judge(Err(Broken { name: "converged", detail }))?;
+        let detail = format!("machines differ in calm: {}", describe_nodes(world));
+        world.enforce(Err(Broken { name: "converged", detail }))?;
     }
     let expected = world.oracle.machine_at(goal);
     for member in world.members.values() {
         let machine = &member.machine;
         if machine.position.index == goal && Some(machine.hash) != expected {
             let detail = format!("{} differs at {goal}", member.id);
-            world.judge(Err(Broken { name: "converged", detail }))?;
+            world.enforce(Err(Broken { name: "converged", detail }))?;
         }
     }
     Ok(())
 }
 
-/// Returns the newest term that has a leader.
+/// Returns the highest term in which a live node considers itself the leader.
 fn leading_term(world: &World) -> Option<Term> {
     let nodes = world.members.values().filter_map(|member| member.node.as_ref());
     nodes.filter(|node| node.role() == Role::Leader).map(|node| node.term()).max()
@@ -303,17 +296,16 @@ fn must_still_lead(world: &World, before: Option<Term>) -> Outcome {
     if before.is_some() && before == after {
         return Ok(());
     }
-    let detail = format!("the leader of {before:?} was disturbed, now {after:?}: {}", lines(world));
-    world.judge(Err(Broken { name: "calm", detail }))
+    let detail =
+        format!("the leader of {before:?} was disturbed, now {after:?}: {}", describe_nodes(world));
+    world.enforce(Err(Broken { name: "calm", detail }))
 }
 
-/// A follower is cut off, misses some entries and comes back. The others have kept their leader,
-/// and the follower must not depose it (Thesis, §9.6). Then the same happens again, but the leader
-/// dies at the moment of the return. Now the follower is the first to campaign, and it must not
-/// begin a term that it cannot win.
+/// Checks pre-vote (Thesis, §9.6). A follower is partitioned, misses some entries and rejoins,
+/// which must not depose the leader. We then repeat this, but kill the leader as the follower
+/// rejoins. The follower is now the first to campaign, and must not start a term that it can't win.
 ///
-/// Without pre-votes nothing is promised here, because a node that is alone begins one term after
-/// another.
+/// This holds only with pre-vote: without it, an isolated node keeps incrementing its term.
 fn check_stable_leader_when_one_returns(world: &mut World) -> Outcome {
     world.net.heal();
     check_progress(world, 0, "all links are back", has_converged)?;
@@ -339,7 +331,7 @@ fn check_stable_leader_when_one_returns(world: &mut World) -> Outcome {
     check_progress(world, 0, "a follower and the leader are back", has_converged)
 }
 
-/// Cuts a follower off, and has the others commit something without it.
+/// Partitions `away`, and commits three commands without it.
 fn miss_some_entries(world: &mut World, leader: NodeId, away: NodeId) -> Outcome {
     world.cut_off(away);
     for _ in 0..3 {
@@ -351,14 +343,14 @@ fn miss_some_entries(world: &mut World, leader: NodeId, away: NodeId) -> Outcome
     Ok(())
 }
 
-/// One voter, the hub, hears everyone, and the others hear only the hub. So only the hub can lead
-/// more than two nodes, and a leader that has lost its quorum must step down for it. This happened
-/// in the Cloudflare outage of November 2020 (Howard & Abraham, "Raft does not Guarantee Liveness
-/// in the face of Network Faults").
+/// Checks liveness when every node can talk only to one voter, the *hub*. With more than three
+/// voters, only the hub can reach a quorum, so the old leader must step down. A partial partition
+/// like this caused Cloudflare's outage of November 2020 (Howard & Abraham, "Raft does not
+/// Guarantee Liveness in the face of Network Faults").
 ///
-/// Pre-votes keep nodes that cannot win from deposing the one that can. Without pre-votes, nothing
-/// is promised here: seven candidates raise the term in turn, and they reject a hub that lacks an
-/// entry for ever.
+/// We require this only with pre-vote, which stops nodes that can't win from deposing the one that
+/// can. Without it, the other nodes can keep raising the term in turn, and reject a hub that lacks
+/// an entry forever.
 fn check_progress_through_a_hub(world: &mut World) -> Outcome {
     if !world.plan.pre_vote {
         return Ok(());
@@ -372,12 +364,13 @@ fn check_progress_through_a_hub(world: &mut World) -> Outcome {
     let hub = world.rng.pick(&others);
     let ids = world.ids.clone();
     world.net.cut_to_hub(&ids, hub);
-    // A node that hears only the hub may not hear of the commit, because another node may lead.
+    // Require only a commit, not convergence: if the leader is not the hub, some nodes can't hear
+    // it.
     check_progress(world, 0, "only a hub is left", |world, goal| world.oracle.commit() >= goal)
 }
 
-/// Returns one line about each node's state.
-fn lines(world: &World) -> String {
+/// Returns one line of status per node, for failure messages.
+fn describe_nodes(world: &World) -> String {
     let line = |member: &world::Member| match &member.node {
         None => format!("\n  {} dead", member.id),
         Some(node) => {
@@ -405,8 +398,8 @@ fn lines(world: &World) -> String {
 mod tests {
     use super::*;
 
-    /// Runs seeds and adds up what happened. Panics at the first seed that fails, with the command
-    /// that replays it.
+    /// Runs `seeds` and sums their counts. Panics at the first failure, with the command to replay
+    /// it.
     fn hold(seeds: std::ops::Range<u64>) -> Counts {
         let mut total = Counts::default();
         for seed in seeds {
@@ -418,7 +411,7 @@ mod tests {
         total
     }
 
-    /// If a fault never took effect, the runs prove nothing about it.
+    /// Guards against passing vacuously because some kind of event hardly ever happens.
     fn assert_enough_faults(total: &Counts) {
         let Counts { elections, applied, reads, rejected, changes, installs, kills, .. } = *total;
         let least = [elections, applied, reads, rejected, changes, installs, kills];
@@ -436,20 +429,21 @@ mod tests {
         assert_enough_faults(&hold(501..1001));
     }
 
-    /// Seeds that once showed a defect. They mean something else as soon as seeds draw something
-    /// else, so each defect has a script as well.
+    /// Seeds that once found a bug. Any change to the random draws turns them into different runs,
+    /// so each bug also has a scripted test, named below.
     #[test]
     fn seeds_that_once_failed_hold() {
-        // - `changes_in_the_log`: a leader of a configuration two changes ago, and no node that
-        //   took itself for a voter.
-        // - The third seed was a false alarm: a repeated message from the fault phase arrived when
-        //   the faults were over.
+        // In order:
+        // - `changes_in_the_log`: the leader's configuration was two changes old, and no node
+        //   considered itself a voter.
+        // - The third seed was a false alarm: a duplicate from the fault phase arrived after
+        //   healing.
         // - `vote_request_tells_commit`: the nodes that knew of a promotion had shorter logs.
-        // - `rejected_vote_keeps_the_wait`: without pre-votes, nodes that could not win delayed the
+        // - `rejected_vote_keeps_the_wait`: without pre-vote, nodes that could not win delayed the
         //   one that could.
         // - `rival_with_a_longer_log`: the node with the faster clock campaigned first, and the one
         //   with the longer log second.
-        // - `late_rejections`: a leader sent again and again what had overtaken an append.
+        // - `late_rejections`: a leader kept resending appends that had overtaken an earlier one.
         let mut seeds = vec![3_065_309, 3_026_917, 3_126_566, 20_107_962, 30_122_920];
         seeds.extend([240_018_913, 200_199_946]);
         for seed in seeds {

@@ -1,4 +1,4 @@
-//! The clients that write, read and reconfigure, and the faults.
+//! The random client operations (writes, reads, membership changes, leader transfers) and faults.
 
 use bytes::Bytes;
 use mainstay_raft::{ConfChange, ConfChangeItem, ConfState, Input, Payload, Role};
@@ -8,19 +8,20 @@ use super::machine::REJECTED;
 use super::plan::{Draw, Fault};
 use super::world::{Event, Outcome, World};
 
-/// The kinds of messages that [`Fault::Mute`] chooses from.
+/// The message names that [`Fault::Mute`] chooses from. `Vote` is listed twice to double its
+/// weight.
 const MUTED: [&str; 6] =
     ["Vote", "Vote", "VoteResponse", "AppendResponse", "HeartbeatResponse", "NewerTerm"];
 
 impl World<'_> {
-    /// Does one client operation at some node, and schedules the next one.
+    /// Issues one random client operation, and schedules the next.
     pub(super) fn client(&mut self) -> Outcome {
-        if self.calm {
+        if self.healed {
             return Ok(());
         }
         let next = self.rng.within(1, self.plan.client * 2);
         self.after(next, Event::Client);
-        // Half the clients know who leads.
+        // Half of the operations go straight to the leader, and the rest to a random node.
         let knows = self.rng.chance(500_000);
         let leader = if knows { self.some_leader() } else { None };
         let at = leader.unwrap_or_else(|| self.rng.pick(&self.ids.clone()));
@@ -46,7 +47,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Returns the node that believes it leads, the one with the newest term if there are several.
+    /// Returns a running node that considers itself the leader. If several do, the highest term
+    /// wins.
     pub(super) fn some_leader(&self) -> Option<NodeId> {
         let up = self.members.values().filter(|member| member.is_up());
         let nodes = up.filter_map(|member| member.node.as_ref());
@@ -57,7 +59,8 @@ impl World<'_> {
     fn draw_change(&mut self, at: NodeId) -> ConfChange {
         let conf = self.members[&at].machine.conf.clone();
         let mut context = self.next_id().to_be_bytes().to_vec();
-        // Ids are small, so the first byte can tell the machine whether to accept the change.
+        // The first byte of a small big-endian id is 0, so we can use it to mark the change for
+        // rejection.
         if self.rng.chance(100_000) {
             context[0] = REJECTED;
         }
@@ -86,9 +89,9 @@ impl World<'_> {
         }
     }
 
-    /// Deals one fault, and schedules the next one.
+    /// Injects one random fault, and schedules the next.
     pub(super) fn fault(&mut self) -> Outcome {
-        if self.calm {
+        if self.healed {
             return Ok(());
         }
         let next = self.rng.within(1, self.plan.fault * 2);
@@ -105,16 +108,16 @@ impl World<'_> {
         });
         let fault = chosen.expect("the weights add up to the total").0;
         self.counts.faults += 1;
-        self.inflict(fault)
+        self.inject(fault)
     }
 
-    fn inflict(&mut self, fault: Fault) -> Outcome {
+    fn inject(&mut self, fault: Fault) -> Outcome {
         let ids = self.ids.clone();
         let one = self.rng.pick(&ids);
         let leader = self.some_leader().unwrap_or(one);
         let bits = self.rng.next_u64();
         let side = |id: NodeId| (bits >> (id.get() % 64)) & 1 == 1;
-        let often = if bits & 1 == 0 { leader } else { one };
+        let victim = if bits & 1 == 0 { leader } else { one };
         match fault {
             Fault::Heal => self.net.heal(),
             Fault::Split => self.net.cut(&ids, |a, b| side(a) != side(b)),
@@ -133,7 +136,7 @@ impl World<'_> {
             Fault::LeaderAlone => self.net.cut(&ids, |a, b| a == leader || b == leader),
             Fault::Hub => self.net.cut_to_hub(&ids, one),
             Fault::Kill => {
-                self.kill_for_a_while(often)?;
+                self.kill_for_a_while(victim)?;
             }
             Fault::KillMany => {
                 for id in ids {
@@ -143,17 +146,17 @@ impl World<'_> {
                 }
             }
             Fault::Pause => {
-                let member = self.members.get_mut(&often).expect("a member");
+                let member = self.members.get_mut(&victim).expect("a member");
                 if member.is_up() {
                     member.paused = Some(Vec::new());
-                    let time = self.some_time();
-                    self.after(time, Event::Resume(often));
+                    let time = self.draw_fault_length();
+                    self.after(time, Event::Resume(victim));
                 }
             }
             Fault::SlowDisk => {
-                self.members.get_mut(&often).expect("a member").slow = true;
-                let time = self.some_time();
-                self.after(time, Event::DiskRecovers(often));
+                self.members.get_mut(&victim).expect("a member").slow = true;
+                let time = self.draw_fault_length();
+                self.after(time, Event::DiskRecovers(victim));
             }
             Fault::Reset => {
                 let other = self.rng.pick(&ids);
@@ -165,29 +168,30 @@ impl World<'_> {
                 self.net.mute(one, name);
             }
             Fault::Echo => {
-                let later = self.some_time();
+                let later = self.draw_fault_length();
                 self.net.repeat(one, later);
             }
         }
         Ok(())
     }
 
-    fn some_time(&mut self) -> u64 {
+    fn draw_fault_length(&mut self) -> u64 {
         let longest = self.plan.echo_longest();
         self.rng.within(1, longest)
     }
 
     fn kill_for_a_while(&mut self, id: NodeId) -> Outcome {
         self.kill(id)?;
-        let time = self.some_time();
+        let time = self.draw_fault_length();
         self.after(time, Event::Restart(id));
         Ok(())
     }
 
-    /// Targets a leader right after the step in which it was elected or committed for the first
-    /// time. None of its messages about that step have left yet.
-    pub(super) fn lie_in_wait(&mut self, id: NodeId, before: (Role, Term), commit: Index) {
-        if self.calm {
+    /// Called after each step of a leader. If that step elected it or made its first commit, may
+    /// partition or crash it before any message about the step has been sent. `before` and `commit`
+    /// are its state before the step.
+    pub(super) fn maybe_isolate_leader(&mut self, id: NodeId, before: (Role, Term), commit: Index) {
+        if self.healed {
             return;
         }
         let targeted_fault = self.plan.targeted_fault;
@@ -196,28 +200,28 @@ impl World<'_> {
         if before != (Role::Leader, term) {
             if self.rng.chance(targeted_fault.election) {
                 self.counts.targeted_faults += 1;
-                let hearers = self.rng.below(self.plan.universe);
-                self.cut_to_some(id, hearers);
+                let reachable = self.rng.below(self.plan.universe);
+                self.cut_to_some(id, reachable);
             }
             return;
         }
-        // A commit of the leader's own term also commits everything before it. If the core counts
-        // entries that it must not count, an entry of an older term is committed as well.
+        // Detect the first commit by the old commit index being from an earlier term. That also
+        // catches a buggy core that commits an old term's entry by counting replicas.
         let first = node.commit() > commit && node.term_at(commit) != Some(term);
         if first && self.rng.chance(targeted_fault.commit) {
             self.counts.targeted_faults += 1;
             self.cut_to_some(id, 0);
             if self.rng.chance(500_000) {
                 let epoch = self.members[&id].epoch;
-                let back = self.some_time();
+                let back = self.draw_fault_length();
                 self.after(0, Event::TargetedCrash(id, epoch, back));
             }
         }
     }
 
-    /// Takes the power of a voter while its vote is on its way.
-    pub(super) fn crash_the_voter(&mut self, id: NodeId) {
-        if !self.calm && self.rng.chance(self.plan.targeted_fault.vote) {
+    /// May cut the power of a node that has just granted a vote, while the vote is in flight.
+    pub(super) fn maybe_crash_voter(&mut self, id: NodeId) {
+        if !self.healed && self.rng.chance(self.plan.targeted_fault.vote) {
             self.counts.targeted_faults += 1;
             let epoch = self.members[&id].epoch;
             let back = self.rng.within(1, self.plan.tick * 2);
@@ -225,9 +229,9 @@ impl World<'_> {
         }
     }
 
-    /// Takes the power of a targeted node.
+    /// Cuts the node's power, and restarts it after `back` microseconds.
     pub(super) fn crash_target(&mut self, id: NodeId, back: u64) -> Outcome {
-        if self.calm {
+        if self.healed {
             return Ok(());
         }
         self.kill(id)?;
@@ -235,16 +239,19 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Leaves a node only its links to `hearers` others. All links among the others work.
-    fn cut_to_some(&mut self, id: NodeId, hearers: u64) {
+    /// Partitions `id` from all but `reachable` random nodes, and heals all other links.
+    fn cut_to_some(&mut self, id: NodeId, reachable: u64) {
         let ids = self.ids.clone();
-        let mut deaf: Vec<NodeId> = ids.iter().copied().filter(|other| *other != id).collect();
-        for _ in 0..hearers {
-            if !deaf.is_empty() {
-                let slot = self.rng.slot(deaf.len());
-                deaf.swap_remove(slot);
+        let mut partitioned: Vec<NodeId> =
+            ids.iter().copied().filter(|other| *other != id).collect();
+        for _ in 0..reachable {
+            if !partitioned.is_empty() {
+                let slot = self.rng.slot(partitioned.len());
+                partitioned.swap_remove(slot);
             }
         }
-        self.net.cut(&ids, |a, b| (a == id && deaf.contains(&b)) || (b == id && deaf.contains(&a)));
+        self.net.cut(&ids, |a, b| {
+            (a == id && partitioned.contains(&b)) || (b == id && partitioned.contains(&a))
+        });
     }
 }

@@ -1,4 +1,4 @@
-//! Links between nodes: which ones are cut, and what happens to a message on its way.
+//! The message-level network: partitions, loss, duplication and delay.
 
 use std::collections::BTreeSet;
 
@@ -7,45 +7,43 @@ use mainstay_types::NodeId;
 
 use super::plan::{Draw, Plan};
 
-/// The links, and what they do to messages.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Network {
-    /// Cut links, each in one direction.
+    /// Cut links as `(from, to)`.
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// The network loses all messages of this kind from this node.
+    /// All messages from this node with this `Message::name` are dropped.
     muted: Option<(NodeId, &'static str)>,
-    /// The network repeats everything that this node sends, after this delay.
+    /// All messages from this node are delivered a second time, this many microseconds later.
     echo: Option<(NodeId, u64)>,
-    /// Whether loss, duplication and delay are over.
-    pub(super) calm: bool,
+    /// Turns off random loss, duplication and long delays.
+    pub(super) healed: bool,
 }
 
 impl Network {
-    /// Tells whether a message gets from one node to the other.
     pub(super) fn passes(&self, from: NodeId, to: NodeId) -> bool {
         !self.cut.contains(&(from, to))
     }
 
-    /// Makes every link work.
     pub(super) fn heal(&mut self) {
         self.cut.clear();
         self.muted = None;
         self.echo = None;
     }
 
-    /// Loses all messages of one kind from a node. Single losses would hardly ever coincide like
-    /// this, and some deadlocks begin with it.
+    /// Drops all messages called `name` from one node. Some deadlocks start this way, and
+    /// independent random losses would almost never line up like that.
     pub(super) fn mute(&mut self, from: NodeId, name: &'static str) {
         self.muted = Some((from, name));
     }
 
-    /// Repeats everything that this node sends after `delay`, in the same order. So the receiver
-    /// may hear messages to an earlier life of itself.
+    /// Replays everything that `from` sends after `delay`, so a receiver that restarts in between
+    /// gets messages meant for its previous incarnation.
     pub(super) fn repeat(&mut self, from: NodeId, delay: u64) {
         self.echo = Some((from, delay));
     }
 
-    /// Cuts exactly the links for which `broken` returns true.
+    /// Replaces the current partition: cuts exactly the links for which `broken(from, to)` is
+    /// `true`.
     pub(super) fn cut(&mut self, ids: &[NodeId], mut broken: impl FnMut(NodeId, NodeId) -> bool) {
         self.cut.clear();
         for from in ids {
@@ -57,23 +55,25 @@ impl Network {
         }
     }
 
-    /// Cuts all links except those of one node.
+    /// Cuts all links except those to and from `hub`.
     pub(super) fn cut_to_hub(&mut self, ids: &[NodeId], hub: NodeId) {
         self.cut(ids, |from, to| from != hub && to != hub);
     }
 
-    /// Draws when a message arrives: not at all, once, or twice.
+    /// Returns the delay of each copy of `envelope` that arrives (none if it is lost).
     pub(super) fn delays(&self, envelope: &Envelope, plan: &Plan, rng: &mut Random) -> Vec<u64> {
         let lost = self.muted == Some((envelope.from, envelope.message.name()));
-        if lost || !self.passes(envelope.from, envelope.to) || (!self.calm && rng.chance(plan.loss))
+        if lost
+            || !self.passes(envelope.from, envelope.to)
+            || (!self.healed && rng.chance(plan.loss))
         {
             return Vec::new();
         }
-        // A transport must not repeat a proposal. Nor may it repeat a rejection, because the sender
-        // proposes again after each one.
+        // The core requires that the transport never duplicates a proposal. The same goes for its
+        // rejection, because each one makes the sender propose again.
         let repeats =
             !matches!(envelope.message, Message::Propose { .. } | Message::ProposeRejected { .. });
-        let copies = if !self.calm && repeats && rng.chance(plan.duplicate) { 2 } else { 1 };
+        let copies = if !self.healed && repeats && rng.chance(plan.duplicate) { 2 } else { 1 };
         let mut delays: Vec<u64> = (0..copies).map(|_| self.delay(plan, rng)).collect();
         if let Some((from, later)) = self.echo
             && from == envelope.from
@@ -85,7 +85,7 @@ impl Network {
     }
 
     fn delay(&self, plan: &Plan, rng: &mut Random) -> u64 {
-        if self.calm {
+        if self.healed {
             return rng.within(1, plan.delay.min(plan.tick / 4).max(1));
         }
         let most = if rng.chance(plan.late) { plan.late_delay } else { plan.delay };

@@ -1,20 +1,19 @@
-//! Everything that a seed decides before the first step. The seed also draws the ranges (*swarm
-//! testing*, Groce et al. 2012). So most seeds lack some fault, or have a lot of it. If each seed
-//! had a little of all faults, the worst fault would hide the others.
+//! The parameters that a seed draws before the first step. We use *swarm testing* (Groce et al.
+//! 2012): each seed omits some faults entirely and has a lot of others. If every seed had a little
+//! of everything, the most disruptive fault would mask the rest.
 
 use mainstay_raft::Random;
 
 use super::directed::Directed;
 
-/// Helpers that draw from the core's random generator.
+/// Convenience methods on the core's random generator.
 pub(super) trait Draw {
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     fn within(&mut self, low: u64, high: u64) -> u64;
-    /// True in `per_million` of a million cases.
+    /// Returns `true` with probability `per_million` / 1,000,000.
     fn chance(&mut self, per_million: u64) -> bool;
-    /// An element of a slice.
     fn pick<T: Copy>(&mut self, from: &[T]) -> T;
-    /// An index into a collection of `len` elements.
+    /// Returns an index in `0..len`.
     fn slot(&mut self, len: usize) -> usize;
 }
 
@@ -37,133 +36,122 @@ impl Draw for Random {
     }
 }
 
-/// The parameters of one seed. Times in microseconds, chances in millionths.
+/// The parameters of one seed. Times are in microseconds, and chances are per million. The fields
+/// from `election_ticks` to `committed_entries_max` are passed to `mainstay_raft::Config`.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The initial voters.
+    /// The number of initial voters.
     pub initial_members: u64,
-    /// Nodes that run: the initial members, and others that may join.
+    /// The total number of nodes: the initial voters, plus spares that may join.
     pub universe: u64,
-    /// Length of a tick, before a node's own skew.
+    /// The nominal length of a tick.
     pub tick: u64,
-    /// The largest deviation of a node's tick from that length, in thousandths.
+    /// The maximum deviation of a node's tick from `tick`, in thousandths.
     pub skew: u64,
-    /// `Config::election_ticks`.
     pub election_ticks: u32,
-    /// `Config::heartbeat_ticks`.
     pub heartbeat_ticks: u32,
-    /// `Config::pre_vote`.
     pub pre_vote: bool,
-    /// `Config::initial_election_tick_advance`.
     pub initial_election_tick_advance: bool,
-    /// `Config::append_bytes_max`.
     pub append_bytes_max: u64,
-    /// `Config::inflight_max`.
     pub inflight_max: usize,
-    /// `Config::inflight_bytes_max`.
     pub inflight_bytes_max: u64,
-    /// `Config::uncommitted_bytes_max`.
     pub uncommitted_bytes_max: u64,
-    /// `Config::committed_entries_max`.
     pub committed_entries_max: usize,
-    /// Length of the phase with faults, in election timeouts.
+    /// The length of the fault phase, in election timeouts.
     pub fault_timeouts: u64,
     /// Chance that a message is lost.
     pub loss: u64,
     /// Chance that a message arrives twice.
     pub duplicate: u64,
-    /// The longest usual delay of a message.
+    /// The maximum latency of a normal message.
     pub delay: u64,
     /// Chance that a message arrives very late.
     pub late: u64,
-    /// The longest delay of such a message.
+    /// The maximum latency of a late message.
     pub late_delay: u64,
-    /// The longest usual time of a write.
+    /// The maximum latency of a normal disk write.
     pub disk: u64,
-    /// Chance that a write takes much longer.
+    /// Chance that a disk write stalls.
     pub disk_stall: u64,
-    /// The longest time of such a write.
+    /// The maximum latency of a stalled write.
     pub disk_stall_time: u64,
-    /// The longest time to apply an entry; 0 applies at once.
+    /// The maximum delay before committed entries are applied. 0 applies them immediately.
     pub apply: u64,
-    /// Time between two client operations, on average.
+    /// The mean interval between client operations.
     pub client: u64,
-    /// Size of the largest command.
+    /// The maximum size of a command.
     pub command_bytes: u64,
-    /// How many of a thousand client operations are reads.
+    /// Reads per 1,000 client operations.
     pub reads: u64,
-    /// How many of a thousand client operations are membership changes.
+    /// Membership changes per 1,000 client operations.
     pub changes: u64,
-    /// How many of a thousand client operations are transfers of leadership.
+    /// Leader transfers per 1,000 client operations.
     pub transfers: u64,
-    /// Time between two faults, on average.
+    /// The mean interval between faults.
     pub fault: u64,
     /// The faults of this seed, each with its weight.
     pub faults: Vec<(Fault, u64)>,
-    /// Chance that a broken connection is reported.
+    /// Chance that each peer of a crashed node gets `Input::PeerConnectionLost`.
     pub reset: u64,
-    /// Time between two checkpoints of a node's machine, on average.
+    /// The mean interval between a node's checkpoints.
     pub checkpoint: u64,
-    /// Entries that a node keeps in memory before the applied one, at a checkpoint.
+    /// How many log entries before the checkpoint survive trimming.
     pub keep: u64,
-    /// The longest time to transfer a snapshot.
+    /// The maximum duration of a snapshot transfer.
     pub snapshot: u64,
-    /// Chance that a driver waits after a step, so that work queues.
+    /// Chance that the driver postpones a `Ready`, so that several steps accumulate in it.
     pub lazy: u64,
-    /// Chance that a crash tears a hand-over, so that a part of it is on the disk.
+    /// Chance that a power cut leaves a write partly on disk.
     pub torn: u64,
-    /// The faults that hit leaders and voters at certain moments.
     pub targeted_fault: TargetedFault,
-    /// The situations that the run arranges; [`Plan::direct`] draws them.
+    /// Empty until [`Plan::direct`] draws it.
     pub directed: Directed,
-    /// Whether the run is recorded for the public spec ([`Plan::for_spec`]). Then a power loss
-    /// loses nothing that was handed to a disk, and the network loses messages that the spec does
-    /// not know.
+    /// Whether the run is recorded for the TLA+ spec ([`Plan::for_spec`]). If so, a power cut loses
+    /// no queued writes, and the network drops the messages that the spec can't express.
     pub recorded: bool,
 }
 
-/// Faults at the moments that matter. Chance seldom cuts a leader off between its election and its
-/// first commit. The schedule in figure 8 of the Raft paper needs three such leaders in a row.
-/// Chances in millionths; most seeds have none of these faults.
+/// Chances (per million) of faults timed to hit a critical moment. Random faults rarely isolate a
+/// leader between its election and its first commit, and figure 8 of the Raft paper needs that to
+/// happen to three leaders in a row. In most seeds, these chances are zero.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TargetedFault {
-    /// Chance that only a few nodes, or none, hear a new leader from its election on.
+    /// Chance that a new leader is partitioned from some or all nodes as soon as it is elected.
     pub election: u64,
-    /// Chance that a leader is cut off, or dies, at the moment of its first commit.
+    /// Chance that a leader is isolated (and possibly crashed) at its first commit.
     pub commit: u64,
-    /// Chance that a voter loses power just after its vote has left, and restarts within a tick or
-    /// two.
+    /// Chance that a node loses power just after sending its vote, and restarts within two ticks.
     pub vote: u64,
 }
 
-/// The faults that a run may have.
+/// The kinds of random fault. A partition replaces the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Two halves of the cluster do not hear each other.
+    /// The nodes are partitioned into two random groups.
     Split,
-    /// Some links work in one direction only.
+    /// Each direction of each link is cut at random, which gives asymmetric partitions.
     OneWay,
-    /// Each node hears its two neighbours in a ring.
+    /// Each node can talk only to its two neighbours in a ring.
     Ring,
-    /// The leader alone is cut off.
+    /// The leader is isolated.
     LeaderAlone,
-    /// One node hears all others, and the others hear only this node.
+    /// All links are cut except those to and from one node.
     Hub,
-    /// All links work again.
+    /// All network faults end.
     Heal,
-    /// Power loss, and a restart later.
+    /// One node loses power, and restarts later.
     Kill,
-    /// Power loss of a majority at once.
+    /// Each node loses power with probability 0.6, so usually a majority does.
     KillMany,
-    /// A node pauses and continues later.
+    /// One node is suspended for a while.
     Pause,
-    /// One disk is slow for a while.
+    /// One node's disk stalls on every write for a while.
     SlowDisk,
-    /// A connection breaks and comes back.
+    /// Two nodes are told that their connection broke.
     Reset,
-    /// The network loses one kind of message from one node until the links heal.
+    /// One kind of message from one node is dropped until the next `Heal`.
     Mute,
-    /// The network repeats what one node sends, much later.
+    /// Everything that one node sends is delivered again much later.
     Echo,
 }
 
@@ -182,15 +170,14 @@ impl TargetedFault {
 }
 
 impl Plan {
-    /// Draws everything.
     pub fn draw(rng: &mut Random) -> Self {
         let initial_members = rng.pick(&[1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 7]);
-        let foreign_members = rng.pick(&[0, 0, 1, 1, 2, 3]);
+        let spare_nodes = rng.pick(&[0, 0, 1, 1, 2, 3]);
         let tick = rng.pick(&[5_000, 10_000, 20_000, 50_000]);
         let election_ticks = rng.pick(&[5u32, 8, 10, 10, 16]);
         let heartbeat_ticks = rng.pick(&[1u32, 1, 1, 2]);
         let timeout = tick * u64::from(election_ticks);
-        // Half the seeds have each of these troubles, in very different degrees.
+        // Each of these is off in half of the seeds, and varies widely in the rest.
         let mut maybe = |of: &[u64]| if rng.chance(500_000) { rng.pick(of) } else { 0 };
         let loss = maybe(&[1_000, 10_000, 50_000, 150_000]);
         let duplicate = maybe(&[1_000, 20_000, 100_000]);
@@ -202,9 +189,9 @@ impl Plan {
         let torn = maybe(&[300_000, 1_000_000]);
         let lazy = maybe(&[50_000, 400_000]);
         let targeted_fault = TargetedFault::draw(rng);
-        // With one entry in each append, a follower can acknowledge the tail of an old term without
-        // the new term's first entry.
-        let sips = targeted_fault.election > 0 && rng.chance(700_000);
+        // With one entry per append, a follower can acknowledge an old term's entries without the
+        // new leader's first entry, as figure 8 of the Raft paper requires.
+        let one_entry_per_append = targeted_fault.election > 0 && rng.chance(700_000);
         let kinds = [
             Fault::Split,
             Fault::OneWay,
@@ -227,14 +214,18 @@ impl Plan {
         }
         Self {
             initial_members,
-            universe: initial_members + foreign_members,
+            universe: initial_members + spare_nodes,
             tick,
             skew: rng.pick(&[0, 20, 200]),
             election_ticks,
             heartbeat_ticks,
             pre_vote: rng.chance(800_000),
-            append_bytes_max: if sips { 1 } else { rng.pick(&[1, 300, 2_000, 1 << 20]) },
-            inflight_max: if sips { 1 } else { rng.pick(&[1, 2, 4, 16, 64]) },
+            append_bytes_max: if one_entry_per_append {
+                1
+            } else {
+                rng.pick(&[1, 300, 2_000, 1 << 20])
+            },
+            inflight_max: if one_entry_per_append { 1 } else { rng.pick(&[1, 2, 4, 16, 64]) },
             inflight_bytes_max: rng.pick(&[200, 4_000, 1 << 20]),
             uncommitted_bytes_max: rng.pick(&[500, 20_000, 1 << 20]),
             committed_entries_max: rng.pick(&[1, 2, 8, 1_000]),
@@ -268,20 +259,20 @@ impl Plan {
         }
     }
 
-    /// Adds the directed situations of a seed, and what they need.
+    /// Draws the seed's directed situations, and adjusts the plan so that they can occur.
     pub fn direct(mut self, seed: u64) -> Self {
         self.directed = Directed::draw(seed);
         if self.directed.old_tails {
-            // Without a trimmed log nobody needs a snapshot, and the term must change before it is
-            // installed.
+            // Trim aggressively so that a snapshot is needed, and stall the disk long enough for
+            // the term to change while it is installed.
             self.keep = self.keep.min(2);
             self.disk_stall_time = self.disk_stall_time.max(self.timeout() * 2);
         }
         self
     }
 
-    /// The plan for a run that the public spec can follow: [`super::tla`] lists what is left out,
-    /// and why. The run is short and has few heartbeats, because the spec checks it line by line.
+    /// Draws a plan restricted to what the TLA+ spec can express ([`super::tla`] explains the
+    /// restrictions). The run is short and has few heartbeats, because TLC checks it line by line.
     pub fn for_spec(rng: &mut Random) -> Self {
         let initial_members = rng.pick(&[1, 3, 3, 3, 3, 3, 3, 5]);
         let mut plan = Self::draw(rng);
@@ -305,12 +296,12 @@ impl Plan {
         }
     }
 
-    /// Returns the longest time between a message and its repetition.
+    /// Returns the maximum delay of a [`Fault::Echo`], which also bounds pauses and downtimes.
     pub fn echo_longest(&self) -> u64 {
         self.timeout() * 4
     }
 
-    /// Returns the shortest election timeout.
+    /// Returns the minimum election timeout.
     pub fn timeout(&self) -> u64 {
         self.tick * u64::from(self.election_ticks)
     }

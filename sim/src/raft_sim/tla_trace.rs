@@ -1,4 +1,4 @@
-//! Runs a seed and records it for the TLA+ spec. [`super::tla`] explains the lines of a trace.
+//! Runs a seed and records it as a trace for the TLA+ spec. [`super::tla`] describes the format.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use mainstay_raft::Random;
 
 use super::tla::Line;
 use super::world::{Outcome, World};
-use super::{Options, Plan, Violation, guarded};
+use super::{Options, Plan, Violation, catch_violation};
 
 /// A recorded run.
 #[derive(Debug)]
@@ -15,47 +15,45 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Returns how many lines it has.
     pub fn len(&self) -> usize {
         self.lines.len()
     }
 
-    /// Tells whether there are no lines. There are always some, because each initial member starts.
+    /// Never `true` in practice, because each node's start is a line.
     pub fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }
 }
 
 impl fmt::Display for Trace {
-    /// Writes JSON lines, each with a newline at its end. The first fields are those of etcd's log.
-    /// The script beside the spec sorts the lines by the second field, which is the line's place in
-    /// the trace.
+    /// Writes one JSON object per line, starting with the same fields as etcd's log. The spec's
+    /// validation script sorts by the second field, `ts`, so we put the line number there.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, line) in (FIRST_PLACE..).zip(&self.lines) {
+        for (place, line) in (FIRST_TS..).zip(&self.lines) {
             writeln!(f, r#"{{"level":"debug","ts":{place},{line}"#)?;
         }
         Ok(())
     }
 }
 
-/// All places have the same length, so they also sort correctly as text.
-const FIRST_PLACE: u64 = 1_000_000_001;
+/// The first `ts`. It gives all values the same number of digits, so that they also sort as text.
+const FIRST_TS: u64 = 1_000_000_001;
 
-/// How long the phase without faults lasts at the end, in election timeouts: enough for an election
-/// and a commit.
-const CALM_TIMEOUTS: u64 = 6;
+/// The length of the final fault-free phase in election timeouts, enough for an election and a
+/// commit.
+const HEALED_TIMEOUTS: u64 = 6;
 
-/// Runs a seed in the form for the spec, and records it. The recording contains the phase with
-/// faults and a short phase without. It ends early with the step that exceeds `lines_max` lines.
+/// Runs `seed` with [`Plan::for_spec`], and records the fault phase and a short fault-free phase.
+/// Stops early after the event with which the trace reaches `lines_max` lines.
 ///
-/// The run's own properties are checked as well. The same seed gives the same bytes.
+/// The usual invariants are checked too. The same seed always gives the same trace.
 pub fn record(seed: u64, lines_max: usize) -> Result<Trace, Box<Violation>> {
     let mut rng = Random::new(seed);
     let plan = Plan::for_spec(&mut rng);
     let options = Options::default();
-    guarded(seed, |at| {
+    catch_violation(seed, |at| {
         let mut world = World::new(plan, rng, &options);
-        let held = weather(&mut world, lines_max);
+        let held = run_phases(&mut world, lines_max);
         *at = world.now;
         held?;
         let recorder = world.recorder.take().expect("the plan asks for it");
@@ -63,7 +61,7 @@ pub fn record(seed: u64, lines_max: usize) -> Result<Trace, Box<Violation>> {
     })
 }
 
-fn weather(world: &mut World, lines_max: usize) -> Outcome {
+fn run_phases(world: &mut World, lines_max: usize) -> Outcome {
     let is_full = |world: &mut World| {
         world.recorder.as_ref().is_some_and(|recorder| recorder.len() >= lines_max)
     };
@@ -71,8 +69,8 @@ fn weather(world: &mut World, lines_max: usize) -> Outcome {
     if world.run(fault_duration, is_full)? {
         return Ok(());
     }
-    super::clear_up(world)?;
-    let end = world.now + CALM_TIMEOUTS * world.plan.timeout();
+    super::heal_all(world)?;
+    let end = world.now + HEALED_TIMEOUTS * world.plan.timeout();
     world.run(end, is_full).map(|_| ())
 }
 
@@ -90,7 +88,7 @@ mod tests {
         text(value).parse::<u64>().is_ok()
     }
 
-    /// The fields that the spec reads in every line, and in a line about a message.
+    /// Asserts that `line` has all the fields that the spec reads.
     fn assert_readable(line: &str) {
         let outer: Value = serde_json::from_str(line).expect(line);
         assert_eq!(outer["tag"], "trace", "{line}");

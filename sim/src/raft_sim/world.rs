@@ -1,6 +1,5 @@
-//! The event loop: one queue of events in simulated time, and the smallest driver that handles
-//! [`Ready`](mainstay_raft::Ready) like the real one. After every step, the loop checks every
-//! invariant.
+//! The event loop: a priority queue of events in simulated time, the nodes that they act on, and
+//! the invariant checks after each step of a node.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -21,35 +20,32 @@ use super::plan::{Draw, Plan};
 use super::tla::Recorder;
 use super::{Counts, EVENTS_MAX, INTERRUPTED, Options};
 
-/// One scheduled event.
+/// A scheduled event. A `u32` after the node id is the [`Member::epoch`] that the event is meant
+/// for.
 pub(super) enum Event {
-    /// A node's clock ticks.
     Tick(NodeId, u32),
-    /// A message arrives; a snapshot's bytes come with it.
+    /// A message arrives. For a snapshot, the state machine comes with it.
     Deliver(Box<Envelope>, Option<Box<Machine>>),
-    /// A write ends.
+    /// The disk write in progress completes.
     DiskDone(NodeId, u32),
-    /// A driver handles the work that it let queue.
+    /// The driver handles the `Ready` that it postponed (see [`Plan::lazy`]).
     Drive(NodeId, u32),
-    /// A machine applies the entries that it was given.
+    /// The state machine applies the committed entries that it has been given.
     Apply(NodeId, u32),
-    /// Another input for the core.
+    /// A delayed input for the core.
     Step(NodeId, u32, Box<Input>),
-    /// A machine is written to disk.
+    /// The state machine is flushed to disk, and the log is trimmed.
     Checkpoint(NodeId, u32),
-    /// A client acts.
+    /// The next client operation is due.
     Client,
-    /// A fault is injected.
+    /// The next random fault is due.
     Fault,
-    /// A step of a directed situation.
+    /// The next stage of a directed situation is due.
     Direct(Stage),
-    /// A node loses power in a targeted fault, and restarts after this time.
+    /// A targeted fault cuts the node's power, and restarts it this many microseconds later.
     TargetedCrash(NodeId, u32, u64),
-    /// A dead node restarts.
     Restart(NodeId),
-    /// A paused node continues.
     Resume(NodeId),
-    /// A slow disk becomes fast again.
     DiskRecovers(NodeId),
 }
 
@@ -76,31 +72,32 @@ impl Ord for Scheduled {
     }
 }
 
-/// One node with its driver.
+/// One Raft node with its driver's state.
 pub(super) struct Member {
     pub(super) id: NodeId,
-    /// Counts the starts of the node. Events for an earlier life are dropped.
+    /// Incremented at every start and crash, so that events for an earlier incarnation are dropped.
     pub(super) epoch: u32,
-    /// `None` while dead.
+    /// `None` while the node is down.
     pub(super) node: Option<Node>,
     pub(super) disk: Disk,
     pub(super) machine: Machine,
-    /// Events that wait for a paused node.
+    /// `Some` while the node is paused, holding the events to handle when it resumes.
     pub(super) paused: Option<Vec<Event>>,
     pub(super) slow: bool,
     pub(super) tick: u64,
-    /// The last entry the core has delivered.
+    /// The last committed entry that the core has handed to the driver.
     pub(super) delivered: Index,
     pub(super) applying: VecDeque<Entry>,
     pub(super) staged: Option<Machine>,
-    /// Reads that were asked here, with the commit index known at that moment.
+    /// Pending reads, each with the cluster-wide commit index at the time it was issued.
     pub(super) reads: BTreeMap<ReadId, Index>,
-    /// The indexes of membership changes in the log that was handed to the disk.
+    /// The indexes of the membership changes among the entries handed to the disk.
     pub(super) changes: Vec<Index>,
-    /// What this node has promised to others.
+    /// The last entry that this node has acknowledged to a leader. Like `voted`, it must survive a
+    /// crash.
     pub(super) accepted: LogPosition,
     pub(super) voted: (Term, Option<NodeId>),
-    /// Its commit index at its last hand-over.
+    /// The commit index at the last `Ready`. Maintained only in recorded runs.
     pub(super) handed_commit: Index,
 }
 
@@ -127,15 +124,15 @@ impl Member {
         }
     }
 
-    /// Tells whether the node takes part in events.
+    /// Returns `true` if the node is running and not paused.
     pub(super) fn is_up(&self) -> bool {
         self.node.is_some() && self.paused.is_none()
     }
 }
 
 impl Event {
-    /// Returns the node that an event is for, and which of its lives; `None` if the event is for
-    /// all.
+    /// Returns the node that must be running to handle this event, and the epoch that it must be in
+    /// (messages reach any epoch). Returns `None` for global events.
     fn node(&self) -> Option<(NodeId, Option<u32>)> {
         match self {
             Event::Tick(id, epoch)
@@ -156,8 +153,8 @@ impl Event {
     }
 }
 
-/// All members. Ids count from one, so a member's place follows from its id. Every event looks some
-/// of them up.
+/// All members, indexed by `id - 1`. This is a `Vec` rather than a map because every event does
+/// several lookups.
 pub(super) struct Members(Vec<Member>);
 
 impl Members {
@@ -186,7 +183,6 @@ impl std::ops::Index<&NodeId> for Members {
     }
 }
 
-/// The state of the whole run.
 pub(super) struct World<'a> {
     pub(super) plan: Plan,
     pub(super) rng: Random,
@@ -198,9 +194,9 @@ pub(super) struct World<'a> {
     pub(super) oracle: Oracle,
     pub(super) counts: Counts,
     pub(super) hash: u64,
-    /// Whether faults are over.
-    pub(super) calm: bool,
-    /// Records what happens, if the run is recorded.
+    /// Set once the fault phase is over. It also stops the random client operations.
+    pub(super) healed: bool,
+    /// Present if the run is recorded for the TLA+ spec.
     pub(super) recorder: Option<Recorder>,
     options: &'a Options,
     queue: BinaryHeap<Reverse<Scheduled>>,
@@ -245,7 +241,7 @@ impl<'a> World<'a> {
             oracle,
             counts: Counts::default(),
             hash: 0,
-            calm: false,
+            healed: false,
             recorder,
             options,
             queue: BinaryHeap::new(),
@@ -268,7 +264,8 @@ impl<'a> World<'a> {
         self.queue.push(Reverse(scheduled));
     }
 
-    /// Runs until the simulated time `until`, or until `done` returns true.
+    /// Handles events until simulated time `until`. Returns `true` if it stopped early because
+    /// `done` returned `true`.
     pub(super) fn run(
         &mut self,
         until: u64,
@@ -282,8 +279,8 @@ impl<'a> World<'a> {
                 self.queue.pop().expect("it was just looked at");
             self.now = at;
             self.counts.events += 1;
-            self.must_end()?;
-            self.happen(event)?;
+            self.check_limits()?;
+            self.dispatch(event)?;
             if done(self) {
                 return Ok(true);
             }
@@ -292,10 +289,9 @@ impl<'a> World<'a> {
         Ok(false)
     }
 
-    /// Ends a run that has too many events, because an endless run would otherwise never fail. An
-    /// ordinary seed needs about ten thousand events, and a long and busy one a hundred times as
-    /// many.
-    fn must_end(&self) -> Outcome {
+    /// Fails the run if it was interrupted or has too many events, since a livelock would otherwise
+    /// never fail. A typical seed needs about 10,000 events, and a long, busy one about a million.
+    fn check_limits(&self) -> Outcome {
         let events = self.counts.events;
         if events % 1_024 == 0 && self.options.interrupt.is_raised() {
             return Err(Broken { name: INTERRUPTED, detail: format!("after {events} events") });
@@ -307,14 +303,14 @@ impl<'a> World<'a> {
         Err(Broken { name: "does_not_end", detail })
     }
 
-    fn happen(&mut self, event: Event) -> Outcome {
-        let Some((id, epoch)) = event.node() else { return self.happen_to_all(event) };
+    fn dispatch(&mut self, event: Event) -> Outcome {
+        let Some((id, epoch)) = event.node() else { return self.dispatch_global(event) };
         let member = self.members.get_mut(&id).expect("events name members");
         if member.node.is_none() || epoch.is_some_and(|epoch| epoch != member.epoch) {
             return Ok(());
         }
         if let Some(waiting) = &mut member.paused {
-            // Ticks do not pile up while a process stands still.
+            // A paused process misses its ticks instead of getting them all when it resumes.
             if matches!(event, Event::Tick(..)) {
                 let tick = member.tick;
                 self.after(tick, event);
@@ -347,7 +343,7 @@ impl<'a> World<'a> {
         }
     }
 
-    fn happen_to_all(&mut self, event: Event) -> Outcome {
+    fn dispatch_global(&mut self, event: Event) -> Outcome {
         match event {
             Event::Client => self.client(),
             Event::Fault => self.fault(),
@@ -369,7 +365,7 @@ impl<'a> World<'a> {
         self.hash = mix(mix(mix(self.hash, self.now), kind * 1_000 + id.get()), what);
     }
 
-    /// Starts a node from its disk.
+    /// Starts a node from what is on its disk, unless it is already running.
     pub(super) fn start(&mut self, id: NodeId) -> Outcome {
         let seed = self.rng.next_u64();
         let config = Config {
@@ -421,7 +417,7 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Ends a node: power loss.
+    /// Cuts a node's power, and checks that its votes and acknowledgements survived.
     pub(super) fn kill(&mut self, id: NodeId) -> Outcome {
         let torn = self.plan.torn;
         let member = self.members.get_mut(&id).expect("a member");
@@ -437,13 +433,13 @@ impl<'a> World<'a> {
         if self.plan.recorded {
             member.disk.keep_all(member.handed_commit);
         } else if member.disk.crash(&mut self.rng, torn) {
-            // The node promised these entries to an earlier leader, and the snapshot replaces them.
+            // A snapshot has replaced the log, including entries acknowledged to an earlier leader.
             member.accepted = member.disk.base;
         }
         let (accepted, voted) = (member.accepted, member.voted);
         let verdict = must::hard_state_only_grows(id, before, member.disk.hard)
             .and_then(|()| must::promises_survive(id, &member.disk, accepted, voted));
-        self.judge(verdict)?;
+        self.enforce(verdict)?;
         self.counts.kills += 1;
         self.note(2, id, 0);
         for other in self.ids.clone() {
@@ -472,20 +468,19 @@ impl<'a> World<'a> {
         self.next_id
     }
 
-    /// Proposes at a node.
     pub(super) fn propose(&mut self, id: NodeId, payload: Payload) -> Outcome {
         let proposal = Proposal { id: ProposalId { boot: 1, sequence: self.next_id() }, payload };
         self.step(id, Input::Propose(proposal))
     }
 
-    /// Makes a command that is different from all others.
+    /// Returns a unique command of `bytes` bytes (at least 8).
     pub(super) fn command(&mut self, bytes: u64) -> Payload {
         let mut command = self.next_id().to_be_bytes().to_vec();
         command.resize(usize::try_from(bytes.max(8)).expect("a small number"), 0);
         Payload::Command(Bytes::from(command))
     }
 
-    /// Asks to read at a node.
+    /// Starts a linearizable read at node `id`, if it is up.
     pub(super) fn read(&mut self, id: NodeId) -> Outcome {
         let read = ReadId(self.next_id());
         let floor = self.oracle.commit();
@@ -497,13 +492,14 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Gives a node an input. The driver handles the result at once or a little later.
+    /// Steps the node with `input`, and handles its `Ready` either immediately or, with probability
+    /// [`Plan::lazy`], a little later.
     pub(super) fn step(&mut self, id: NodeId, input: Input) -> Outcome {
         if !self.members[&id].is_up() {
             return Ok(());
         }
         self.step_only(id, input)?;
-        if !self.calm && self.rng.chance(self.plan.lazy) {
+        if !self.healed && self.rng.chance(self.plan.lazy) {
             let epoch = self.members[&id].epoch;
             let delay = self.rng.within(1, self.plan.tick / 4);
             self.after(delay, Event::Drive(id, epoch));
@@ -512,11 +508,11 @@ impl<'a> World<'a> {
         self.drive(id)
     }
 
-    /// Gives a node an input and then checks the node's state.
+    /// Steps the node with `input` and checks its invariants, without handling its `Ready`.
     pub(super) fn step_only(&mut self, id: NodeId, input: Input) -> Outcome {
         let member = self.members.get_mut(&id).expect("a member");
         let node = member.node.as_mut().expect("it lives");
-        let was = Was::of(node);
+        let was = StateBefore::of(node);
         let installed = matches!(input, Input::SnapshotInstalled(_));
         let before = self.recorder.as_mut().map(|recorder| recorder.before(node, &input));
         must::note_heard(&mut self.oracle, id, was.term, &input);
@@ -525,30 +521,30 @@ impl<'a> World<'a> {
             recorder.after(node, before);
         }
         let after = (node.role(), node.term());
-        let verdict = self.verdict_on(id, &was, installed);
-        self.judge(verdict)?;
+        let verdict = self.check_node(id, &was, installed);
+        self.enforce(verdict)?;
         let before = (was.role, was.term);
         if after.0 == Role::Leader {
-            self.lie_in_wait(id, before, was.commit);
+            self.maybe_isolate_leader(id, before, was.commit);
         }
         if after != before {
             let Self { members, oracle, .. } = self;
             let node = members[&id].node.as_ref().expect("it lives");
             if after.0 == Role::Leader {
                 let verdict = must::leader_completeness(oracle, node);
-                self.judge(verdict)?;
+                self.enforce(verdict)?;
                 self.counts.elections += 1;
             } else {
                 let verdict = must::campaigns_can_win(oracle, node, was.role);
-                self.judge(verdict)?;
+                self.enforce(verdict)?;
             }
             self.note(3, id, after.1.get() * 4 + role_number(after.0));
         }
         Ok(())
     }
 
-    /// Checks one node after one step.
-    fn verdict_on(&mut self, id: NodeId, was: &Was, installed: bool) -> Outcome {
+    /// Checks the invariants that must hold after every step of a node.
+    fn check_node(&mut self, id: NodeId, was: &StateBefore, installed: bool) -> Outcome {
         let Self { members, oracle, .. } = self;
         let member = &members[&id];
         let node = member.node.as_ref().expect("it lives");
@@ -568,8 +564,8 @@ impl<'a> World<'a> {
         must::commits_agree(oracle, node, was.commit, members)
     }
 
-    /// Passes a broken property on, unless this run does not check that property.
-    pub(super) fn judge(&self, verdict: Outcome) -> Outcome {
+    /// Returns `verdict`, unless it is a violation of a property in [`Options::blind_to`].
+    pub(super) fn enforce(&self, verdict: Outcome) -> Outcome {
         match verdict {
             Err(broken) if !self.options.blind_to.iter().any(|name| name == broken.name) => {
                 Err(broken)
@@ -579,8 +575,7 @@ impl<'a> World<'a> {
     }
 }
 
-/// The state of a node before a step.
-struct Was {
+struct StateBefore {
     term: Term,
     role: Role,
     commit: Index,
@@ -588,7 +583,7 @@ struct Was {
     transfer: Option<NodeId>,
 }
 
-impl Was {
+impl StateBefore {
     fn of(node: &Node) -> Self {
         Self {
             term: node.term(),

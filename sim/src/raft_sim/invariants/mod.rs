@@ -1,13 +1,12 @@
-//! The properties that must hold after every step, one in each file, with their sources. [`Oracle`]
-//! holds the notes of an observer who sees all nodes. No node sees these notes.
+//! Raft's safety properties, one per file, each with its source. [`Oracle`] holds the global
+//! history that they are checked against, which no node can see.
 //!
-//! Figures and sections: *Raft* is Ongaro & Ousterhout, "In Search of an Understandable Consensus
-//! Algorithm" (extended version, 2014). *Thesis* is Ongaro's thesis of the same year.
+//! In citations, *Raft* is Ongaro & Ousterhout, "In Search of an Understandable Consensus
+//! Algorithm" (extended version, 2014), and *Thesis* is Ongaro's dissertation of the same year.
 //!
-//! `sim/src/invariants/catalogue.rs` lists each property under the name that a verdict gives it.
+//! Each property must also be listed in `sim/src/invariants/catalogue.rs`, under its file's name.
 
-/// Returns [`Broken`] with the property's name and the values that were seen, unless the condition
-/// holds.
+/// Like `assert!`, but returns a [`Broken`] with the property's name instead of panicking.
 macro_rules! must {
     ($name:literal, $holds:expr, $($detail:tt)+) => {
         if !$holds {
@@ -51,22 +50,22 @@ pub(super) use self::replication::promises_are_durable::promises_are_durable;
 pub(super) use self::replication::promises_survive::promises_survive;
 use super::machine::{Machine, mix};
 
-/// The observer's notes.
+/// What an omniscient observer has seen of all nodes so far.
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
     /// The leader of each term.
     leaders: BTreeMap<Term, NodeId>,
     /// The vote of each node in each term.
     votes: BTreeMap<(NodeId, Term), NodeId>,
-    /// Every entry ever written: the term of the one before it, and its content.
+    /// For every entry ever written: the term of its predecessor, and its digest.
     written: BTreeMap<(Index, Term), (Term, u64)>,
-    /// Every committed entry from `first` on.
+    /// Every committed entry. Element 0 is index 1.
     committed: Vec<Committed>,
-    /// The configuration after each index that changed it.
+    /// The configuration after each membership change, by the change's index.
     confs: BTreeMap<Index, ConfState>,
     /// The appends that each leader has sent to each peer.
     flows: replication::appends_are_earned::Flows,
-    /// The committed state when a node first asked for pre-votes for a term.
+    /// What was committed when each node first requested pre-votes for a term.
     asked: election::campaigns_can_win::Asked,
 }
 
@@ -75,14 +74,14 @@ struct Committed {
     term: Term,
     /// The term of the leader that committed it.
     by: Term,
-    /// Its content, once some machine has applied it: the machine's hash after it.
+    /// The state machine's hash after this entry, once any node has applied it.
     machine: Option<u64>,
 }
 
-/// A property that does not hold.
+/// A violated property.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// The function's name.
+    /// The property's name, which for an invariant is also its function's name.
     pub name: &'static str,
     /// The values that were observed.
     pub detail: String,
@@ -91,7 +90,7 @@ pub struct Broken {
 type Verdict = Result<(), Broken>;
 
 impl Oracle {
-    /// Starts with the initial configuration.
+    /// Starts with the bootstrap entry committed.
     pub(super) fn new(bootstrap: &Machine) -> Self {
         let mut oracle = Self::default();
         let first = Committed {
@@ -104,7 +103,7 @@ impl Oracle {
         oracle
     }
 
-    /// Returns the last committed index. The bootstrap position is `i1`.
+    /// Returns the highest index that any node has committed. The bootstrap entry has index 1.
     pub(super) fn commit(&self) -> Index {
         Index(u64::try_from(self.committed.len()).expect("a length fits 64 bits"))
     }
@@ -113,13 +112,13 @@ impl Oracle {
         self.committed.get(usize::try_from(index.get().checked_sub(1)?).ok()?)
     }
 
-    /// Returns the machine's hash at an index that was applied.
+    /// Returns the state machine's hash after `index`, if any node has applied it.
     pub(super) fn machine_at(&self, index: Index) -> Option<u64> {
         self.committed_at(index)?.machine
     }
 }
 
-/// Combines the states of all machines into one hash, for the verdict.
+/// Hashes the whole committed history, for the run's hash.
 pub(super) fn fingerprint(oracle: &Oracle) -> u64 {
     oracle.committed.iter().fold(0, |h, c| mix(mix(h, c.term.get()), c.machine.unwrap_or(0)))
 }

@@ -1,9 +1,8 @@
-//! One line of a trace, with the field names that the public spec reads.
+//! One line of a trace, with the field names that the TLA+ spec reads.
 //!
-//! A line says what happened (`name`), at which node (`nid`), that node's state at the time
-//! (`state`, `role`, `log`, `conf`), and the message, if there is one (`msg`). Node ids are
-//! strings, and `"0"` means no node. Indexes and terms are numbers. `applied` is for people who
-//! read the file, because the spec does not use it.
+//! A line gives the action (`name`), the node (`nid`), that node's state (`state`, `role`, `log`,
+//! `conf`) and the message, if any (`msg`). Node ids are strings, with `"0"` for none, while
+//! indexes and terms are numbers. The spec ignores `applied`, which is there for human readers.
 
 use std::fmt;
 
@@ -19,13 +18,13 @@ pub(super) struct View {
     pub(super) commit: Index,
     pub(super) applied: Index,
     pub(super) role: Role,
-    /// The end of its log.
+    /// The index of the last log entry.
     pub(super) last: Index,
     pub(super) voters: Vec<NodeId>,
 }
 
 impl View {
-    /// Records the state of a node that has given this vote in its term.
+    /// `vote` is the node's vote in its current term, which `Node` doesn't expose.
     pub(super) fn of(node: &Node, vote: Option<NodeId>) -> Self {
         let conf = node.conf_state();
         Self {
@@ -41,8 +40,8 @@ impl View {
     }
 }
 
-/// A message as the spec knows it. The spec stores equal messages as one record. An append does not
-/// list its entries, because the sender's term and their indexes determine them.
+/// A message as the spec sees it, where equal messages are one record with a count. An append
+/// doesn't list its entries, because the sender's term and the indexes determine them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Wire {
     pub(super) from: NodeId,
@@ -51,27 +50,34 @@ pub(super) struct Wire {
     pub(super) kind: Kind,
 }
 
-/// The spec's kinds of message, snapshots left out.
+/// The spec's message types, except for snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// A candidate asks for a vote. Its log ends at this position.
-    Vote { last: LogPosition },
-    /// The response to that request.
-    VoteResponse { granted: bool },
-    /// `count` entries after `prev`. The commit index is not beyond the last of them.
-    Append { prev: LogPosition, count: u64, commit: Index },
-    /// The response to an append: the last index up to which the logs match, or `None` if the
-    /// append was rejected.
-    AppendResponse { matched: Option<Index> },
-    /// A leader's heartbeat.
-    Heartbeat { commit: Index },
-    /// The response to a heartbeat.
+    /// A vote request from a candidate whose log ends at `last`.
+    Vote {
+        last: LogPosition,
+    },
+    VoteResponse {
+        granted: bool,
+    },
+    /// `count` entries after `prev`. `commit` is capped at the last of them.
+    Append {
+        prev: LogPosition,
+        count: u64,
+        commit: Index,
+    },
+    /// `matched` is the index up to which the logs match, or `None` for a rejection.
+    AppendResponse {
+        matched: Option<Index>,
+    },
+    Heartbeat {
+        commit: Index,
+    },
     HeartbeatResponse,
 }
 
 impl Kind {
-    /// Returns the name of a message's kind. The names of the events that send or receive the
-    /// message end with it.
+    /// Returns etcd's message type, and the suffix of the spec's `Send…` and `Receive…` actions.
     fn names(&self) -> (&'static str, &'static str) {
         match self {
             Kind::Vote { .. } => ("MsgVote", "RequestVoteRequest"),
@@ -84,26 +90,24 @@ impl Kind {
     }
 }
 
-/// The event that a line reports.
+/// The spec action that a line reports.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
     /// A node starts, for the first time or from its disk.
     InitState,
     BecomeCandidate,
     BecomeLeader,
-    /// A leader or candidate steps down without a message that makes it, and stays in its term.
+    /// A leader or candidate steps down within its term, other than by hearing from a leader.
     BecomeFollower,
     /// A leader appends an entry.
     Replicate,
-    /// A leader commits.
     Commit,
-    /// The node's state and messages go to its disk, and the messages leave.
+    /// The node persists its state and releases its pending messages.
     Ready,
     Send(Wire),
     Receive(Wire),
 }
 
-/// One line.
 #[derive(Clone, Debug)]
 pub(in crate::raft_sim) struct Line {
     pub(super) event: Event,
@@ -111,7 +115,7 @@ pub(in crate::raft_sim) struct Line {
 }
 
 impl fmt::Display for Line {
-    /// Writes the fields of a JSON object, without the brace that opens it.
+    /// Writes the rest of a JSON object that the caller has opened.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { event, view } = self;
         f.write_str(r#""tag":"trace","event":{"name":""#)?;
@@ -136,7 +140,7 @@ impl fmt::Display for Line {
         let (role, log) = (role_name(*role), last.get());
         write!(f, r#","role":"{role}","log":{log},"applied":{applied},"conf":["#)?;
         write_ids(f, &view.voters)?;
-        // The second list is for changes of several members at once, which Mainstay does not have.
+        // The second list is for joint consensus, which Mainstay doesn't use.
         f.write_str(",[]]")?;
         if let Event::Send(wire) | Event::Receive(wire) = event {
             write!(f, r#","msg":{wire}"#)?;
@@ -177,8 +181,7 @@ fn write_ids(f: &mut fmt::Formatter<'_>, ids: &[NodeId]) -> fmt::Result {
     f.write_str("]")
 }
 
-/// Returns the name of a role. The spec has no pre-candidates, and the plan of a recorded run
-/// produces none.
+/// The spec has no `StatePreCandidate`, but recorded runs have pre-vote off and never produce it.
 fn role_name(role: Role) -> &'static str {
     match role {
         Role::Follower => "StateFollower",

@@ -1,9 +1,8 @@
-//! Watches the nodes of a run from outside, and translates their actions to the spec's.
+//! Observes the nodes of a run, and translates what they do into the spec's actions.
 //!
-//! The recorder sees each input before and after its step, and each [`Ready`]. It also keeps the
-//! spec's bag of messages, because the spec receives only what is in that bag. It rejects a
-//! delivery that has no counterpart in the bag, and the network loses that message
-//! ([`Recorder::admits`]).
+//! The recorder is called before and after each step, and for each [`Ready`]. It mirrors the spec's
+//! bag (multiset) of messages, because the spec can receive only what is in that bag. The network
+//! drops any message for which [`Recorder::admits`] finds no counterpart.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,42 +11,41 @@ use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::line::{Event, Kind, Line, View, Wire};
 
-/// The lines so far, and the state that the next line needs.
+/// The trace so far, and the state needed to extend it.
 ///
-/// - `bag` holds the messages of the spec's `messages` and `pendingMessages`, with the number of
-///   copies.
-/// - A node's `vote` is the one of its last hand-over. That is also the vote of its last step,
-///   because nothing queues between a step and its [`Ready`] in a recorded run.
+/// `bag` counts the copies of each message in the spec's `messages` and `pendingMessages`. We learn
+/// a node's vote from its last [`Ready`], which is up to date because a recorded run handles the
+/// `Ready` immediately after each step.
 #[derive(Debug, Default)]
 pub(in crate::raft_sim) struct Recorder {
     lines: Vec<Slot>,
     count: usize,
     bag: BTreeMap<Wire, u64>,
-    /// The line in which each append was sent.
+    /// For each append, the index in `lines` at which it was sent.
     sent_at: BTreeMap<Wire, usize>,
     seen: BTreeMap<NodeId, Seen>,
 }
 
-/// A line, and the lines that were found later to belong directly after it.
+/// A line, and the lines that `behind_commit` later inserted directly after it.
 #[derive(Debug)]
 struct Slot {
     line: Line,
     behind: Vec<Line>,
 }
 
-/// The state that the node itself does not show.
+/// Per-node state that `Node` doesn't expose.
 #[derive(Debug, Default)]
 struct Seen {
     vote: (Term, Option<NodeId>),
-    /// Hand-overs that are being written to the disk.
+    /// `Ready`s whose writes are not durable yet.
     pending: VecDeque<HandOver>,
-    /// The kind of message that the node responds to in this step. The response itself tells only
-    /// of a newer term.
+    /// The kind of message received in this step. A `NewerTerm` response doesn't say what it
+    /// answers, but the spec needs to know.
     responding_to: Option<Kind>,
 }
 
-/// What a hand-over means for the node itself once it is durable. In the spec, the node sends
-/// itself a message.
+/// A write in progress, and the message that the spec's node receives from itself once the write is
+/// durable.
 #[derive(Debug)]
 struct HandOver {
     ticket: Ticket,
@@ -58,24 +56,22 @@ struct HandOver {
 #[derive(Debug)]
 pub(in crate::raft_sim) struct Before {
     view: View,
-    /// The message that the node hears, from another node or from its own disk.
+    /// The message received in this step, from a peer or from the node itself.
     heard: Option<Wire>,
-    /// Whether this message makes the node step down, which needs no line of its own.
+    /// Whether `heard` is an append or heartbeat. Stepping down for one needs no `BecomeFollower`
+    /// line.
     from_leader: bool,
 }
 
 impl Recorder {
-    /// Returns how many lines there are.
     pub(in crate::raft_sim) fn len(&self) -> usize {
         self.count
     }
 
-    /// Returns the lines in order.
     pub(in crate::raft_sim) fn into_lines(self) -> impl Iterator<Item = Line> {
         self.lines.into_iter().flat_map(|slot| std::iter::once(slot.line).chain(slot.behind))
     }
 
-    /// Records that a node has started.
     pub(in crate::raft_sim) fn started(&mut self, node: &Node, vote: Option<NodeId>) {
         self.seen.insert(
             node.id(),
@@ -84,32 +80,35 @@ impl Recorder {
         self.write(Event::InitState, self.view(node));
     }
 
-    /// Tells whether the spec knows the message and handles it like the core. If not, the network
-    /// must lose the message.
+    /// Returns `true` if the spec would handle `envelope` as the core does. Otherwise the caller
+    /// must drop the message.
     pub(in crate::raft_sim) fn admits(&mut self, node: &Node, envelope: &Envelope) -> bool {
         let Some(wire) = self.wire(envelope) else {
-            // A message that the spec does not know must not tell of a newer term or of a commit.
+            // A message type that the spec lacks is harmless unless it advances the term or commit
+            // index.
             let silent = match envelope.message {
                 Message::PreVoteResponse { .. } | Message::InstallSnapshot { .. } => false,
-                Message::PreVote { commit, .. } => !is_news(node, commit),
+                Message::PreVote { commit, .. } => !raises_commit(node, commit),
                 _ => true,
             };
             return silent && envelope.term <= node.term();
         };
         let tells =
-            matches!(envelope.message, Message::Vote { commit, .. } if is_news(node, commit));
+            matches!(envelope.message, Message::Vote { commit, .. } if raises_commit(node, commit));
         if tells || !self.bag.contains_key(&wire) {
             return false;
         }
         match wire.kind {
-            // In a term whose leader it knows, the core gives no vote. The spec does.
+            // The core refuses to vote in a term whose leader it knows, whereas the spec would
+            // vote.
             Kind::Vote { last } => {
                 let settled = wire.term == node.term() && node.leader().is_some();
                 let has_voted = self.view(node).vote.is_some();
                 !(settled && !has_voted && last >= node.last())
             }
-            // If an append begins below the receiver's commit index, the spec responds with the
-            // commit index and takes no entry. See `behind_commit`.
+            // The spec answers an append that starts below the commit index without taking any
+            // entries. `behind_commit` works around that, but only if the append reaches the commit
+            // index.
             Kind::Append { prev, count, .. } => {
                 let end = Index(prev.index.get() + count);
                 prev.index >= node.commit() || end >= node.commit() || wire.term < node.term()
@@ -118,7 +117,7 @@ impl Recorder {
         }
     }
 
-    /// Notes a node's state before an input is stepped.
+    /// Captures the node's state before it steps `input`. Pass the result to [`Recorder::after`].
     pub(in crate::raft_sim) fn before(&mut self, node: &Node, input: &Input) -> Before {
         let view = self.view(node);
         let heard = match input {
@@ -132,11 +131,11 @@ impl Recorder {
         Before { view, heard, from_leader }
     }
 
-    /// Records what a step has done.
+    /// Records the spec actions that correspond to the step just taken.
     pub(in crate::raft_sim) fn after(&mut self, node: &Node, before: Before) {
         let Before { view, heard, from_leader } = before;
         let (was, term) = (view.role, view.term);
-        // A node that protects its leader ignores the message.
+        // If the node didn't adopt the message's higher term, it ignored it (leader stickiness).
         if let Some(wire) = heard.filter(|wire| wire.term <= node.term()) {
             self.take_from_bag(wire);
             self.write(Event::Receive(wire), view.clone());
@@ -147,7 +146,8 @@ impl Recorder {
                 self.write(Event::BecomeCandidate, now.clone());
             }
             (Role::Candidate, Role::Leader) => {
-                // The new leader appends its first entry in the same step.
+                // The core appends the empty entry in the same step, but the spec does so
+                // afterwards.
                 let elected = View { last: view.last, ..now.clone() };
                 self.write(Event::BecomeLeader, elected);
             }
@@ -169,8 +169,8 @@ impl Recorder {
         }
     }
 
-    /// Records the state that a node hands over and the messages that it sends. The spec's disk is
-    /// finished at once.
+    /// Records the messages of a [`Ready`], and then the spec's `Ready` action, which persists
+    /// instantly.
     pub(in crate::raft_sim) fn handed_over(&mut self, node: &Node, ready: &Ready) {
         if let Some(hard) = ready.hard_state {
             self.at(node).vote = (hard.term, hard.vote);
@@ -196,9 +196,9 @@ impl Recorder {
         self.write(Event::Ready, view);
     }
 
-    /// Returns the message that a node sends to itself in the spec. With it, a candidate votes for
-    /// itself, and a leader acknowledges its own log. The message counts when the node hears it,
-    /// which is when the disk has the data.
+    /// Returns the message that the spec's node sends to itself: a candidate's own vote, or a
+    /// leader's acknowledgement of its own entries. We deliver it once the write is durable, since
+    /// that is when the core counts it.
     fn note_to_self(&self, node: &Node, ready: &Ready) -> Option<Wire> {
         let (id, term) = (node.id(), node.term());
         let kind = match node.role() {
@@ -211,7 +211,8 @@ impl Recorder {
         Some(Wire { from: id, to: id, term, kind })
     }
 
-    /// Returns the message to itself that a node hears when a hand-over is durable.
+    /// Returns the self-addressed message to deliver now that `ticket` is durable, unless the
+    /// node's role or term has changed since.
     fn durable(&mut self, node: &Node, ticket: Ticket) -> Option<Wire> {
         let pending = &mut self.at(node).pending;
         let place = pending.iter().position(|hand_over| hand_over.ticket == ticket)?;
@@ -223,7 +224,7 @@ impl Recorder {
         (counts && note.term == node.term()).then_some(note)
     }
 
-    /// Returns the spec's message for one that was admitted.
+    /// Translates a message that passed [`Recorder::admits`].
     fn heard(&mut self, node: &Node, envelope: &Envelope) -> Option<Wire> {
         let wire = self.wire(envelope)?;
         match wire.kind {
@@ -236,10 +237,10 @@ impl Recorder {
         }
     }
 
-    /// Returns the part of an append that lies after the receiver's commit index. The core takes an
-    /// append from the first entry that is new to it. The spec, like etcd, ignores an append that
-    /// begins below the commit index. So the recorder says that the leader also sent this part, at
-    /// the same moment.
+    /// Returns the part of an append after the receiver's commit index. The core takes whichever
+    /// entries are new to it, but the spec, like etcd, ignores an append that starts below the
+    /// commit index. To reconcile them, we insert a line saying that the leader also sent this
+    /// part.
     fn behind_commit(&mut self, whole: Wire, commit: LogPosition) -> Wire {
         let Kind::Append { prev, count, commit: told } = whole.kind else { return whole };
         let end = Index(prev.index.get() + count);
@@ -262,7 +263,8 @@ impl Recorder {
             Message::VoteResponse { granted } => Kind::VoteResponse { granted: *granted },
             Message::Append { prev, entries, commit } => {
                 let count = u64::try_from(entries.len()).expect("a length fits 64 bits");
-                // The core leaves it to the receiver to cut the append.
+                // The core leaves it to the receiver to cap `commit`, whereas the spec's sender
+                // does it.
                 let commit = (*commit).min(Index(prev.index.get() + count));
                 Kind::Append { prev: *prev, count, commit }
             }
@@ -274,7 +276,7 @@ impl Recorder {
             }
             Message::Heartbeat { commit, .. } => Kind::Heartbeat { commit: *commit },
             Message::HeartbeatResponse { .. } => Kind::HeartbeatResponse,
-            // Both rejections mean the same. The bag shows which of them the spec has sent.
+            // `NewerTerm` stands for either rejection, so use the one that is in the bag.
             Message::NewerTerm => {
                 let rejections =
                     [Kind::AppendResponse { matched: None }, Kind::VoteResponse { granted: false }];
@@ -328,12 +330,12 @@ impl Recorder {
     }
 }
 
-/// Tells whether a node would learn from this position that more is committed than it knows.
-fn is_news(node: &Node, commit: LogPosition) -> bool {
+/// Returns `true` if hearing that `commit` is committed would advance the node's commit index.
+fn raises_commit(node: &Node, commit: LogPosition) -> bool {
     commit.index > node.commit() && node.term_at(commit.index) == Some(commit.term)
 }
 
-/// Returns the spec's response to a message of an older term.
+/// Returns the rejection with which the spec answers a `request` from an older term.
 fn rejection(envelope: &Envelope, request: Kind) -> Option<Wire> {
     let kind = match request {
         Kind::Vote { .. } => Kind::VoteResponse { granted: false },

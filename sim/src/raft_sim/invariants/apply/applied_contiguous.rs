@@ -1,11 +1,11 @@
-//! The core delivers each entry once, and leaves none out.
+//! The core delivers each committed entry exactly once, in order and without gaps.
 
 use mainstay_raft::Entry;
 use mainstay_types::{Index, NodeId};
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks the entries that a driver receives after it was given everything up to `after`.
+/// Checks newly delivered `entries`. `after` is the last index delivered before them.
 pub(in crate::raft_sim) fn applied_contiguous(
     id: NodeId,
     after: Index,

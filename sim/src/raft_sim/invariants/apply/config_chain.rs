@@ -1,12 +1,12 @@
-//! Configurations form one chain, and the quorums of two neighbours always overlap (Thesis, §4.1,
-//! §4.3).
+//! All nodes go through the same sequence of configurations, and consecutive ones differ by at most
+//! one voter, so that their quorums overlap (Thesis, §4.1, §4.3).
 
 use mainstay_types::NodeId;
 
 use crate::raft_sim::invariants::{Broken, Oracle, Verdict};
 use crate::raft_sim::machine::Machine;
 
-/// Checks a machine that has applied a change.
+/// Checks a state machine that has just applied a membership change.
 pub(in crate::raft_sim) fn config_chain(
     oracle: &mut Oracle,
     id: NodeId,

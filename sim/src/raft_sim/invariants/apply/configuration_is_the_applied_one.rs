@@ -1,11 +1,10 @@
-//! The core uses exactly the configuration that its machine has applied.
+//! The core's configuration equals the state machine's whenever both are at the same applied index.
 
 use mainstay_raft::Node;
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 use crate::raft_sim::machine::Machine;
 
-/// Checks a node after a step.
 pub(in crate::raft_sim) fn configuration_is_the_applied_one(
     node: &Node,
     machine: &Machine,

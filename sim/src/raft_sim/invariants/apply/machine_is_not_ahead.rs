@@ -1,12 +1,11 @@
-//! A machine has applied nothing that its own node does not know to be committed (Raft, figure 2,
-//! "lastApplied"; §5.3).
+//! A state machine never gets ahead of its node's commit index, and the core's applied index never
+//! gets ahead of the state machine (Raft, figure 2, "lastApplied"; §5.3).
 
 use mainstay_raft::Node;
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 use crate::raft_sim::machine::Machine;
 
-/// Checks a node after a step.
 pub(in crate::raft_sim) fn machine_is_not_ahead(node: &Node, machine: &Machine) -> Verdict {
     must!(
         "machine_is_not_ahead",

@@ -6,8 +6,8 @@ use mainstay_types::Index;
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks entries that a node hands to its disk. `last_change` is the index of the last change that
-/// it handed over before.
+/// Checks `entries` that a node is about to persist. `last_change` is the index of the last
+/// membership change before them.
 pub(in crate::raft_sim) fn one_change_at_a_time(
     node: &Node,
     entries: &[Entry],

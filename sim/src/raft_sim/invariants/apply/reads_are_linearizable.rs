@@ -1,12 +1,11 @@
-//! A read sees everything that any node knew to be committed when the client asked
-//! (linearizability; Thesis, §6.4).
+//! A read sees every entry that any node had committed when the read was issued (linearizability;
+//! Thesis, §6.4).
 
 use mainstay_types::{Index, NodeId};
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks a read that was served at `index`. When the client asked, `floor` was known to be
-/// committed.
+/// Checks a read served at `index`. `floor` was the cluster-wide commit index when it was issued.
 pub(in crate::raft_sim) fn reads_are_linearizable(
     id: NodeId,
     floor: Index,

@@ -1,6 +1,6 @@
-//! A pre-vote keeps terms from growing without need: a node begins a term only if its log is good
-//! enough to win it. So its log holds everything that was committed when the node began to ask
-//! (Thesis, §9.6). Otherwise each such campaign costs the cluster an election that nobody can win.
+//! With pre-vote, a node starts a new term only if its log is up to date enough to win: it must
+//! hold everything that was committed when it first requested pre-votes (Thesis, §9.6). Otherwise
+//! the campaign would force an election that it can't win.
 
 use std::collections::BTreeMap;
 
@@ -9,24 +9,24 @@ use mainstay_types::{LogPosition, NodeId, Term};
 
 use crate::raft_sim::invariants::{Broken, Oracle, Verdict};
 
-/// The questions of each node for each term that it wanted to begin.
-pub(in crate::raft_sim) type Asked = BTreeMap<(NodeId, Term), Question>;
+/// Pre-vote rounds, by node and by the term that the node wanted to start.
+pub(in crate::raft_sim) type Asked = BTreeMap<(NodeId, Term), PreVoteRound>;
 
-/// What was true when a node asked for pre-votes.
+/// What we know about one node's pre-vote requests for one term.
 #[derive(Debug)]
-pub(in crate::raft_sim) struct Question {
-    /// The last committed position at the first question.
+pub(in crate::raft_sim) struct PreVoteRound {
+    /// The last committed position at the time of the first request.
     committed: LogPosition,
-    /// The end of the longest log that the node has asked with.
+    /// The highest log position that any of the requests advertised.
     longest: LogPosition,
 }
 
-/// Checks a node whose role or term has changed in a step. `before` is its role before the step.
+/// Checks a node whose role or term has just changed. `was` is its previous role.
 ///
-/// Some voter of every majority held the committed entry, and that voter rejects everybody who
-/// lacks it. Two campaigns are not judged: one that an old leader asked for, because it needs no
-/// pre-votes, and one of a node that has lost the end of its log in a crash, because a late yes may
-/// be about the log before it.
+/// The property holds because every majority includes a voter with the committed entry, who refuses
+/// a pre-vote to any node without it. We exempt two cases: a leader transfer, which skips pre-vote,
+/// and a node that lost the tail of its log in a crash, since a delayed grant may refer to the
+/// longer log.
 pub(in crate::raft_sim) fn campaigns_can_win(
     oracle: &mut Oracle,
     node: &Node,
@@ -37,14 +37,14 @@ pub(in crate::raft_sim) fn campaigns_can_win(
         let index = oracle.commit();
         let committed = oracle.committed_at(index).expect("the commit index is within");
         let committed = LogPosition::new(index, committed.term);
-        // NB: The first question counts, because a late response to it counts too.
-        let first = Question { committed, longest: last };
-        let question = oracle.asked.entry((id, term.next())).or_insert(first);
-        question.longest = question.longest.max(last);
+        // Compare against the first request, because a delayed response to it still counts.
+        let first = PreVoteRound { committed, longest: last };
+        let round = oracle.asked.entry((id, term.next())).or_insert(first);
+        round.longest = round.longest.max(last);
     }
     if was == Role::PreCandidate
         && node.role() == Role::Candidate
-        && let Some(Question { committed, longest }) = oracle.asked.get(&(id, term))
+        && let Some(PreVoteRound { committed, longest }) = oracle.asked.get(&(id, term))
         && last >= *longest
     {
         must!(

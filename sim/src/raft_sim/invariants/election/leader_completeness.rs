@@ -13,7 +13,7 @@ pub(in crate::raft_sim) fn leader_completeness(oracle: &Oracle, node: &Node) -> 
         index = index.prev().unwrap_or_default();
     }
     let Some(committed) = oracle.committed_at(index) else { return Ok(()) };
-    // Trimmed entries were applied, and another check has seen them then.
+    // A trimmed entry has been applied, so `state_machine_safety` has already checked it.
     let held = index <= node.base().index || node.term_at(index) == Some(committed.term);
     must!(
         "leader_completeness",

@@ -6,7 +6,6 @@ use mainstay_raft::Envelope;
 use crate::raft_sim::invariants::{Broken, Verdict};
 use crate::raft_sim::world::Member;
 
-/// Checks a message before the node sends it.
 pub(in crate::raft_sim) fn no_message_from_a_later_term(
     member: &Member,
     envelope: &Envelope,

@@ -4,7 +4,6 @@ use mainstay_raft::{Node, Role};
 
 use crate::raft_sim::invariants::{Broken, Oracle, Verdict};
 
-/// Checks a node after a step.
 pub(in crate::raft_sim) fn one_leader_per_term(oracle: &mut Oracle, node: &Node) -> Verdict {
     if node.role() != Role::Leader {
         return Ok(());

@@ -1,11 +1,10 @@
-//! A node gives one vote in each term, even if it loses power in between. A candidate votes for
-//! itself (Raft, §5.2; figure 2, "votedFor").
+//! A node votes at most once per term, even across a power cut. Requesting votes counts as voting
+//! for itself (Raft, §5.2; figure 2, "votedFor").
 
 use mainstay_raft::{Envelope, Message};
 
 use crate::raft_sim::invariants::{Broken, Oracle, Verdict};
 
-/// Checks a message before the node sends it.
 pub(in crate::raft_sim) fn one_vote_per_term(oracle: &mut Oracle, envelope: &Envelope) -> Verdict {
     let (id, term) = (envelope.from, envelope.term);
     let vote = match envelope.message {

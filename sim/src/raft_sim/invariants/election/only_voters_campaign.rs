@@ -4,9 +4,8 @@ use mainstay_raft::{Node, Role};
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks a node after a step.
 pub(in crate::raft_sim) fn only_voters_campaign(node: &Node) -> Verdict {
-    // A leader that was removed from the voters leads until it has handed over.
+    // A leader that is no longer a voter stays in office until its leader transfer completes.
     let leaves = node.role() == Role::Leader && node.transfer_target().is_some();
     let active = node.role() != Role::Follower && !leaves;
     must!(

@@ -1,5 +1,5 @@
-//! A node's term never falls while the node runs (Raft, §5.1). `hard_state_only_grows` checks the
-//! term on disk.
+//! A running node's term never decreases (Raft, §5.1). `hard_state_only_grows` covers the term on
+//! disk.
 
 use mainstay_raft::Node;
 use mainstay_types::Term;

@@ -5,8 +5,8 @@ use mainstay_types::{Index, NodeId};
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks a node after a step. Before the step, it was handing over to `before`, and its log ended
-/// at `last`.
+/// Checks a node after a step. `before` and `last` are its transfer target and last index before
+/// the step.
 pub(in crate::raft_sim) fn transfer_takes_no_commands(
     node: &Node,
     before: Option<NodeId>,

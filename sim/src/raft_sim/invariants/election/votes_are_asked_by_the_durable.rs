@@ -1,14 +1,14 @@
-//! A node asks for votes only when its term, its vote and its log are durable. Voters compare their
-//! logs with the log that the question names. If the end of that log were lost, they would elect a
-//! leader with a shorter log (see the docs of the core's `election.rs`). A question that leaves
-//! late, when the node no longer campauthenticates that term, cannot elect anybody.
+//! A candidate requests votes only once its term, its own vote and its log are durable. Voters
+//! compare their logs with the position in the request, so if the candidate could still lose that
+//! tail, they might elect a leader with a shorter log (see the core's `election.rs`). We ignore a
+//! request that is sent after the node has stopped campaigning in that term, since it can't elect
+//! it.
 
 use mainstay_raft::{Envelope, Message, Node, Role};
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 use crate::raft_sim::world::Member;
 
-/// Checks a message before the node sends it.
 pub(in crate::raft_sim) fn votes_are_asked_by_the_durable(
     member: &Member,
     envelope: &Envelope,

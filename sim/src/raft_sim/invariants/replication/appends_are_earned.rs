@@ -1,7 +1,7 @@
-//! The messages that a leader hears account for the appends that it sends. Otherwise each late
-//! rejection could make the leader send a whole window of appends again, and the follower may
-//! reject each of them in turn. The network then carries little else. A cluster may still make
-//! progress, so no other check sees it (Raft seed 200199946: 600 messages for each entry).
+//! The number of appends that a leader sends to a peer is bounded by the progress that it makes.
+//! Otherwise each delayed rejection could trigger a resend of the whole window, which the follower
+//! may reject again, until the network carries little else. The cluster can still commit during
+//! such a storm, so no other check notices it (Raft seed 200199946 sent 600 messages per entry).
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use mainstay_types::{Index, NodeId, Term};
 
 use crate::raft_sim::invariants::{Broken, Oracle, Verdict};
 
-/// What a leader may send before it has heard anything.
-const AT_FIRST: u64 = 32;
+/// How many appends a leader may send before it has earned any.
+const INITIAL_ALLOWANCE: u64 = 32;
 
-/// How many appends each message from a peer may cause. The leader sends the entry itself, and
-/// sends it again after the peer has rejected a later append that arrived first. The network also
-/// copies requests and responses. The rest is reserve.
-const EACH: u64 = 8;
+/// How many appends each earned credit allows. An entry is sent once, and again if a later append
+/// overtook it and was rejected. The network may also duplicate requests and responses. The rest is
+/// slack.
+const APPENDS_PER_CREDIT: u64 = 8;
 
-/// The appends that a leader has sent to a peer in a term.
+/// The appends that a leader has sent to one peer in one term, and the credits that it has earned.
 #[derive(Debug, Default)]
 pub(in crate::raft_sim) struct Flow {
     appends: u64,
@@ -27,16 +27,16 @@ pub(in crate::raft_sim) struct Flow {
     commit: Index,
 }
 
-/// All of them.
+/// Keyed by `(term, leader, peer)`.
 pub(in crate::raft_sim) type Flows = BTreeMap<(Term, NodeId, NodeId), Flow>;
 
-/// Checks a message before the node sends it.
 pub(in crate::raft_sim) fn appends_are_earned(oracle: &mut Oracle, envelope: &Envelope) -> Verdict {
     let Envelope { from, to, term, message } = envelope;
     let Message::Append { commit, .. } = message else { return Ok(()) };
     let flow = oracle.flows.entry((*term, *from, *to)).or_default();
     flow.appends += 1;
-    // A leader reports a commit at once, whether or not the peer has responded.
+    // A new commit index earns a credit, because the leader announces it without waiting for the
+    // peer.
     if *commit > flow.commit {
         flow.commit = *commit;
         flow.earned += 1;
@@ -44,14 +44,15 @@ pub(in crate::raft_sim) fn appends_are_earned(oracle: &mut Oracle, envelope: &En
     let Flow { appends, earned, .. } = *flow;
     must!(
         "appends_are_earned",
-        appends <= AT_FIRST + EACH * earned,
+        appends <= INITIAL_ALLOWANCE + APPENDS_PER_CREDIT * earned,
         "{from} has sent {to} {appends} appends in {term}, but only {earned} had a cause"
     );
     Ok(())
 }
 
-/// Notes each message that a node hears, with the node's term, when it arrives for the first time.
-/// Also notes the other events that make a leader ask again.
+/// Credits leader `id`, whose term is `term`, if `input` justifies another append: an
+/// acknowledgement of new entries, a heartbeat response, a connection failure or the end of a
+/// snapshot transfer.
 pub(in crate::raft_sim) fn note_heard(oracle: &mut Oracle, id: NodeId, term: Term, input: &Input) {
     let peer = match input {
         Input::Message(envelope) if envelope.term == term => envelope.from,

@@ -1,5 +1,5 @@
-//! An entry that a leader commits is on the disks of a quorum of the leader's configuration. The
-//! leader counts its own disk only if the entry is there (Raft, §5.3).
+//! A leader commits an entry only when it is durable on a quorum of the leader's configuration. The
+//! leader counts itself only once its own write has completed (Raft, §5.3).
 
 use mainstay_raft::{Node, Tally, tally};
 use mainstay_types::{LogPosition, NodeId};

@@ -1,5 +1,5 @@
-//! A leader counts copies only for entries of its own term. Older entries are committed with them,
-//! and never by themselves (Raft, §5.4.2, figure 8).
+//! A leader commits by counting replicas only for entries of its own term. Older entries are
+//! committed indirectly, by a later entry (Raft, §5.4.2, figure 8).
 
 use mainstay_raft::Node;
 

@@ -1,4 +1,4 @@
-//! A commit index never falls (Raft, §5.3).
+//! A running node's commit index never decreases (Raft, §5.3).
 
 use mainstay_raft::Node;
 use mainstay_types::Index;

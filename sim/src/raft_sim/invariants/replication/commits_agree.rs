@@ -1,5 +1,5 @@
-//! All nodes commit the same entry at the same index (Raft, §5.3; state machine safety, figure 3).
-//! Only a leader may add to the committed entries.
+//! All nodes commit the same entry at the same index, and the first to commit it is a leader (Raft,
+//! §5.3; state machine safety, figure 3).
 
 use mainstay_raft::{Node, Role};
 use mainstay_types::Index;
@@ -10,8 +10,8 @@ use super::commit_only_grows::commit_only_grows;
 use crate::raft_sim::invariants::{Broken, Committed, Oracle, Verdict};
 use crate::raft_sim::world::Members;
 
-/// Checks a node after a step. `before` is its commit index before the step. This also calls the
-/// other checks of a commit index.
+/// Checks a node after a step, and runs the other `commit_*` checks too. `before` is its commit
+/// index before the step.
 pub(in crate::raft_sim) fn commits_agree(
     oracle: &mut Oracle,
     node: &Node,

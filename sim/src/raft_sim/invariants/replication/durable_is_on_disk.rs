@@ -1,5 +1,6 @@
-//! The disk holds every entry that its node takes to be durable. After a truncation or a snapshot,
-//! other entries may stand at the same indexes. A report about the old log must not count for them.
+//! Every entry that the core considers persisted is really on disk. The risk is a write that
+//! completes after a truncation or snapshot: it must not count for the new entries at the same
+//! indexes.
 
 use mainstay_raft::Node;
 use mainstay_types::LogPosition;
@@ -7,7 +8,6 @@ use mainstay_types::LogPosition;
 use crate::raft_sim::disk::Disk;
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks a node after a step.
 pub(in crate::raft_sim) fn durable_is_on_disk(node: &Node, disk: &Disk) -> Verdict {
     let index = node.persisted();
     let term = node.term_at(index);

@@ -1,11 +1,12 @@
-//! The term on disk never falls, and a vote that was given in a term stays (Raft, §5.1, §5.2).
+//! The term on disk never decreases, and the vote on disk never changes within a term (Raft, §5.1,
+//! §5.2).
 
 use mainstay_raft::HardState;
 use mainstay_types::NodeId;
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks a disk across a write or a power loss.
+/// Compares the hard state before and after a write or a power cut.
 pub(in crate::raft_sim) fn hard_state_only_grows(
     id: NodeId,
     before: HardState,

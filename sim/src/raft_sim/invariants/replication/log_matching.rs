@@ -1,13 +1,13 @@
-//! Log matching: index and term identify an entry and everything before it (Raft, figure 3). The
-//! check runs when entries are handed to a disk. Each entry names the term of the one before, so
-//! equality also holds for all earlier entries.
+//! Log matching: an index and a term identify an entry and everything before it (Raft, figure 3).
+//! We compare each entry's content and its predecessor's term across nodes, which by induction
+//! covers all earlier entries.
 
 use mainstay_raft::{Entry, Node};
 
 use crate::raft_sim::invariants::{Broken, Oracle, Verdict};
 use crate::raft_sim::machine::digest;
 
-/// Checks entries that a node hands to its disk.
+/// Checks `entries` that a node is about to persist.
 pub(in crate::raft_sim) fn log_matching(
     oracle: &mut Oracle,
     node: &Node,

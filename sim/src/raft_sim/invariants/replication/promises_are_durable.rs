@@ -1,10 +1,10 @@
-//! A node sends a promise only when its disk holds what the promise is about (Raft, §5.1, "before
-//! responding to RPCs"). For a vote, that is the vote and its term. For an acceptance, it is the
-//! term and every entry up to the one named. `promises_survive` checks the same after a power loss,
-//! but only chance brings that about.
+//! A node sends a vote or an acknowledgement only once it is durable (Raft, §5.1, "before
+//! responding to RPCs"). A vote needs the term and the vote on disk, and an acknowledgement needs
+//! the term and all entries up to `matched`. `promises_survive` checks the same thing, but only if
+//! a power cut happens to hit at the right moment.
 //!
-//! An acceptance may leave late, when its sender is already in another term. Then it no longer
-//! binds the sender, because the log of the old term may be truncated by then.
+//! We ignore an acknowledgement that is sent after the node has moved to a later term, because the
+//! entries may legitimately have been truncated by then.
 
 use mainstay_raft::{AppendResponse, Envelope, Message};
 use mainstay_types::LogPosition;
@@ -12,7 +12,6 @@ use mainstay_types::LogPosition;
 use crate::raft_sim::invariants::{Broken, Verdict};
 use crate::raft_sim::world::Member;
 
-/// Checks a message before the node sends it.
 pub(in crate::raft_sim) fn promises_are_durable(member: &Member, envelope: &Envelope) -> Verdict {
     let (disk, term) = (&member.disk, envelope.term);
     let hard = disk.hard;
@@ -30,8 +29,8 @@ pub(in crate::raft_sim) fn promises_are_durable(member: &Member, envelope: &Enve
             };
             let Some(matched_term) = node.term_at(matched) else { return Ok(()) };
             let position = LogPosition::new(matched, matched_term);
-            // A torn hand-over may have left entries of a term on the disk, but not the hard state
-            // beside them. After a restart, the node takes its term from the entries.
+            // A torn write may have persisted a term's entries without the hard state. That
+            // suffices, because a restarting node also derives its term from its last entry.
             let durable = hard.term.max(disk.last().term);
             must!(
                 "promises_are_durable",

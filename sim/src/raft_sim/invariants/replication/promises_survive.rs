@@ -1,11 +1,12 @@
-//! The acceptances and votes that a node has sent to others survive a crash (Raft, §5.1).
+//! The acknowledgements and votes that a node has sent survive a crash (Raft, §5.1).
 
 use mainstay_types::{LogPosition, NodeId, Term};
 
 use crate::raft_sim::disk::Disk;
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks a disk after a power loss, by what its node had promised before.
+/// Checks `disk` after a power cut against the last entry that its node acknowledged and the last
+/// vote that it granted.
 pub(in crate::raft_sim) fn promises_survive(
     id: NodeId,
     disk: &Disk,
