@@ -69,7 +69,7 @@ impl Injection {
             disk.damage_write(how, noise);
             self.nemesis.hold(self.length).await;
         }
-        let (_, closed_cleanly) = self.world().stop(i, Duration::from_secs(30)).await;
+        let closed_cleanly = self.world().stop(i, Duration::from_secs(30)).await.graceful;
         match fault {
             Fault::CorruptRead => disk.damage_read(self.rng.below(8), noise),
             Fault::CorruptAtRest => disk.corrupt_log(noise),

@@ -484,7 +484,7 @@ impl Injection {
             }
             Fault::Stop => {
                 let Some(i) = self.random_serving() else { return false };
-                let (clean, _) = self.world().stop(i, Duration::from_secs(30)).await;
+                let clean = self.world().stop(i, Duration::from_secs(30)).await.in_time;
                 if !clean && !self.world().paused(i) {
                     let text = format!("{} did not stop in 30 s", self.world().slots[i].name);
                     self.nemesis.found.add(Violation::new("graceful-stop", text));

@@ -1,13 +1,13 @@
-//! Decides which rare code paths a run takes. This is the simulator's side of `buggify!`.
+//! The simulator's side of `buggify!`: decides which rare code paths a run takes.
 //!
-//! There are two steps, as in FoundationDB. When a run first reaches a site, the run decides
-//! whether the site is *active*. An active site then *fires* now and then, at its own rate. So each
-//! run has a few kinds of trouble often, and does not have all kinds hardly ever.
+//! As in FoundationDB, there are two decisions. The first time a run reaches a *site* (one use of
+//! the macro), we decide whether the site is *active* in this run. An active site then *fires* on a
+//! random fraction of its passes. Each run thus exercises a few rare paths heavily, rather than all
+//! of them hardly ever.
 //!
-//! Each site draws from its own random stream, which its name and the seed determine. So a new site
-//! changes nothing about the others. The state belongs to the thread of the run. When the run
-//! heals, no site fires any more ([`quiet`]), because only the ordinary code paths must make
-//! progress.
+//! Each site has its own random stream, derived from its name and the seed, so adding a site
+//! doesn't change the draws of the others. The state is thread-local. Once faults are healed, no
+//! site fires ([`quiet`]), because we require liveness only from the normal code paths.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,12 +16,10 @@ use rustc_hash::FxHashMap;
 
 use crate::runtime::rng::Rng;
 
-/// How often a run passed a site, and how often the site fired.
+/// How many times a run reached a site, and how many of those times it fired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SiteCounts {
-    /// How often the run reached it.
     pub reached: u64,
-    /// How often it fired.
     pub fired: u64,
 }
 
@@ -31,26 +29,27 @@ pub type Sites = BTreeMap<&'static str, SiteCounts>;
 struct Site {
     name: &'static str,
     rng: Rng,
-    /// Of a million passes, how many fire; 0 for a site that is not active.
+    /// Firings per million passes, or 0 if the site is inactive.
     rate: u32,
-    /// The rate for the first passes. Without it, a site that a run seldom reaches would hardly
-    /// ever fire.
+    /// The higher rate for the first [`EARLY_PASSES`] passes, without which a rarely reached site
+    /// would almost never fire.
     early_rate: u32,
     passes: SiteCounts,
 }
 
 struct State {
     seed: u64,
-    /// Of a million sites, how many are active.
+    /// The probability that a site is active, per million.
     density: u32,
     quiet: bool,
-    /// The sites that fire at half of their passes, whatever the seed draws for them.
+    /// Sites forced on by [`want`].
     wanted: Vec<&'static str>,
     sites: Vec<Site>,
-    /// The place of each name in `sites`. One name may stand at several addresses, so there are two
-    /// maps.
+    /// Indexes into `sites`. This is the authoritative map, since equal names may have different
+    /// addresses.
     by_name: BTreeMap<&'static str, usize>,
-    /// By address and length, because the linker may store one name as a part of another.
+    /// A cache in front of `by_name`, keyed by the name's `(address, length)`. The length matters
+    /// because the linker may store one string as a prefix of another.
     by_address: FxHashMap<(usize, usize), usize>,
 }
 
@@ -58,16 +57,16 @@ thread_local! {
     static STATE: RefCell<Option<State>> = const { RefCell::new(None) };
 }
 
-/// How often an active site fires. It never fires always, because some sites are then passed again
-/// at once, for ever.
+/// The rates that an active site can draw, per million passes. None is 100 %, because some sites
+/// cause an immediate retry and would loop forever.
 const RATES: [u32; 5] = [1_000, 5_000, 20_000, 100_000, 300_000];
 
-/// The lowest rate at the first passes of an active site.
+/// The minimum of `Site::early_rate` for an active site.
 const EARLY_RATE: u32 = 250_000;
 const EARLY_PASSES: u64 = 4;
 
-/// Sites that are active in at least half of the runs that have active sites at all. Their effects
-/// only show together with other rare events.
+/// Sites that are active with probability at least [`COMMON_DENSITY`] (unless the run has no active
+/// sites at all), because their effects show only in combination with other rare events.
 const COMMON: [&str; 4] = [
     "counts_have_small_buckets",
     "counts_have_small_groups",
@@ -75,13 +74,13 @@ const COMMON: [&str; 4] = [
     "driver_trims_all",
 ];
 const COMMON_DENSITY: u32 = 500_000;
-/// The lowest rate at their first passes.
+/// Replaces [`EARLY_RATE`] for the [`COMMON`] sites.
 const COMMON_EARLY_RATE: u32 = 500_000;
 
-/// How often a wanted site fires.
+/// The rate of a site forced on by [`want`].
 const WANTED_RATE: u32 = 500_000;
 
-/// Starts a run on this thread.
+/// Starts a run on this thread, in which `density` sites per million are active.
 pub fn begin(seed: u64, density: u32) {
     mainstay_runtime::buggify::install(decide);
     let (sites, by_name) = (Vec::new(), BTreeMap::new());
@@ -97,7 +96,8 @@ pub fn begin(seed: u64, density: u32) {
     }));
 }
 
-/// Lets one site fire at half of its passes, because the run is about its effect.
+/// Makes site `name` fire on half of its passes, for a run that tests its effect. Must be called
+/// before the site is first reached.
 pub fn want(name: &'static str) {
     assert!(SITES.contains(&name), "no site is called {name}");
     STATE.with_borrow_mut(|state| {
@@ -107,7 +107,7 @@ pub fn want(name: &'static str) {
     });
 }
 
-/// Returns how often a site has fired in this thread's run.
+/// Returns how many times site `name` has fired in this thread's run.
 pub fn fired(name: &str) -> u64 {
     assert!(SITES.contains(&name), "no site is called {name}");
     STATE.with_borrow(|state| {
@@ -116,7 +116,7 @@ pub fn fired(name: &str) -> u64 {
     })
 }
 
-/// Stops all sites in this thread's run.
+/// Stops all sites from firing for the rest of this thread's run.
 pub fn quiet() {
     STATE.with_borrow_mut(|state| {
         if let Some(state) = state {
@@ -148,7 +148,8 @@ impl State {
         fires
     }
 
-    /// Finds a site by the address of its name, because a run asks this millions of times.
+    /// Returns the site's index, creating the site on first use. A run calls this millions of
+    /// times, so the fast path looks up the name's address instead of comparing strings.
     fn find(&mut self, name: &'static str) -> usize {
         let address = (name.as_ptr().addr(), name.len());
         if let Some(at) = self.by_address.get(&address) {
@@ -315,7 +316,8 @@ mod tests {
 
     use super::*;
 
-    /// If a site is not listed, nobody knows whether a run ever reaches it.
+    /// An unlisted site would be missing from the coverage report, so we wouldn't notice if no run
+    /// reached it.
     #[test]
     fn the_sites_in_the_sources_are_those_listed_each_with_a_name_of_its_own() {
         let mut found = Vec::new();

@@ -1,21 +1,22 @@
-//! The threads of a process whose work takes time.
+//! Simulated CPU time, for machines with resource limits.
 //!
-//! A thread polls one task at a time. After a poll, it is busy for as long as the work of that poll
-//! takes, and its other tasks wait in line. So a long loop delays heartbeats or other clients, as
-//! it does in production. Each thread has a CPU of its own.
+//! A [`Thread`] polls one task at a time. After each poll it stays busy for as long as that poll's
+//! work would have taken, while its other tasks queue. A long loop therefore delays heartbeats and
+//! other clients, as it does in production. Each thread has a core to itself.
 //!
-//! Work is measured in *units*, and never by the real clock. It has two sources:
-//! - Each poll, and each call of [`mainstay_runtime::work::count`]. The seed alone decides these
-//!   units, so they add up.
-//! - Allocations. The first run of a program allocates a little more than later ones, because it
-//!   fills static variables. So these units count only in whole batches within one poll.
+//! Work is measured in abstract *units*, because real time would not be deterministic. They come
+//! from two sources:
+//! - Each poll, and each call of [`mainstay_runtime::work::count`]. These depend only on the seed,
+//!   so they accumulate exactly.
+//! - Allocations. The first run in an OS process allocates slightly more than later ones, because
+//!   it initialises statics. To hide that difference, each poll's allocation units are rounded down
+//!   to a multiple of `BATCH_UNITS`.
 //!
-//! The clock of a thread advances during a long poll, so code that limits its turns by time works.
-//! All effects of the poll happen at its beginning, though. So a thread's clock may be ahead of the
-//! clocks of other threads.
+//! The clock advances during a long poll, so code that yields after a time slice works. However,
+//! all effects of the poll happen at its start, so one thread's clock may be ahead of the others.
 //!
-//! NB: The optimiser removes some allocations. So another build profile may run the same seed
-//! differently.
+//! The optimiser removes some allocations, so the same seed may run differently under another build
+//! profile.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -29,27 +30,26 @@ use crate::runtime::memory::Heap;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 
-/// The units of a poll that does nothing else.
+/// The base cost of a poll.
 const POLL_UNITS: usize = 10;
 
-/// A thread takes the time for its work when it has done this many units.
+/// A thread accumulates work until it has this many units, and then sleeps for all of them.
 const BATCH_UNITS: usize = 4_096;
 
 thread_local! {
-    /// The units that the server's code has counted.
+    /// The running total of `mainstay_runtime::work::count`.
     static COUNTED: Cell<usize> = const { Cell::new(0) };
-/// The poll that is running.
+/// The meter of the poll in progress, if any.
 static RUNNING: Cell<Option<Meter>> = const { Cell::new(None) };
 }
 
-/// The CPUs and the memory of a machine with limits.
+/// The CPU and memory model of a machine with resource limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Cpu {
-    /// The heap of its processes.
+    /// The heap that the machine's processes allocate from.
     pub heap: Heap,
-    /// The number of threads that serve clients.
     pub serving_threads: usize,
-    /// The time of one unit of work.
+    /// How long one unit of work takes. Zero makes work free.
     pub unit: Duration,
 }
 
@@ -59,16 +59,16 @@ impl Cpu {
     }
 }
 
-/// One thread of a process.
+/// One simulated thread of a process.
 pub struct Thread {
     machine: Arc<Mutex<Machine>>,
-    /// The units that have not taken their time yet. The running task holds the lock, which is
-    /// fair.
+    /// Units of work that the thread has not slept for yet. The running task holds this lock, and
+    /// since tokio's mutex is fair, waiting tasks run in FIFO order.
     turn: tokio::sync::Mutex<usize>,
 }
 
 impl Thread {
-    /// Makes an idle thread, if the machine has limits.
+    /// Returns `None` if the machine has no resource limits.
     pub fn new(machine: &Arc<Mutex<Machine>>) -> Option<Arc<Self>> {
         lock(machine).cpu?;
         mainstay_runtime::work::install(|units| COUNTED.set(COUNTED.get().wrapping_add(units)));
@@ -83,8 +83,8 @@ impl Thread {
             let cpu = lock(&self.machine).cpu.expect("a machine keeps its limits");
             let meter = Meter { cpu, counted: COUNTED.get(), allocated: cpu.heap.usage().work };
             let polled = poll_fn(|cx| Poll::Ready(meter.during(|| task.as_mut().poll(cx)))).await;
-            // Free work leaves no remainder, because the start of the first run allocates much more
-            // than later ones.
+            // Don't accumulate anything while work is free. That is during startup, where the first
+            // run in an OS process allocates much more than later ones.
             if !cpu.unit.is_zero() {
                 *owed += POLL_UNITS + meter.units();
             }
@@ -95,7 +95,7 @@ impl Thread {
             drop(owed);
             match polled {
                 Poll::Ready(output) => return output,
-                // The task may have been woken during the sleep.
+                // Poll again immediately, because the sleep may have consumed the task's wake-up.
                 Poll::Pending if is_due => {}
                 Poll::Pending => woken().await,
             }
@@ -103,7 +103,7 @@ impl Thread {
     }
 }
 
-/// The counts at the beginning of a poll.
+/// The work counters at the start of a poll.
 #[derive(Clone, Copy)]
 struct Meter {
     cpu: Cpu,
@@ -120,7 +120,7 @@ impl Meter {
         output
     }
 
-    /// Returns the units since then.
+    /// Returns the units of work done since the poll started.
     fn units(self) -> usize {
         COUNTED.get().wrapping_sub(self.counted)
             + whole_batches(self.cpu.heap.usage().work - self.allocated)
@@ -131,12 +131,12 @@ fn whole_batches(units: usize) -> usize {
     units / BATCH_UNITS * BATCH_UNITS
 }
 
-/// Returns how long the running poll has taken so far.
+/// Returns the simulated time that the current poll has consumed so far.
 pub fn spent() -> Duration {
     RUNNING.get().map_or(Duration::ZERO, |meter| meter.cpu.time_for(whole_batches(meter.units())))
 }
 
-/// Runs a task on a thread, or without any limits if there is none.
+/// Runs `task` on `thread`, or at no CPU cost if that is `None`.
 pub async fn run_on<F: Future>(thread: Option<Arc<Thread>>, task: F) -> F::Output {
     match thread {
         Some(thread) => thread.run(task).await,
@@ -144,7 +144,7 @@ pub async fn run_on<F: Future>(thread: Option<Arc<Thread>>, task: F) -> F::Outpu
     }
 }
 
-/// Completes when the task is polled the next time.
+/// Returns `Pending` once, without registering a waker: the inner task has already registered it.
 async fn woken() {
     let mut was_polled = false;
     poll_fn(

@@ -1,12 +1,11 @@
-//! TLS in which the seed decides every byte.
+//! Deterministic TLS: the seed decides every byte on the wire.
 //!
-//! ring takes its randomness from the kernel and accepts none from its caller. So this module
-//! replaces the parts that draw. Random bytes come from the run's own stream, and the key exchange
-//! has no secret, because nobody eavesdrops in a simulation. ring still provides the rest: cipher
-//! suites, hashes, and Ed25519, whose signatures depend on key and message alone. So all
-//! certificates use Ed25519.
+//! ring gets its randomness from the kernel and can't be seeded, so we replace the parts of the
+//! rustls provider that need any. Random bytes come from a seeded stream, and the key exchange is a
+//! fake without secrets. ring still provides the cipher suites, hashes and signatures. All
+//! certificates use Ed25519, because its signatures are deterministic.
 //!
-//! The random stream belongs to the thread of the run. [`begin`] starts it.
+//! The stream is thread-local, and [`begin`] must seed it before the first handshake.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -28,7 +27,7 @@ thread_local! {
     static STREAM: RefCell<Option<Rng>> = const { RefCell::new(None) };
 }
 
-/// Starts the randomness of a run on this thread.
+/// Seeds this thread's TLS randomness for a new run.
 pub fn begin(seed: u64) {
     STREAM.set(Some(Rng::new(seed, "cryptography")));
 }
@@ -42,10 +41,9 @@ fn fill(bytes: &mut [u8]) {
     });
 }
 
-/// Returns the cryptography provider of a run.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
-        kx_groups: vec![&Open],
+        kx_groups: vec![&XorKeyExchange],
         secure_random: &Seeded,
         ..rustls::crypto::ring::default_provider()
     }
@@ -62,17 +60,17 @@ impl SecureRandom for Seeded {
     }
 }
 
-/// A key exchange with X25519's name and length. Its secret follows from the two public values.
+/// Poses as X25519, but the shared secret is just the XOR of the two public values.
 #[derive(Debug)]
-struct Open;
+struct XorKeyExchange;
 
 const SHARE: usize = 32;
 
-impl SupportedKxGroup for Open {
+impl SupportedKxGroup for XorKeyExchange {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let mut share = [0; SHARE];
         fill(&mut share);
-        Ok(Box::new(Shown(share)))
+        Ok(Box::new(PublicShare(share)))
     }
 
     fn name(&self) -> NamedGroup {
@@ -80,10 +78,9 @@ impl SupportedKxGroup for Open {
     }
 }
 
-/// The public value of one side.
-struct Shown([u8; SHARE]);
+struct PublicShare([u8; SHARE]);
 
-impl ActiveKeyExchange for Shown {
+impl ActiveKeyExchange for PublicShare {
     fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, Error> {
         if peer.len() != SHARE {
             return Err(PeerMisbehaved::InvalidKeyShare.into());
@@ -101,19 +98,19 @@ impl ActiveKeyExchange for Shown {
     }
 }
 
-/// The certificate files that everybody in a run uses.
+/// The paths of a run's PEM files.
 #[derive(Clone, Debug)]
 pub struct Files {
-    /// The authority's certificate.
+    /// The CA certificate.
     pub authority: PathBuf,
-    /// The certificate of all members and clients.
+    /// The one certificate that all members and clients share.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The private key of `certificate`.
     pub key: PathBuf,
 }
 
 impl Files {
-    /// Makes the files, for these hosts.
+    /// Writes a CA, and a certificate that is valid for all `hosts`, into `dir`.
     pub fn make(dir: &Path, hosts: Vec<String>) -> Self {
         let authority_key = key(1);
         let mut authority = CertificateParams::default();
@@ -140,7 +137,6 @@ impl Files {
         }
     }
 
-    /// Returns the TLS options of a run's clients.
     pub fn client(&self) -> ClientTlsOptions {
         ClientTlsOptions {
             trusted_ca_file: Some(self.authority.clone()),
@@ -150,7 +146,7 @@ impl Files {
     }
 }
 
-/// Makes an Ed25519 key from one byte, in the format of RFC 8410.
+/// Builds a fixed Ed25519 key whose 32 bytes all equal `byte` (PKCS #8, RFC 8410).
 fn key(byte: u8) -> KeyPair {
     let mut der = vec![0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
     der.extend([byte; 32]);

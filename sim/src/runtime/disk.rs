@@ -1,34 +1,31 @@
-//! The simulated disk: real files in a temporary directory, and a record of what was not yet
-//! synced.
+//! The simulated disk: real files in a temporary directory, plus an undo log of unsynced changes.
 //!
-//! Everything is written to real files at once, because LMDB reads its file through a memory map.
-//! For each write since a file's last sync, the tracker keeps what was there before. A power loss
-//! first resets the file to its last synced content. Then it applies some of the unsynced writes
-//! again. The run's [`Persistence`] model chooses them: none, all, a prefix, any subset, or any
-//! subset of 512-byte sectors (torn). The same holds for names. A created, renamed or removed name
-//! is certain only after a sync of its directory, and a power loss may undo the newest of these
-//! changes.
+//! Every write goes to the real file immediately, because LMDB reads through `mmap`. For each write
+//! since a file's last fsync, we also keep the bytes that it replaced. A power cut rolls the file
+//! back to its last synced content and then replays some of the unsynced writes, as chosen by the
+//! [`Persistence`] model: none, all, a prefix, any subset, or any subset of their 512-byte sectors.
+//! Directory entries work alike: a create, rename or unlink is durable only once the directory has
+//! been synced, and a power cut may undo the most recent ones.
 //!
-//! The log uses the disk through the runtime's interface, [`SimDisk`]. LMDB calls the C library
-//! itself, so [`intercept`] catches its `pwrite`, `pwritev`, `fdatasync` and so on. So the real
-//! LMDB runs under the same model, with production's flags.
+//! The Raft log does its I/O through [`SimDisk`], our implementation of the runtime's `Disk`. LMDB
+//! calls libc directly, so [`intercept`] overrides `pwrite`, `pwritev`, `fdatasync` and the like.
+//! The real LMDB therefore runs under the same model, with its production flags.
 //!
 //! Invariants:
-//! - Each handle carries the epoch of the process that opened it. So destructors and late jobs of a
-//!   killed process change nothing on the disk.
-//! - A killed process loses nothing that it wrote, because the kernel has it. Only a power loss
+//! - Each handle carries the *epoch* of the process that opened it, and fails once that process is
+//!   dead. Destructors and late jobs of a killed process thus can't change the disk.
+//! - Killing a process loses none of its writes, since they are in the page cache. Only a power cut
 //!   loses data.
-//! - Syncs cost no real I/O, because the tracker decides what is durable.
-//! - A failed sync loses the data that it should have made durable. Processes can still read the
-//!   data, and later syncs succeed without it. The next power loss shows that the disk never had
-//!   it. Only writing the data again helps.
-//! - A removed file takes no space once its removal is certain. So a run's disks stay as small as
-//!   the members' data.
+//! - An fsync does no real I/O: the undo log alone decides what is durable.
+//! - A failed fsync loses the writes that it covered, as on Linux. They remain readable and later
+//!   fsyncs succeed, but the next power cut discards them unless they were written again.
+//! - A deleted file is really removed once the unlink is durable, so a run's disks stay about as
+//!   small as the members' data.
 //!
-//! The disk can also break its contract on request (`disk/damage.rs`).
+//! Silent corruption and read errors are in `disk/damage.rs`.
 //!
-//! Left out: writes to different files have no common order. Each file's lost writes are chosen
-//! independently, which covers every order.
+//! We don't model an order between writes to different files. Each file's lost writes are drawn
+//! independently, which covers every possible order.
 
 mod caught;
 mod damage;
@@ -55,60 +52,53 @@ use crate::runtime::trace::{Trace, lock};
 
 const SECTOR: usize = 512;
 
-/// The unsynced writes that are on the disk after a power loss.
+/// Which of a file's unsynced writes survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Persistence {
-    /// Nothing of them.
     Nothing,
-    /// All of them.
     All,
-    /// The oldest ones.
+    /// The oldest writes, up to a random point.
     Prefix,
-    /// Any of them, each whole.
+    /// A random subset of whole writes.
     Subset,
-    /// Any of their sectors of 512 bytes.
+    /// A random subset of their 512-byte sectors.
     Torn,
 }
 
 impl Persistence {
-    /// All of them.
     pub const ALL: [Self; 5] = [Self::Nothing, Self::All, Self::Prefix, Self::Subset, Self::Torn];
 }
 
-/// Counts what happened on a disk, so that a report can show which faults took effect.
+/// Event counts for one disk, so that a report can show which faults actually took effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Calls that wrote, synced or renamed.
+    /// Calls at which a crash can be scheduled: opens, writes, resizes, syncs, renames and so on.
     pub operations: u64,
-    /// Syncs.
     pub syncs: u64,
-    /// Power losses.
     pub power_losses: u64,
-    /// Unsynced writes that a power loss removed, as a whole or in part.
+    /// Unsynced writes that a power cut discarded, entirely or in part.
     pub lost_writes: u64,
-    /// The same for each model, in the order of [`Persistence::ALL`]. For the model that keeps all,
-    /// this counts the writes that were kept.
+    /// `lost_writes` per model, in the order of [`Persistence::ALL`]. Since [`Persistence::All`]
+    /// loses nothing, its entry counts the unsynced writes that survived instead.
     pub met: [u64; Persistence::ALL.len()],
-    /// Changes of names that a power loss undid.
+    /// Creates, renames and unlinks that a power cut undid.
     pub lost_names: u64,
-    /// Calls that failed because the disk was full.
+    /// Calls that failed with `ENOSPC`.
     pub full: u64,
-    /// Calls that failed with an I/O error.
+    /// Calls that failed with `EIO`.
     pub errors: u64,
-    /// Bits flipped.
     pub flips: u64,
-    /// Calls by LMDB that were intercepted.
+    /// Intercepted calls from LMDB.
     pub engine: u64,
-    /// Syncs by LMDB that were intercepted.
+    /// The syncs among `engine`.
     pub engine_syncs: u64,
-    /// Processes that died in the middle of a disk call.
+    /// Scheduled crashes that happened.
     pub crashes: u64,
-    /// Reads and writes that were damaged without an error.
+    /// Silent corruptions of reads, writes or stored files.
     pub damages: u64,
 }
 
 impl Counters {
-    /// Adds another disk's.
     pub fn add(&mut self, other: &Self) {
         self.operations += other.operations;
         self.syncs += other.syncs;
@@ -128,22 +118,20 @@ impl Counters {
     }
 }
 
-/// One machine's disk. All processes that ever ran on the machine share it.
+/// One machine's disk, which outlives the processes that use it.
 pub struct HostDisk {
     root: PathBuf,
     epoch: AtomicU64,
-    /// Whether a process is alive. LMDB's calls carry no epoch. But LMDB's environment is closed
-    /// before the next process starts, so the calls belong to the running process.
+    /// Whether a process is alive. LMDB's calls carry no epoch, but we can attribute them to the
+    /// current process because the previous environment is closed before the next process starts.
     running: AtomicBool,
     state: Mutex<State>,
-    /// Called when the process dies in the middle of an operation. Its network must stop in the
-    /// same instant. Otherwise the process could still report something that it never did.
+    /// Called when a scheduled crash happens, to cut off the process's network in the same instant.
+    /// Otherwise the process could still send messages about a write that never happened.
     on_crash: Mutex<Option<OnCrash>>,
-    /// How many files and sockets may be open, and a function that counts those that are not in
-    /// `open`.
+    /// The descriptor limit, and a function that counts the descriptors not covered by `open`.
     descriptors: Mutex<Option<(usize, CountSockets)>>,
-    /// Each file that is open through [`SimDisk`] holds a clone, so the count of clones is the
-    /// count of files.
+    /// Each [`SimFile`] holds a clone, so the strong count tracks the number of open files.
     open: Arc<()>,
     trace: Trace,
 }
@@ -158,35 +146,35 @@ struct State {
     trash: u64,
     locks: BTreeMap<PathBuf, u64>,
     counters: Counters,
-    /// The process dies in this many further operations.
+    /// Operations left until a scheduled crash.
     crash_in: Option<u64>,
     full: bool,
-    /// The bytes by which files may still grow; `None` for as many as they like.
+    /// How many more bytes files may grow by, or `None` for no limit.
     room: Option<u64>,
-    /// The size that the disk reports; `None` for a huge one.
+    /// The capacity that the disk reports. `None` reports 1 TiB.
     size: Option<u64>,
-    /// This many operations fail with an I/O error.
-    fail: u64,
-    /// The next sync fails.
+    /// How many of the next writing operations fail with `EIO`.
+    fail_writes: u64,
+    /// Whether the next sync of any file or directory fails.
     fail_sync: bool,
-    /// The next sync of the log fails.
+    /// Whether the next sync of a Raft log file fails.
     fail_log_sync: bool,
-    /// The process dies in this many further syncs.
+    /// Syncs left until a scheduled crash.
     crash_in_sync: Option<u64>,
-    /// The process dies in this many further syncs of the log.
+    /// Syncs of Raft log files left until a scheduled crash.
     crash_in_log_sync: Option<u64>,
-    /// This many reads fail with an I/O error.
+    /// How many of the next reads fail with `EIO`.
     fail_reads: u64,
-    /// Damage to the next read, or to the next write to the log, without an error.
+    /// Pending silent corruption of a read, and of the next write to the Raft log.
     read_damage: Option<ReadDamage>,
     write_damage: Option<(WriteDamage, u64)>,
 }
 
-/// Every tracked file of this program, by device and inode. The intercepted calls find their file
-/// here.
+/// The tracked files of all runs in this OS process, by `(device, inode)`. Intercepted calls have
+/// only a descriptor, and look their file up here.
 static TRACKED: LazyLock<Mutex<HashMap<(u64, u64), Owner>>> = LazyLock::new(Mutex::default);
 
-/// The disks whose directories LMDB may open files in.
+/// All live disks, so that we can tell from its path which one a file opened by LMDB is on.
 static ROOTS: Mutex<Vec<Arc<HostDisk>>> = Mutex::new(Vec::new());
 
 #[derive(Clone)]
@@ -196,19 +184,19 @@ struct Owner {
     tracked: Arc<Mutex<Tracked>>,
 }
 
-/// Counts down to a scheduled crash, and says whether the crash happens now.
-fn counted_down(left: &mut Option<u64>) -> bool {
+/// Decrements the countdown to a scheduled crash, and returns `true` if the crash is due.
+fn count_down(left: &mut Option<u64>) -> bool {
     let Some(left) = left else { return false };
     *left = left.saturating_sub(1);
     *left == 0
 }
 
-fn gone() -> io::Error {
+fn dead_process_error() -> io::Error {
     io::Error::other("the process that opened this is dead")
 }
 
 impl HostDisk {
-    /// Creates an empty disk in a real directory, which must exist and be empty.
+    /// `root` must be an existing, empty directory.
     pub fn new(root: PathBuf, trace: Trace) -> Arc<Self> {
         intercept::install();
         let disk = Arc::new(Self {
@@ -225,41 +213,43 @@ impl HostDisk {
         disk
     }
 
-    /// The real directory that stands for the whole disk.
+    /// The real directory that holds the disk's files.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Opens the disk for a new process: handles of earlier ones stop working.
+    /// Opens the disk for a new process. This invalidates all earlier handles, releases their
+    /// locks, and cancels pending crashes and write or sync errors.
     pub fn boot(self: &Arc<Self>) -> SimDisk {
         let epoch = self.epoch.fetch_add(1, Ordering::SeqCst) + 1;
         self.running.store(true, Ordering::SeqCst);
         let mut state = lock(&self.state);
         state.locks.clear();
         state.crash_in = None;
-        (state.fail, state.fail_sync, state.crash_in_sync) = (0, false, None);
+        (state.fail_writes, state.fail_sync, state.crash_in_sync) = (0, false, None);
         (state.crash_in_log_sync, state.fail_log_sync) = (None, false);
         drop(state);
         SimDisk { host: self.clone(), epoch }
     }
 
-    /// Marks the process as dead. Nothing that it has open works any more.
+    /// Marks the current process as dead, so that I/O through its handles fails from now on.
     pub fn freeze(&self) {
         self.epoch.fetch_add(1, Ordering::SeqCst);
         self.running.store(false, Ordering::SeqCst);
     }
 
-    /// Sets what else happens in the instant of a scheduled crash.
+    /// Sets the callback that runs at the instant of a scheduled crash.
     pub fn on_crash(&self, act: impl Fn() + Send + Sync + 'static) {
         *lock(&self.on_crash) = Some(Box::new(act));
     }
 
-    /// Lets the process die in its `n`-th disk operation from now on, before it takes effect.
+    /// Crashes the process in its `n`-th disk operation from now, before that operation takes
+    /// effect.
     pub fn crash_in(&self, n: u64) {
         lock(&self.state).crash_in = Some(n.max(1));
     }
 
-    /// Kills the process now, in the middle of its present operation.
+    /// Crashes the process immediately, even in the middle of a job.
     pub fn crash(&self) {
         self.freeze();
         let mut state = lock(&self.state);
@@ -271,23 +261,25 @@ impl HostDisk {
         }
     }
 
-    /// Makes the disk full, or no longer full.
+    /// While `full` is set, creating or growing a file fails with `ENOSPC`.
     pub fn set_full(&self, full: bool) {
         lock(&self.state).full = full;
     }
 
-    /// Sets by how many bytes files may still grow. Removed files give no space back.
+    /// Limits how many more bytes files may grow by. Deleting files doesn't give space back.
     pub fn set_room(&self, room: Option<u64>) {
         lock(&self.state).room = room;
     }
 
-    /// Makes the disk a small one. It always reports all of its size as free, so that a run can go
-    /// on.
+    /// Sets the capacity that the disk reports. Unless [`HostDisk::set_room`] or
+    /// [`HostDisk::set_full`] says otherwise, all of it is reported as free, so the run never fills
+    /// it.
     pub fn set_size(&self, bytes: u64) {
         lock(&self.state).size = Some(bytes);
     }
 
-    /// Limits how many files and sockets the machine's processes may have open together.
+    /// Limits open files plus `sockets()` to `most`. Opening a file beyond that fails with
+    /// `EMFILE`.
     pub fn limit_descriptors(
         &self,
         most: usize,
@@ -296,8 +288,7 @@ impl HostDisk {
         *lock(&self.descriptors) = Some((most, Box::new(sockets)));
     }
 
-    /// Says whether another file may be opened.
-    fn has_descriptor(&self) -> io::Result<()> {
+    fn check_descriptor_limit(&self) -> io::Result<()> {
         let limit = lock(&self.descriptors);
         let Some((most, sockets)) = &*limit else { return Ok(()) };
         if Arc::strong_count(&self.open) + sockets() <= *most {
@@ -306,38 +297,36 @@ impl HostDisk {
         Err(io::Error::from_raw_os_error(libc::EMFILE))
     }
 
-    /// Lets the next `n` writes fail with an I/O error.
+    /// Makes the next `n` writing operations fail with `EIO`.
     pub fn fail_writes(&self, n: u64) {
-        lock(&self.state).fail = n;
+        lock(&self.state).fail_writes = n;
     }
 
-    /// Lets the next sync fail. The data that it should have made durable is lost.
+    /// Makes the next sync fail with `EIO`, which loses the writes that it covered.
     pub fn fail_sync(&self) {
         lock(&self.state).fail_sync = true;
     }
 
-    /// Lets the next sync of the log fail. The data that it should have made durable is lost.
+    /// Like [`HostDisk::fail_sync`], but waits for a sync of a Raft log file. `false` cancels it.
     pub fn fail_log_sync(&self, fails: bool) {
         lock(&self.state).fail_log_sync = fails;
     }
 
-    /// Lets the process die in its `n`-th sync from now on, before that takes effect.
+    /// Crashes the process in its `n`-th sync from now, before the data becomes durable.
     pub fn crash_in_sync(&self, n: u64) {
         lock(&self.state).crash_in_sync = Some(n.max(1));
     }
 
-    /// Lets the process die in its `n`-th sync of a file of the log from now on, before that takes
-    /// effect.
+    /// Like [`HostDisk::crash_in_sync`], but counts only syncs of Raft log files.
     pub fn crash_in_log_sync(&self, n: u64) {
         lock(&self.state).crash_in_log_sync = Some(n.max(1));
     }
 
-    /// Returns the counts so far.
     pub fn counters(&self) -> Counters {
         lock(&self.state).counters
     }
 
-    /// Flips one bit of a file.
+    /// Flips bit `bit % 8` of the byte at `offset`.
     pub fn flip(&self, path: &Path, offset: u64, bit: u8) -> io::Result<()> {
         let file = File::options().read(true).write(true).open(path)?;
         let mut byte = [0];
@@ -348,8 +337,8 @@ impl HostDisk {
         Ok(())
     }
 
-    /// Takes the power of a machine whose process is dead and whose LMDB environment is closed. The
-    /// persistence model decides what remains of the unsynced writes.
+    /// Applies a power cut: discards the unsynced changes that `model` doesn't keep. The process
+    /// must already be dead and its LMDB environment closed, because we rewrite the mapped file.
     pub fn power_loss(&self, model: Persistence, rng: &mut Rng) {
         self.freeze();
         let mut state = lock(&self.state);
@@ -357,8 +346,8 @@ impl HostDisk {
         let files: Vec<_> = state.files.values().cloned().collect();
         for tracked in files {
             let mut tracked = lock(&tracked);
-            let unsynced = tracked.open();
-            let lost = tracked.lose(model, rng);
+            let unsynced = tracked.unsynced_writes();
+            let lost = tracked.apply_power_loss(model, rng);
             state.counters.lost_writes += lost;
             let met = if model == Persistence::All { unsynced } else { lost };
             state.counters.met[model as usize] += met;
@@ -378,7 +367,7 @@ impl HostDisk {
         }
     }
 
-    /// Removes all files: the machine gets a new disk.
+    /// Removes all files, as if the disk had been replaced.
     pub fn wipe(&self) {
         self.freeze();
         let mut state = lock(&self.state);
@@ -393,7 +382,7 @@ impl HostDisk {
         }
     }
 
-    /// Removes this disk from the tables of the program. Called at the end of a run.
+    /// Removes this disk from `ROOTS` and `TRACKED` at the end of a run.
     pub fn forget(&self) {
         lock(&ROOTS).retain(|disk| !std::ptr::eq(&raw const **disk, self));
         let mut state = lock(&self.state);
@@ -406,8 +395,8 @@ impl HostDisk {
         self.epoch.load(Ordering::SeqCst) == epoch
     }
 
-    /// Takes space for new data, or rejects if the disk is full.
-    fn needs_room(&self, bytes: u64) -> io::Result<()> {
+    /// Accounts for `bytes` of growth, or fails with `ENOSPC`.
+    fn reserve_space(&self, bytes: u64) -> io::Result<()> {
         let mut state = lock(&self.state);
         if !state.full && state.room.is_none_or(|room| room >= bytes) {
             state.room = state.room.map(|room| room - bytes);
@@ -417,51 +406,52 @@ impl HostDisk {
         Err(io::Error::from_raw_os_error(libc::ENOSPC))
     }
 
-    /// Counts an operation of a process, and says whether the operation happens.
+    /// Counts a disk operation. Fails if the process is dead, if it crashes here, or (only with
+    /// `writes`) if a write error is pending.
     fn operation(&self, epoch: u64, writes: bool) -> io::Result<()> {
         if !self.alive(epoch) {
-            return Err(gone());
+            return Err(dead_process_error());
         }
         let mut state = lock(&self.state);
         state.counters.operations += 1;
-        if counted_down(&mut state.crash_in) {
+        if count_down(&mut state.crash_in) {
             drop(state);
             self.crash();
-            return Err(gone());
+            return Err(dead_process_error());
         }
-        if writes && state.fail > 0 {
-            state.fail -= 1;
+        if writes && state.fail_writes > 0 {
+            state.fail_writes -= 1;
             state.counters.errors += 1;
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         Ok(())
     }
 
-    /// Counts a sync of the log, and says whether the sync happens.
-    fn syncs_log(&self, epoch: u64) -> io::Result<()> {
+    /// Applies the faults that target syncs of the Raft log. The caller then does the actual sync.
+    fn begin_log_sync(&self, epoch: u64) -> io::Result<()> {
         if !self.alive(epoch) {
-            return Err(gone());
+            return Err(dead_process_error());
         }
         let mut state = lock(&self.state);
-        // The sync itself follows, and fails there.
+        // `begin_sync` comes next, and reports the failure.
         state.fail_sync |= std::mem::take(&mut state.fail_log_sync);
-        let injections = counted_down(&mut state.crash_in_log_sync);
+        let crashes = count_down(&mut state.crash_in_log_sync);
         drop(state);
-        if injections {
+        if crashes {
             self.crash();
-            return Err(gone());
+            return Err(dead_process_error());
         }
         Ok(())
     }
 
-    fn syncs(&self, epoch: u64) -> io::Result<()> {
+    fn begin_sync(&self, epoch: u64) -> io::Result<()> {
         self.operation(epoch, false)?;
         self.trace.note("sync", [self.machine(), 0, 0]);
         let mut state = lock(&self.state);
-        if counted_down(&mut state.crash_in_sync) {
+        if count_down(&mut state.crash_in_sync) {
             drop(state);
             self.crash();
-            return Err(gone());
+            return Err(dead_process_error());
         }
         state.counters.syncs += 1;
         if std::mem::take(&mut state.fail_sync) {
@@ -471,7 +461,7 @@ impl HostDisk {
         Ok(())
     }
 
-    /// Tracks a file by its inode, under the epoch of the process that opened it last.
+    /// Starts or continues tracking `file`, and attributes it to the process with this `epoch`.
     fn track(self: &Arc<Self>, file: &File, epoch: u64) -> io::Result<Owner> {
         let _simulator = Heap::NONE.enter();
         let meta = file.metadata()?;
@@ -486,7 +476,8 @@ impl HostDisk {
         Ok(owner)
     }
 
-    /// Returns a number for the trace that does not change from run to run.
+    /// Identifies the machine in the trace. We hash only the directory's name, because its full
+    /// path differs between runs.
     fn machine(&self) -> u64 {
         let name = self.root.file_name().unwrap_or_default();
         name.as_encoded_bytes().iter().fold(0, |n, b| n * 31 + u64::from(*b))
@@ -509,22 +500,24 @@ impl Owner {
         let _simulator = Heap::NONE.enter();
         self.host.operation(self.epoch, true)?;
         self.host.trace.note("write", [self.host.machine(), offset, buf.len() as u64]);
-        // A full disk still accepts writes that replace old data.
+        // Overwrites succeed even on a full disk.
         let growth = (offset + buf.len() as u64).saturating_sub(file.metadata()?.len());
         if growth > 0 {
-            self.host.needs_room(growth)?;
+            self.host.reserve_space(growth)?;
         }
         let mut tracked = lock(&self.tracked);
-        tracked.note(offset, buf, durable)?;
+        tracked.record_write(offset, buf, durable)?;
         put_at(file, buf, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
-        let synced = self.host.syncs(self.epoch);
+        let synced = self.host.begin_sync(self.epoch);
         match &synced {
-            Ok(()) => lock(&self.tracked).settle(),
-            Err(error) if error.raw_os_error() == Some(libc::EIO) => lock(&self.tracked).forget(),
-            // The process died before it could ask the kernel.
+            Ok(()) => lock(&self.tracked).mark_synced(),
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+                lock(&self.tracked).mark_sync_failed()
+            }
+            // The process crashed before the call, so the writes stay unsynced.
             Err(_) => {}
         }
         synced
@@ -536,7 +529,7 @@ impl Owner {
         self.host.trace.note("resize", [self.host.machine(), len, 0]);
         let old = file.metadata()?.len();
         if len > old {
-            self.host.needs_room(len - old)?;
+            self.host.reserve_space(len - old)?;
         }
         let mut tracked = lock(&self.tracked);
         let mut before = Vec::new();
@@ -544,14 +537,14 @@ impl Owner {
             before.resize(usize::try_from(old - len).expect("a simulated file fits in memory"), 0);
             file.read_exact_at(&mut before, len)?;
         }
-        // An empty `after` marks a change of the length alone.
+        // An empty `after` means that only the length changed.
         tracked.undo.push(Undo {
             offset: len.min(old),
             before,
             after: Data::Bytes(Vec::new()),
             len_before: old,
             len_after: len,
-            fate: Fate::Open,
+            fate: Fate::Unsynced,
         });
         file.set_len(len)
     }

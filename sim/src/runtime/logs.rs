@@ -1,7 +1,7 @@
-//! Captures the members' log lines on the thread of the run.
+//! A `tracing` subscriber that captures the members' log lines on the run's thread.
 //!
-//! If a member logs at ERROR that a peer broke the protocol, that is a violation. Of all other
-//! lines, the newest ones of each member are kept for the report of a failed run.
+//! An ERROR line saying that a peer "broke the protocol" fails the run. We also note announcements
+//! of repairs, and keep each member's most recent lines for the failure report.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::{self, Write};
@@ -14,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 use crate::runtime::memory::Heap;
 use crate::runtime::trace::lock;
 
-/// How many lines are kept for each machine.
+/// How many recent lines are kept per machine.
 const KEPT: usize = 12;
 
 /// The captured lines. Clones share them.
@@ -30,13 +30,13 @@ struct State {
     names: BTreeMap<u64, String>,
     recent: BTreeMap<u64, VecDeque<String>>,
     violation: Option<String>,
-    /// By machine, the first line that announced a repair and was not taken yet.
+    /// For each machine, the first repair announcement since the last [`Logs::take_repair`].
     repairs: BTreeMap<String, String>,
     lines: u64,
 }
 
 impl Logs {
-    /// Starts without lines. With `echo`, each line is also printed when it comes.
+    /// With `echo`, DEBUG lines are captured too, and every line is also printed to stderr.
     pub fn new(echo: bool) -> Self {
         let logs = Self::default();
         let mut state = lock(&logs.state);
@@ -46,7 +46,7 @@ impl Logs {
         logs
     }
 
-    /// Captures the lines of this thread while the guard exists.
+    /// Captures this thread's log lines until the guard is dropped.
     pub fn install(&self) -> tracing::subscriber::DefaultGuard {
         tracing::subscriber::set_default(Catcher {
             logs: self.clone(),
@@ -54,22 +54,22 @@ impl Logs {
         })
     }
 
-    /// Gives a node of the simulation a name.
+    /// Labels the lines of madsim node `node` with `name`.
     pub fn name(&self, node: u64, name: &str) {
         lock(&self.state).names.insert(node, name.to_owned());
     }
 
-    /// Returns the first line that is a violation.
+    /// Returns the first line that reported a protocol violation.
     pub fn violation(&self) -> Option<String> {
         lock(&self.state).violation.clone()
     }
 
-    /// Returns the line with which a machine has announced a repair since the last call.
+    /// Returns the first repair that machine `name` has announced since the last call.
     pub fn take_repair(&self, name: &str) -> Option<String> {
         lock(&self.state).repairs.remove(name)
     }
 
-    /// Returns the newest lines of a machine.
+    /// Returns the most recent lines of machine `name`, oldest first.
     pub fn recent(&self, name: &str) -> Vec<String> {
         let state = lock(&self.state);
         let node = state.names.iter().find(|(_, n)| *n == name).map(|(node, _)| *node);

@@ -1,12 +1,11 @@
-//! Counts the allocations of a run, so that it can see what a request costs the server.
+//! A global allocator that accounts memory per member, so that a run can check memory limits.
 //!
-//! Every program that links the simulator uses this allocator. It passes each call on to
-//! mimalloc, and adds a tag behind each block. The tag names the [`Heap`] that was
-//! [entered](Heap::enter) when the block was allocated. So each member has a heap of its own,
-//! whoever frees its blocks. A run has its own thread, so it sees only its own allocations.
+//! Every binary that links the simulator uses it. It forwards to mimalloc and appends a tag to each
+//! block, naming the [`Heap`] that was [entered](Heap::enter) at allocation time. The block is
+//! credited back to that heap no matter which task frees it. The counters are thread-local, and
+//! each run has its own thread, so concurrent runs don't disturb each other.
 //!
-//! Left out: what LMDB allocates with `malloc`, its memory map, and the overhead of a real
-//! allocator.
+//! Not counted: LMDB's `malloc` calls and memory map, and the allocator's own overhead.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -15,35 +14,42 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use mimalloc::MiMalloc;
 
-/// The most heaps that a run can have.
+/// The maximum number of heaps per run.
 const HEAPS_MAX: usize = 8;
 
-/// To fill this many bytes takes about as long as an allocation. Each is one unit of work.
+/// An allocation costs one unit of CPU work, plus one per this many bytes, which take about as long
+/// to fill.
 const BYTES_PER_UNIT: usize = 256;
 
+/// How many allocations had a size in `low..high`.
+#[derive(Clone, Copy)]
+struct SizeCount {
+    low: usize,
+    high: usize,
+    seen: u64,
+}
+
 thread_local! {
-    /// The sizes that this thread counts, and how many allocations had one of them.
-    static COUNTED: Cell<(usize, usize, u64)> = const { Cell::new((0, 0, 0)) };
-    /// The heap of new blocks.
+    static COUNTED: Cell<SizeCount> = const { Cell::new(SizeCount { low: 0, high: 0, seen: 0 }) };
+    /// The heap that new blocks are charged to.
     static ENTERED: Cell<Heap> = const { Cell::new(Heap::NONE) };
-    /// The heaps of this thread.
+    /// The usage of this thread's heaps, by machine index.
     static HEAPS: [Cell<Usage>; HEAPS_MAX] =
         const { [const { Cell::new(Usage::of(Heap::NONE)) }; HEAPS_MAX] };
 }
 
-/// The blocks that one member has allocated. It belongs to the thread that made it.
+/// The memory account of one member. Valid only on the thread that created it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heap(u32);
 
-/// The counts of a heap.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
     heap: Heap,
-    /// The bytes that are allocated now.
+    /// Bytes currently allocated.
     pub bytes: usize,
-    /// The most bytes that were allocated at a time.
+    /// The maximum that `bytes` has reached.
     pub peak: usize,
-    /// The units of work of all allocations so far.
+    /// The CPU cost of all allocations so far, in the units of `runtime::cpu`.
     pub work: usize,
 }
 
@@ -54,13 +60,13 @@ impl Usage {
 }
 
 impl Heap {
-    /// For blocks that belong to no member, such as packets, or what a disk must remember.
+    /// For the simulator's own memory, such as packets and the disk's undo log.
     pub const NONE: Self = Self(0);
 
     /// Makes an empty heap for the machine with this index.
     pub fn new(machine: usize) -> Self {
-        // A block may outlive its run in a static variable. Its tag must not mean a heap of another
-        // run then.
+        // Tags are unique across runs, because a block in a static can outlive its run, and freeing
+        // it must not credit a later run's heap.
         static MADE: AtomicU32 = AtomicU32::new(1);
         assert!(machine < HEAPS_MAX, "machine {machine}");
         let tag = MADE.fetch_add(1, Ordering::Relaxed) as usize * HEAPS_MAX + machine;
@@ -69,17 +75,17 @@ impl Heap {
         heap
     }
 
-    /// Lets new blocks belong to this heap until the guard is dropped.
+    /// Charges new blocks to this heap until the guard is dropped.
     pub fn enter(self) -> Entered {
         Entered(ENTERED.replace(self))
     }
 
-    /// Returns its counts.
     pub fn usage(self) -> Usage {
         HEAPS.with(|heaps| heaps[self.0 as usize % HEAPS_MAX].get())
     }
 
-    /// Notes that a block has changed its size. A block that does not exist has the size 0.
+    /// Accounts for a block going from `from` to `to` bytes. Allocations come from 0, and frees go
+    /// to 0.
     #[inline]
     fn resize(self, from: usize, to: usize) {
         if self == Self::NONE {
@@ -95,7 +101,7 @@ impl Heap {
     }
 }
 
-/// Returns to the previous heap when it is dropped.
+/// Restores the previous heap when dropped.
 #[must_use = "the heap is left at once"]
 pub struct Entered(Heap);
 
@@ -105,25 +111,25 @@ impl Drop for Entered {
     }
 }
 
-/// Starts to count this thread's allocations of these sizes, and forgets what was counted before.
+/// Starts counting, from zero, this thread's allocations whose size is in `sizes`.
 pub fn count(sizes: Range<usize>) {
-    COUNTED.set((sizes.start, sizes.end, 0));
+    COUNTED.set(SizeCount { low: sizes.start, high: sizes.end, seen: 0 });
 }
 
 /// Returns how many allocations this thread has counted since [`count`].
 pub fn counted() -> u64 {
-    COUNTED.get().2
+    COUNTED.get().seen
 }
 
 fn note(size: usize) {
-    let (low, high, seen) = COUNTED.get();
+    let SizeCount { low, high, seen } = COUNTED.get();
     if (low..high).contains(&size) {
-        COUNTED.set((low, high, seen + 1));
+        COUNTED.set(SizeCount { low, high, seen: seen + 1 });
     }
 }
 
-/// Makes mimalloc keep freed memory. Otherwise it would read the clock to schedule the release.
-/// madsim answers that call, and may be the very code that is freeing memory.
+/// Stops mimalloc from returning freed memory to the OS. To schedule that, it reads the clock,
+/// which madsim intercepts, so a `free` inside madsim would re-enter madsim.
 pub(crate) fn disable_purging() {
     const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
     static ONCE: std::sync::Once = std::sync::Once::new();
@@ -142,37 +148,37 @@ fn tagged(layout: Layout, size: usize) -> Option<Layout> {
     Layout::from_size_align(size + size_of::<Heap>(), layout.align()).ok()
 }
 
-/// Writes the tag of a block that has changed its size, unless the allocation has failed.
+/// Accounts for a (re)allocation and writes the block's tag. Passes a null `block` through.
 ///
 /// # Safety
-/// The block is null, or it has room for `to` bytes and a tag.
+/// `block` must be null, or have room for `to` bytes plus a tag.
 #[inline]
 unsafe fn tag(block: *mut u8, heap: Heap, from: usize, to: usize) -> *mut u8 {
     if !block.is_null() {
         note(to);
         heap.resize(from, to);
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller guarantees room for the tag.
         unsafe { block.add(to).cast::<Heap>().write_unaligned(heap) };
     }
     block
 }
 
-/// Returns the heap of a block, and the layout with which mimalloc has allocated it.
+/// Returns the block's heap, and the layout (including the tag) that mimalloc allocated.
 ///
 /// # Safety
-/// This allocator has returned the block for this layout.
+/// `block` must have been returned by this allocator for `layout`.
 #[inline]
 unsafe fn origin(block: *mut u8, layout: Layout) -> (Heap, Layout) {
-    // SAFETY: `tagged` has accepted this layout, and `tag` has written behind the block.
+    // SAFETY: `tagged` accepted this layout at allocation time, and `tag` wrote the tag.
     unsafe {
         let heap = block.add(layout.size()).cast::<Heap>().read_unaligned();
         (heap, tagged(layout, layout.size()).unwrap_unchecked())
     }
 }
 
-// SAFETY: each method passes its arguments on to mimalloc, always with room for the
-// tag. The counting allocates nothing, and its thread-local values need neither initialisation nor
-// a destructor.
+// SAFETY: each method forwards to mimalloc with a layout enlarged by the tag. The accounting can't
+// re-enter the allocator: it doesn't allocate, and its thread-locals are `const` and have no
+// destructors.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some(whole) = tagged(layout, layout.size()) else { return std::ptr::null_mut() };
@@ -181,7 +187,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promise.
+        // SAFETY: `GlobalAlloc` requires that we allocated `block` with `layout`.
         unsafe {
             let (heap, whole) = origin(block, layout);
             heap.resize(layout.size(), 0);
@@ -197,7 +203,7 @@ unsafe impl GlobalAlloc for Counting {
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let Some(new) = tagged(layout, size) else { return std::ptr::null_mut() };
-        // SAFETY: the caller's promise. The new size has room for the tag.
+        // SAFETY: as in `dealloc`, and the new size includes room for the tag.
         unsafe {
             let (heap, whole) = origin(block, layout);
             tag(MiMalloc.realloc(block, whole, new.size()), heap, layout.size(), size)

@@ -1,19 +1,20 @@
-//! The simulated implementation of the runtime traits: madsim's tasks and time, with a simulated
-//! network and disk.
+//! The simulator's implementation of the `mainstay_runtime` traits: madsim's tasks and timers, plus
+//! our own network and disk.
 //!
-//! One [`SimRuntime`] is one process on one machine. Its tasks belong to the machine's madsim node,
-//! so they all end when the node is killed. Its clocks follow the simulation's time, changed by the
-//! machine's [`ClockParams`]. The wall clock has an offset that may jump. The rate of both clocks
-//! stays the same until the process ends.
+//! A [`SimRuntime`] is one process on one machine. Its tasks belong to the machine's madsim node,
+//! so killing the node drops them all. Its clocks are simulated time distorted by the machine's
+//! [`ClockParams`]: both the monotonic and the wall clock drift at a rate that is fixed for the
+//! life of the process, and the wall clock can also jump or freeze.
 //!
-//! Workers are tasks that run each job after a delay, which is drawn from the machine's
-//! [`DiskParams`]. The job itself takes no simulated time. So only the disk's count of operations
-//! and the crash points decide where a crash interrupts it.
+//! Blocking worker threads become tasks that sleep for a delay drawn from [`DiskParams`] and then
+//! run the job in zero simulated time. No timer can fire inside a job, so a crash can interrupt one
+//! only at a counted disk call or at a named crash point.
 //!
-//! A machine may also have limits. Then the work of its tasks and jobs takes time ([`cpu`]), its
-//! allocations are counted ([`memory`]), and its disk has a rate of operations.
+//! A machine may also have resource limits. In that case its tasks and jobs consume CPU time
+//! ([`cpu`]), its allocations are accounted ([`memory`]), and its disk has a limited IOPS rate.
 //!
-//! Invariant: nothing here asks the real machine for time, randomness or threads.
+//! Invariant: nothing here uses the real clock, OS randomness or OS threads, any of which would
+//! stop a seed from replaying.
 
 pub mod buggify;
 pub mod cpu;
@@ -49,16 +50,15 @@ use self::rng::Rng;
 use self::time::Sleep;
 use self::trace::lock;
 
-/// The properties of a machine's clocks.
+/// How a machine's clocks deviate from simulated time.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockParams {
-    /// The difference between the wall clock and the simulation's time, in milliseconds. When it
-    /// changes, the clock jumps.
+    /// Added to the wall clock. Changing it makes the clock jump.
     pub offset_ms: i64,
-    /// The moment, in the simulation's time, at which the wall clock stopped, if it did.
+    /// If set, the wall clock is stuck at this simulated time.
     pub frozen_at: Option<Duration>,
-    /// The rate of both clocks, in millionths of the right rate. A change takes effect when the
-    /// next process starts.
+    /// The speed of both clocks in parts per million: 1,050,000 runs 5 % fast. A change takes
+    /// effect when the next process starts.
     pub rate_ppm: u32,
 }
 
@@ -68,16 +68,17 @@ impl Default for ClockParams {
     }
 }
 
-/// The speed of a machine's disk.
+/// The latency of a machine's disk.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskParams {
-    /// The shortest and longest time of a job.
+    /// The minimum and maximum latency of a worker job.
     pub job: (Duration, Duration),
-    /// Until this moment, in the simulation's time, no job ends.
+    /// No job runs before this simulated time.
     pub stalled_until: Duration,
-    /// The same for the jobs of the log alone, which may have a disk of its own.
+    /// Like `stalled_until`, but only for the Raft log's worker, as if the log had a separate
+    /// device.
     pub log_stalled_until: Duration,
-    /// The time of each write and sync. No later job of any worker ends before it has passed.
+    /// How long each disk operation occupies the device (1 / IOPS). All workers wait for it.
     pub operation: Duration,
 }
 
@@ -93,27 +94,24 @@ impl Default for DiskParams {
     }
 }
 
-/// The properties of a machine that the nemesis may change while it runs, and what it can see
-/// there.
+/// The state of a machine that the nemesis can change or observe during a run.
 #[derive(Clone, Debug, Default)]
 pub struct Machine {
-    /// Its clocks.
     pub clock: ClockParams,
-    /// Its disk's speed.
     pub disk: DiskParams,
-    /// The shortest and longest time of a long computation.
+    /// The minimum and maximum duration of a job on a [`System::computer`] worker.
     pub computing: (Duration, Duration),
-    /// Its CPUs and its memory; `None` if work takes no time.
+    /// CPU and memory accounting. With `None`, work takes no simulated time.
     pub cpu: Option<Cpu>,
-    /// The crash point at which the process must die, and how often the process passes it before.
+    /// The crash point at which the process dies, and how many more passes it survives first.
     pub crash_at: Option<(String, u64)>,
-    /// How many files and sockets a process may have open; `None` for no limit.
+    /// The limit on open files and sockets (`RLIMIT_NOFILE`), if any.
     pub descriptors: Option<usize>,
-    /// How often each crash point was passed.
+    /// How many times each crash point has been passed.
     pub points: BTreeMap<&'static str, u64>,
 }
 
-/// The runtime of one process. Clones belong to the same process.
+/// The runtime of one simulated process. Clones belong to the same process.
 #[derive(Clone)]
 pub struct SimRuntime {
     port: Port,
@@ -122,40 +120,39 @@ pub struct SimRuntime {
     rng: Arc<Mutex<Rng>>,
     time: TimeHandle,
     rate: u64,
-    /// Its tasks are also listed here, if no machine of their own ends them.
+    /// Where to register spawned tasks. Set for clients, which have no madsim node to kill.
     tasks: Option<Tasks>,
-    /// The threads of the process, if its machine has limits: the engine, and those for clients.
+    /// The engine thread, followed by the serving threads. Empty unless the machine has limits.
     threads: Arc<[Arc<Thread>]>,
-    /// The index of the thread of [`Executor::Serve`].
+    /// The index into `threads` for [`Executor::Serve`].
     serving: usize,
 }
 
 const ENGINE_THREAD: usize = 0;
 const FIRST_SERVING_THREAD: usize = 1;
 
-/// Tasks that must end with the run. Tasks that wait for one another would otherwise keep each
-/// other alive.
+/// Tasks to abort when the run finishes. Tasks that wait for each other would otherwise leak.
 pub type Tasks = Arc<Mutex<Vec<AbortHandle>>>;
 
-/// Spawns a task on the current machine. The box lets all tasks with the same output share one
-/// copy of the executor's generic code, which shortens the build.
+/// Spawns a task on the current madsim node. Boxing it lets all tasks with the same output type
+/// share one instantiation of the executor's generic code, which shortens the build.
 pub fn spawn<T: 'static>(task: impl Future<Output = T> + 'static) -> madsim::task::JoinHandle<T> {
     let task: std::pin::Pin<Box<dyn Future<Output = T>>> = Box::pin(task);
     madsim::task::spawn_local(task)
 }
 
-/// The wall clock starts at 2026-01-01, so that certificates and ids look real.
+/// The wall clock starts at 2026-01-01, so that certificates are valid and timestamps look real.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 
-/// The number of threads that serve clients. All tasks of a run share one thread of the real
-/// machine. But each serving thread gets its responses on a channel of its own, so responses
-/// overtake each other as in production.
+/// The number of serving threads that the server sees on a machine without limits. They all run on
+/// one OS thread, but each gets its responses through its own channel, so responses can overtake
+/// each other as they do in production.
 const SERVING_THREADS: usize = 4;
 
-const RIGHT_RATE: u64 = 1_000_000;
+const NOMINAL_RATE: u64 = 1_000_000;
 
 impl SimRuntime {
-    /// Creates the runtime of a process. Call this inside the run's simulation.
+    /// Must be called inside the run's madsim runtime.
     pub fn new(port: Port, disk: SimDisk, machine: Arc<Mutex<Machine>>, rng: Rng) -> Self {
         let rate = u64::from(lock(&machine).clock.rate_ppm.max(1));
         let rng = Arc::new(Mutex::new(rng));
@@ -165,13 +162,13 @@ impl SimRuntime {
         Self { port, disk, machine, rng, time, rate, tasks: None, threads, serving }
     }
 
-    /// Also lists its tasks in `tasks`, so that they can be ended with the run.
+    /// Registers every task that this runtime spawns in `tasks`.
     #[must_use]
-    pub fn noting(self, tasks: Tasks) -> Self {
+    pub fn with_task_list(self, tasks: Tasks) -> Self {
         Self { tasks: Some(tasks), ..self }
     }
 
-    /// Returns the thread of an executor, if the machine has limits.
+    /// Returns the simulated thread that runs `executor`, or `None` on a machine without limits.
     pub fn thread(&self, executor: Executor) -> Option<Arc<Thread>> {
         self.threads
             .get(if executor == Executor::Engine { ENGINE_THREAD } else { self.serving })
@@ -179,18 +176,18 @@ impl SimRuntime {
     }
 
     fn spawn_on(&self, thread: Option<Arc<Thread>>, task: BoxFuture<'static, ()>) -> TaskHandle {
-        // madsim keeps some memory for each task that ever ran.
+        // madsim never frees some per-task memory, which must not be charged to the member.
         let _simulator = Heap::NONE.enter();
         let handle = madsim::task::spawn(work::counted(cpu::run_on(thread, task)));
         let abort = handle.abort_handle();
         if let Some(tasks) = &self.tasks {
             lock(tasks).push(handle.abort_handle());
         }
-        // A dropped madsim handle leaves the task running, as the runtime's contract requires.
+        // Dropping a madsim handle detaches the task, which is what `TaskHandle` promises too.
         TaskHandle::new(move || abort.abort())
     }
 
-    /// Runs a job, and keeps the disk busy for the time of its operations.
+    /// Runs `job`, then stalls the disk for [`DiskParams::operation`] per disk call that it made.
     fn run_on_disk(&self, job: mainstay_runtime::Job) {
         let operations = || self.disk.host().counters().operations;
         let before = operations();
@@ -206,21 +203,21 @@ fn scale(d: Duration, by: u64, of: u64) -> Duration {
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
 }
 
-/// Returns how long the simulation takes until a clock of this rate has advanced by `d`, rounded
-/// up. Without the rounding, a task could wake a nanosecond too early by its own clock, and sleep
-/// for zero time again and again.
-fn lasting(d: Duration, rate: u64) -> Duration {
-    let ns = (d.as_nanos() * u128::from(RIGHT_RATE)).div_ceil(u128::from(rate));
+/// Returns how much simulated time passes while a clock running at `rate` advances by `d`. We round
+/// up, because a task that woke a nanosecond early by its own clock would spin on zero-length
+/// sleeps.
+fn simulated_duration(d: Duration, rate: u64) -> Duration {
+    let ns = (d.as_nanos() * u128::from(NOMINAL_RATE)).div_ceil(u128::from(rate));
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
 }
 
-/// Machines are known by their addresses.
+/// The defaults suffice, because the simulated network connects by host name.
 impl Resolver for SimRuntime {}
 
 impl System for SimRuntime {
     fn now(&self) -> Instant {
         work::step();
-        Instant(scale(self.time.elapsed() + cpu::spent(), self.rate, RIGHT_RATE))
+        Instant(scale(self.time.elapsed() + cpu::spent(), self.rate, NOMINAL_RATE))
     }
 
     fn cryptography(&self) -> rustls::crypto::CryptoProvider {
@@ -230,14 +227,17 @@ impl System for SimRuntime {
     fn wall(&self) -> Duration {
         let clock = lock(&self.machine).clock;
         let elapsed = clock.frozen_at.unwrap_or_else(|| self.time.elapsed());
-        let shown = EPOCH + scale(elapsed, self.rate, RIGHT_RATE);
+        let shown = EPOCH + scale(elapsed, self.rate, NOMINAL_RATE);
         let shifted = i64::try_from(shown.as_millis()).unwrap_or(i64::MAX);
         let shifted = shifted.saturating_add(clock.offset_ms);
         Duration::from_millis(u64::try_from(shifted).unwrap_or(0))
     }
 
     fn sleep(&self, d: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(Sleep::new(&self.time, lasting(d, self.rate).saturating_add(cpu::spent())))
+        Box::pin(Sleep::new(
+            &self.time,
+            simulated_duration(d, self.rate).saturating_add(cpu::spent()),
+        ))
     }
 
     fn random_u64(&self) -> u64 {
@@ -289,7 +289,7 @@ impl System for SimRuntime {
             }),
         ));
         Worker::new(move |job| {
-            // A missing worker belongs to a killed process, and its jobs are lost with it.
+            // The send fails only if the process was killed, in which case the job is lost with it.
             let _ = queue.send(job);
         })
     }
@@ -309,7 +309,7 @@ impl System for SimRuntime {
             }),
         ));
         Worker::new(move |job| {
-            // A missing worker belongs to a killed process, as with the disk's workers.
+            // As in `worker`, the send fails only if the process was killed.
             let _ = queue.send(job);
         })
     }
@@ -365,12 +365,12 @@ mod tests {
 
     #[test]
     fn a_sleep_ends_when_its_clock_says_so_and_not_before() {
-        for rate in [950_000, 999_999, RIGHT_RATE, 1_000_001, 1_050_000] {
+        for rate in [950_000, 999_999, NOMINAL_RATE, 1_000_001, 1_050_000] {
             for began in [0, 1, 999_999_999, 1_234_567_891] {
                 for wanted in [1, 2, 19, 1_000_003] {
-                    let before = scale(Duration::from_nanos(began), rate, RIGHT_RATE);
-                    let slept = lasting(Duration::from_nanos(wanted), rate);
-                    let after = scale(Duration::from_nanos(began) + slept, rate, RIGHT_RATE);
+                    let before = scale(Duration::from_nanos(began), rate, NOMINAL_RATE);
+                    let slept = simulated_duration(Duration::from_nanos(wanted), rate);
+                    let after = scale(Duration::from_nanos(began) + slept, rate, NOMINAL_RATE);
                     assert!(
                         after >= before + Duration::from_nanos(wanted),
                         "{rate} {began} {wanted}"

@@ -1,7 +1,7 @@
-//! Records the events of a run, for the page that `sim run --timeline` writes.
+//! Collects a run's events for the page that `sim run --timeline` writes.
 //!
-//! The [`Recorder`] is installed for the thread of the run. Without a recorder the calls do
-//! nothing, and they never change the run.
+//! The [`Recorder`] is thread-local. Without one, the functions here do nothing, and with one, they
+//! don't influence the run. All times are simulated seconds.
 
 use std::cell::RefCell;
 use std::sync::{Arc, Mutex};
@@ -10,7 +10,7 @@ use madsim::time::TimeHandle;
 
 use super::trace::lock;
 
-/// Records what happens. Clones share the recording.
+/// A handle to a recording. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder(pub(crate) Arc<Mutex<Recording>>);
 
@@ -30,7 +30,7 @@ pub(crate) struct Recording {
     pub packets: Vec<Packet>,
 }
 
-/// Data that one member sent to another: the time of its start and end, and the number of bytes.
+/// A packet between two members, which left at `sent` and arrived at `at`.
 #[derive(Debug)]
 pub(crate) struct Packet {
     pub sent: f64,
@@ -41,10 +41,10 @@ pub(crate) struct Packet {
     pub bytes: usize,
 }
 
-/// Host numbers from here on belong to clients.
+/// Hosts with this number or higher are clients, whose packets we don't record.
 const CLIENTS_FROM: u32 = 1_000;
 
-/// A page cannot show more packets than this. Later ones are left out.
+/// Later packets are dropped, because the page couldn't display them all.
 const PACKETS_MAX: usize = 60_000;
 
 /// A log line.
@@ -57,7 +57,7 @@ pub(crate) struct Line {
     pub fields: String,
 }
 
-/// The start or end of a process.
+/// The start or exit of a process. `power` marks an exit by power cut.
 #[derive(Debug)]
 pub(crate) struct Process {
     pub at: f64,
@@ -66,7 +66,7 @@ pub(crate) struct Process {
     pub power: bool,
 }
 
-/// A fault, from its injection until it was undone.
+/// The interval during which a fault was active.
 #[derive(Debug)]
 pub(crate) struct Band {
     pub fault: &'static str,
@@ -87,7 +87,7 @@ fn with(act: impl FnOnce(&mut Recording, f64)) {
     });
 }
 
-/// Receives the events of the trace. Only the starts and ends of processes matter here.
+/// Receives every trace event, and keeps the process starts and exits.
 pub(crate) fn noted(what: &str, numbers: [u64; 3]) {
     if what == "start" || what == "end" {
         let [host, second, _] = numbers;
@@ -99,7 +99,7 @@ pub(crate) fn noted(what: &str, numbers: [u64; 3]) {
     }
 }
 
-/// A packet arrived `took` after it was sent.
+/// Records a packet that has just arrived, `took` after it was sent.
 pub(crate) fn arrived(
     from: u32,
     to: u32,
@@ -118,7 +118,6 @@ pub(crate) fn arrived(
     });
 }
 
-/// A member logged a line.
 pub(crate) fn logged(who: &str, level: &str, text: &str, fields: &str) {
     with(|recording, at| {
         recording.lines.push(Line {
@@ -131,7 +130,7 @@ pub(crate) fn logged(who: &str, level: &str, text: &str, fields: &str) {
     });
 }
 
-/// A fault is injected. Returns its number, for [`injection_over`].
+/// Records the start of a fault, and returns the number to pass to [`injection_over`].
 pub(crate) fn injection(fault: &'static str) -> usize {
     let mut number = 0;
     with(|recording, from| {
@@ -141,7 +140,7 @@ pub(crate) fn injection(fault: &'static str) -> usize {
     number
 }
 
-/// The injection is over. `fired` says whether it took effect.
+/// Records the end of a fault. `fired` is whether it actually took effect.
 pub(crate) fn injection_over(number: usize, fired: bool) {
     with(|recording, at| {
         if let Some(band) = recording.injections.get_mut(number) {
@@ -150,7 +149,7 @@ pub(crate) fn injection_over(number: usize, fired: bool) {
     });
 }
 
-/// A check found a violation during the run.
+/// Records that `checker` has just found a violation.
 pub(crate) fn broken(checker: &str) {
     with(|recording, at| recording.broken.push((at, checker.to_owned())));
 }

@@ -1,8 +1,8 @@
-//! Sleeps that are exact to the nanosecond and use one timer each.
+//! Sleeps with nanosecond precision that register only one timer each.
 //!
-//! madsim rounds sleeps of less than a millisecond up. It also sets one more timer each time a
-//! sleep is polled. A `select!` loop that polls a long timeout with every event would create timers
-//! without end. A [`Sleep`] sets its timer once and stores the newest waker beside it.
+//! madsim's own `sleep` rounds durations up to a millisecond, and registers another timer every
+//! time it is polled, so a `select!` loop with a long timeout would accumulate timers without
+//! bound. [`Sleep`] registers its timer once and only updates the waker on later polls.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use madsim::time::{Instant, TimeHandle};
 use crate::runtime::memory::Heap;
 use crate::runtime::trace::lock;
 
-/// Wakes the task that waits when the timer fires.
+/// A replaceable waker: a timer wakes the `Alarm`, which wakes the task that was set last.
 #[derive(Default)]
 pub(crate) struct Alarm {
     waker: Mutex<Option<Waker>>,
@@ -31,7 +31,6 @@ impl Wake for Alarm {
 }
 
 impl Alarm {
-    /// Sets the task to wake.
     pub(crate) fn set(&self, waker: &Waker) {
         let mut held = lock(&self.waker);
         if !held.as_ref().is_some_and(|held| held.will_wake(waker)) {
@@ -39,9 +38,10 @@ impl Alarm {
         }
     }
 
-    /// Sets the timer. A moment in the past fires at once.
+    /// Registers a timer for `at`. If that is in the past, wakes the task immediately.
     pub(crate) fn ring_at(self: &Arc<Self>, time: &TimeHandle, at: Instant) {
-        // madsim keeps a timer until it fires, even if nobody waits for it any more.
+        // madsim keeps a timer until it fires, even if its sleep was dropped, so don't charge the
+        // member for it.
         let _simulator = Heap::NONE.enter();
         let waker = Waker::from(self.clone());
         let mut timer = time.sleep(Duration::ZERO);
@@ -52,7 +52,7 @@ impl Alarm {
     }
 }
 
-/// Completes at a moment of the simulation's time.
+/// A future that completes at a given simulated time.
 pub struct Sleep {
     time: TimeHandle,
     until: Instant,
@@ -61,15 +61,13 @@ pub struct Sleep {
 }
 
 impl Sleep {
-    /// Sleeps until a moment.
     pub fn until(time: &TimeHandle, until: Instant) -> Self {
         let _simulator = Heap::NONE.enter();
         Self { time: time.clone(), until, alarm: Arc::default(), armed: false }
     }
 
-    /// Sleeps for a duration.
     pub fn new(time: &TimeHandle, d: Duration) -> Self {
-        // This is longer than any run, and short enough to avoid an overflow.
+        // Longer than any run, but short enough not to overflow `Instant`.
         let d = d.min(Duration::from_secs(1 << 32));
         Self::until(time, time.now_instant() + d)
     }
@@ -97,12 +95,12 @@ impl Drop for Sleep {
     }
 }
 
-/// Sleeps in the current simulation.
+/// Sleeps for `d` of simulated time.
 pub async fn sleep(d: Duration) {
     Sleep::new(&TimeHandle::current(), d).await;
 }
 
-/// Awaits `future` for at most `limit`.
+/// Awaits `future`, or returns `None` after `limit` of simulated time.
 pub async fn within<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
     let mut future = std::pin::pin!(future);
     let mut sleep = std::pin::pin!(sleep(limit));

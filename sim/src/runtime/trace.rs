@@ -1,7 +1,9 @@
-//! The hash of a run: every packet, disk call and client operation in order, with its time.
+//! A rolling hash over the events of a run (packets, disk calls, client operations) and their
+//! times, which is how we check determinism.
 //!
-//! Two runs of one seed, in two processes, must have the same hash. If they differ, the events as
-//! text show the first difference: set `MAINSTAY_SIM_TRACE` to the name of a file for them.
+//! Two runs of the same seed must give the same hash, even in different OS processes. If they
+//! don't, set `MAINSTAY_SIM_TRACE` to a file name to get one line per event, and diff the two
+//! files.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -11,8 +13,8 @@ use madsim::time::TimeHandle;
 
 use crate::runtime::memory::Heap;
 
-/// Locks a mutex, even after a panic elsewhere. That panic is already the run's verdict, and must
-/// not cause a second one here.
+/// Locks `mutex`, ignoring poisoning. The panic that poisoned it is the failure to report, and a
+/// second panic would only obscure it.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -37,7 +39,7 @@ fn mix(hash: u64, value: u64) -> u64 {
 }
 
 impl Trace {
-    /// Starts the trace of a run, inside its simulation.
+    /// Must be called inside the run's madsim runtime.
     pub fn new() -> Self {
         let text = std::env::var_os("MAINSTAY_SIM_TRACE")
             .and_then(|path| File::create(path).ok())
@@ -46,7 +48,7 @@ impl Trace {
         Self { state, time: TimeHandle::current() }
     }
 
-    /// Adds an event: its kind, and up to three numbers that describe it.
+    /// Hashes an event of kind `what`, together with the current simulated time.
     pub fn note(&self, what: &str, numbers: [u64; 3]) {
         let _simulator = Heap::NONE.enter();
         crate::runtime::recording::noted(what, numbers);
@@ -60,7 +62,7 @@ impl Trace {
         state.hash = hash;
         state.events += 1;
         if let Some(text) = &mut state.text {
-            // If the file cannot be written, only the person who asked for it is affected.
+            // The text file is only a debugging aid, so a write error must not affect the run.
             let _ = writeln!(text, "{now} {what} {numbers:?} {hash:016x}");
         }
     }

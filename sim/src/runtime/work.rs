@@ -1,49 +1,49 @@
-//! Limits the work of a run, so that an endless run has a verdict too.
+//! A deterministic timeout, so that a livelocked run fails instead of hanging.
 //!
-//! A *step* is one poll of a task, or one read of a process's clock. The number of steps depends on
-//! the seed alone, and not on the speed of the machine. A special panic ends a run with more than
-//! [`STEPS_MAX`] steps, and the verdict calls this `does-not-end`.
+//! A *step* is one poll of a task or one read of a process's monotonic clock. The step count
+//! depends only on the seed, not on the speed of the real machine. After [`STEPS_MAX`] steps we
+//! unwind with [`DoesNotEnd`], and the run is reported as `does-not-end`.
 //!
-//! Left out: a loop that neither awaits anything nor reads a clock. Nothing here can interrupt it.
+//! This can't interrupt a loop that neither awaits nor reads the clock.
 
 use std::cell::Cell;
 use std::future::Future;
 use std::panic::resume_unwind;
 use std::pin::pin;
 
-/// How many steps a run may take. This is much more than the longest seeds need.
+/// The default step limit, far above what the longest seeds need.
 pub const STEPS_MAX: u64 = 20_000_000;
 
-/// The payload of the panic that ends an endless run.
+/// The panic payload of a run that exceeded its step limit.
 pub struct DoesNotEnd;
 
 thread_local! {
-    /// The steps done, and how many there may be.
-    static STEPS: Cell<(u64, u64)> = const { Cell::new((0, u64::MAX)) };
+    static STEPS: Cell<u64> = const { Cell::new(0) };
+    static LIMIT: Cell<u64> = const { Cell::new(u64::MAX) };
 }
 
-/// Starts a run on this thread.
+/// Resets this thread's step count for a new run.
 pub fn begin(steps_max: u64) {
-    STEPS.set((0, steps_max));
+    STEPS.set(0);
+    LIMIT.set(steps_max);
 }
 
 /// Returns how many steps this thread's run has taken.
 pub fn steps() -> u64 {
-    STEPS.get().0
+    STEPS.get()
 }
 
-/// Counts one step.
 pub fn step() {
-    let (done, most) = STEPS.get();
-    STEPS.set((done + 1, most));
-    // NB: This panics only once, because the destructors that run during the panic take steps as
-    // well.
-    if done == most {
+    let done = STEPS.get();
+    STEPS.set(done + 1);
+    // `==` rather than `>=`: destructors take steps too, and a second panic during unwinding would
+    // abort.
+    if done == LIMIT.get() {
         resume_unwind(Box::new(DoesNotEnd));
     }
 }
 
-/// Counts how often a task is polled.
+/// Wraps `task` so that each poll counts as a step.
 pub async fn counted<F: Future>(task: F) -> F::Output {
     let mut task = pin!(task);
     std::future::poll_fn(|cx| {

@@ -20,7 +20,7 @@ pub struct Admin {
 /// A response, or an error message. Callers match on the message to tell rejections apart.
 pub type Outcome<T> = Result<T, String>;
 
-fn flat<T>(response: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
+fn into_outcome<T>(response: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
     match response {
         Some(Ok(reply)) => Ok(reply.into_inner()),
         Some(Err(status)) => Err(format!("{:?}: {}", status.code(), status.message())),
@@ -39,33 +39,37 @@ impl Admin {
 
     pub async fn status(&mut self, member: &str) -> Outcome<pb::StatusResponse> {
         let mut client = self.endpoint.maintenance(member);
-        flat(within(self.timeout, client.status(pb::StatusRequest {})).await)
+        into_outcome(within(self.timeout, client.status(pb::StatusRequest {})).await)
     }
 
     /// Asks a member for the format levels of all members.
     pub async fn upgrade_status(&mut self, member: &str) -> Outcome<admin::UpgradeStatusResponse> {
         let mut client = self.endpoint.upgrade(member);
-        flat(within(self.timeout, client.upgrade_status(admin::UpgradeStatusRequest {})).await)
+        into_outcome(
+            within(self.timeout, client.upgrade_status(admin::UpgradeStatusRequest {})).await,
+        )
     }
 
     /// Finalizes an upgrade, and returns the level of the cluster.
     pub async fn finalize_upgrade(&mut self, member: &str) -> Outcome<u32> {
         let mut client = self.endpoint.upgrade(member);
-        flat(within(self.timeout, client.finalize_upgrade(admin::FinalizeUpgradeRequest {})).await)
-            .map(|reply| reply.cluster_level)
+        into_outcome(
+            within(self.timeout, client.finalize_upgrade(admin::FinalizeUpgradeRequest {})).await,
+        )
+        .map(|reply| reply.cluster_level)
     }
 
     /// Returns `member`'s keyspace hash at `revision`.
     pub async fn hash_kv(&mut self, member: &str, revision: i64) -> Outcome<pb::HashKvResponse> {
         let mut client = self.endpoint.maintenance(member);
-        flat(within(self.timeout, client.hash_kv(pb::HashKvRequest { revision })).await)
+        into_outcome(within(self.timeout, client.hash_kv(pb::HashKvRequest { revision })).await)
     }
 
     pub async fn get(&mut self, member: &str, key: &str) -> Outcome<pb::RangeResponse> {
         let key = bytes::Bytes::copy_from_slice(key.as_bytes());
         let mut client = self.endpoint.kv(member);
         let request = pb::RangeRequest { key, ..pb::RangeRequest::default() };
-        flat(within(self.timeout, client.range(request)).await)
+        into_outcome(within(self.timeout, client.range(request)).await)
     }
 
     /// Reads the whole keyspace at `revision`. The read is serializable, so it shows `member`'s own
@@ -79,14 +83,15 @@ impl Admin {
             ..pb::RangeRequest::default()
         };
         let mut client = self.endpoint.kv(member);
-        flat(within(self.timeout, client.range(request)).await)
+        into_outcome(within(self.timeout, client.range(request)).await)
     }
 
     /// Lists the members with a linearizable read.
     pub async fn member_list(&mut self, member: &str) -> Outcome<Vec<pb::Member>> {
         let mut client = self.endpoint.cluster(member);
         let request = pb::MemberListRequest { linearizable: true };
-        flat(within(self.timeout, client.member_list(request)).await).map(|reply| reply.members)
+        into_outcome(within(self.timeout, client.member_list(request)).await)
+            .map(|reply| reply.members)
     }
 
     pub async fn member_add(
@@ -97,32 +102,36 @@ impl Admin {
     ) -> Outcome<pb::MemberAddResponse> {
         let mut client = self.endpoint.cluster(member);
         let request = pb::MemberAddRequest { peer_urls: vec![url.to_owned()], is_learner: learner };
-        flat(within(self.timeout, client.member_add(request)).await)
+        into_outcome(within(self.timeout, client.member_add(request)).await)
     }
 
     pub async fn member_remove(&mut self, member: &str, id: u64) -> Outcome<()> {
         let mut client = self.endpoint.cluster(member);
-        flat(within(self.timeout, client.member_remove(pb::MemberRemoveRequest { id })).await)
-            .map(drop)
+        into_outcome(
+            within(self.timeout, client.member_remove(pb::MemberRemoveRequest { id })).await,
+        )
+        .map(drop)
     }
 
     pub async fn member_promote(&mut self, member: &str, id: u64) -> Outcome<()> {
         let mut client = self.endpoint.cluster(member);
-        flat(within(self.timeout, client.member_promote(pb::MemberPromoteRequest { id })).await)
-            .map(drop)
+        into_outcome(
+            within(self.timeout, client.member_promote(pb::MemberPromoteRequest { id })).await,
+        )
+        .map(drop)
     }
 
     pub async fn member_update(&mut self, member: &str, id: u64, url: &str) -> Outcome<()> {
         let mut client = self.endpoint.cluster(member);
         let request = pb::MemberUpdateRequest { id, peer_urls: vec![url.to_owned()] };
-        flat(within(self.timeout, client.member_update(request)).await).map(drop)
+        into_outcome(within(self.timeout, client.member_update(request)).await).map(drop)
     }
 
     /// Asks `member`, which must be the leader, to transfer leadership to `target`.
     pub async fn move_leader(&mut self, member: &str, target: u64) -> Outcome<()> {
         let mut client = self.endpoint.maintenance(member);
         let request = pb::MoveLeaderRequest { target_id: target };
-        flat(within(self.timeout, client.move_leader(request)).await).map(drop)
+        into_outcome(within(self.timeout, client.move_leader(request)).await).map(drop)
     }
 
     /// Sends a `GET` to `member`'s probe port, and returns the status and body.
@@ -159,7 +168,7 @@ impl Admin {
         request: pb::PutRequest,
     ) -> Outcome<pb::PutResponse> {
         let mut client = self.endpoint.kv(member);
-        flat(within(self.timeout, client.put(request)).await)
+        into_outcome(within(self.timeout, client.put(request)).await)
     }
 
     pub async fn delete(&mut self, member: &str, key: &str) -> Outcome<pb::DeleteRangeResponse> {
@@ -168,7 +177,7 @@ impl Admin {
             ..pb::DeleteRangeRequest::default()
         };
         let mut client = self.endpoint.kv(member);
-        flat(within(self.timeout, client.delete_range(request)).await)
+        into_outcome(within(self.timeout, client.delete_range(request)).await)
     }
 
     /// Deletes all keys greater than or equal to `key`.
@@ -183,13 +192,13 @@ impl Admin {
             ..pb::DeleteRangeRequest::default()
         };
         let mut client = self.endpoint.kv(member);
-        flat(within(self.timeout, client.delete_range(request)).await)
+        into_outcome(within(self.timeout, client.delete_range(request)).await)
     }
 
     pub async fn compact(&mut self, member: &str, revision: i64) -> Outcome<()> {
         let mut client = self.endpoint.kv(member);
         let request = pb::CompactionRequest { revision, physical: false };
-        flat(within(self.timeout, client.compact(request)).await).map(drop)
+        into_outcome(within(self.timeout, client.compact(request)).await).map(drop)
     }
 
     /// Lists, raises or clears alarms, depending on `action`.
@@ -202,7 +211,7 @@ impl Admin {
         let (member_id, alarm) = (on.member_id, on.alarm);
         let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
         let mut client = self.endpoint.maintenance(member);
-        flat(within(self.timeout, client.alarm(request)).await).map(|reply| reply.alarms)
+        into_outcome(within(self.timeout, client.alarm(request)).await).map(|reply| reply.alarms)
     }
 
     /// Returns the one of `members` that claims to be the leader. If several do, the highest term

@@ -205,7 +205,7 @@ impl Endpoint {
     /// full.
     pub async fn get(&self, member: &str, port: u16, target: &str) -> io::Result<(u16, String)> {
         let head = format!("GET {target} HTTP/1.1\r\nHost: {member}\r\nConnection: close\r\n\r\n");
-        self.ask(member, port, &head).await
+        self.http_request(member, port, &head).await
     }
 
     /// Posts `json` to `member`'s gRPC gateway, and returns the response's status and body.
@@ -218,10 +218,15 @@ impl Endpoint {
             "POST {path} HTTP/1.1\r\nHost: {member}\r\nConnection: close\r\nContent-Length: \
              {length}\r\n\r\n{json}"
         );
-        self.ask(member, CLIENT_PORT, &request).await
+        self.http_request(member, CLIENT_PORT, &request).await
     }
 
-    async fn ask(&self, member: &str, port: u16, request: &str) -> io::Result<(u16, String)> {
+    async fn http_request(
+        &self,
+        member: &str,
+        port: u16,
+        request: &str,
+    ) -> io::Result<(u16, String)> {
         let mut stream = self.runtime.connect(&Address::tcp(member, port)).await?;
         stream.write_all(request.as_bytes()).await?;
         let mut response = Vec::new();
@@ -233,7 +238,7 @@ impl Endpoint {
     pub async fn call(&mut self, member: &str, op: &Operation, timeout: Duration) -> Response {
         match within(timeout, self.send(member, op)).await {
             Some(Ok(reply)) => Response::Ok(reply),
-            Some(Err(status)) => judge(op, &status),
+            Some(Err(status)) => classify_error(op, &status),
             None => Response::Unknown("no response in time".to_owned()),
         }
     }
@@ -285,35 +290,35 @@ impl Endpoint {
 
 /// Parses an HTTP/1.1 response with either a `content-length` or a chunked body.
 fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
-    let strange = || {
+    let malformed = || {
         let text = String::from_utf8_lossy(bytes);
         io::Error::new(
             io::ErrorKind::InvalidData,
             format!("the response has the wrong form: {text:?}"),
         )
     };
-    let cut = || io::Error::from(io::ErrorKind::UnexpectedEof);
-    let (head, body) = split_at_text(bytes, "\r\n\r\n").ok_or_else(cut)?;
-    let head = std::str::from_utf8(head).map_err(|_| strange())?;
+    let truncated = || io::Error::from(io::ErrorKind::UnexpectedEof);
+    let (head, body) = split_at_text(bytes, "\r\n\r\n").ok_or_else(truncated)?;
+    let head = std::str::from_utf8(head).map_err(|_| malformed())?;
     let status = head.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
-    let status: u16 = status.ok_or_else(strange)?;
+    let status: u16 = status.ok_or_else(malformed)?;
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let (body, rest) = match length {
         Some(length) => {
-            let (body, rest) = body.split_at_checked(length).ok_or_else(cut)?;
+            let (body, rest) = body.split_at_checked(length).ok_or_else(truncated)?;
             (body.to_vec(), rest)
         }
         None if head.lines().any(|line| line == "transfer-encoding: chunked") => {
             let (mut whole, mut rest) = (Vec::new(), body);
             loop {
-                let (size, after) = split_at_text(rest, "\r\n").ok_or_else(cut)?;
+                let (size, after) = split_at_text(rest, "\r\n").ok_or_else(truncated)?;
                 let size = std::str::from_utf8(size).ok();
                 let size = size.and_then(|size| usize::from_str_radix(size, 16).ok());
-                let size = size.ok_or_else(strange)?;
-                let (chunk, after) = after.split_at_checked(size).ok_or_else(cut)?;
-                let (end, after) = after.split_at_checked(2).ok_or_else(cut)?;
+                let size = size.ok_or_else(malformed)?;
+                let (chunk, after) = after.split_at_checked(size).ok_or_else(truncated)?;
+                let (end, after) = after.split_at_checked(2).ok_or_else(truncated)?;
                 if end != b"\r\n" {
-                    return Err(strange());
+                    return Err(malformed());
                 }
                 whole.extend_from_slice(chunk);
                 rest = after;
@@ -322,10 +327,10 @@ fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
                 }
             }
         }
-        None => return Err(strange()),
+        None => return Err(malformed()),
     };
-    let body = String::from_utf8(body).map_err(|_| strange())?;
-    if rest.is_empty() { Ok((status, body)) } else { Err(strange()) }
+    let body = String::from_utf8(body).map_err(|_| malformed())?;
+    if rest.is_empty() { Ok((status, body)) } else { Err(malformed()) }
 }
 
 /// Like `str::split_once`, for bytes.
@@ -341,7 +346,7 @@ pub fn is_unreachable(text: &str) -> bool {
 }
 
 /// Decides from `status` whether a failed operation may still take effect.
-fn judge(op: &Operation, status: &Status) -> Response {
+fn classify_error(op: &Operation, status: &Status) -> Response {
     let text = format!("{:?}: {}", status.code(), status.message());
     // These errors come either from the state machine or from a check before the proposal. After
     // any other error, the entry may be in the log and still commit.

@@ -75,6 +75,15 @@ pub enum Phase {
     Ended(End),
 }
 
+/// The outcome of [`World::stop`].
+#[derive(Clone, Copy, Debug)]
+pub struct Shutdown {
+    /// The process was gone within the time limit, so it didn't have to be killed.
+    pub in_time: bool,
+    /// The process exited with [`End::Stopped`], so it has closed its Raft log.
+    pub graceful: bool,
+}
+
 /// A machine that hosts at most one member process at a time.
 pub struct Slot {
     /// Both the host name and the member's `--name`: `m1`, `m2` and so on.
@@ -258,7 +267,7 @@ impl World {
         let rng = Rng::new(self.plan.seed, &format!("client {name}"));
         let port = self.network.boot(host);
         let runtime = SimRuntime::new(port, self.clients_disk.boot(), machine, rng)
-            .noting(self.tasks.clone());
+            .with_task_list(self.tasks.clone());
         let tls = self.tls.as_ref().map(Files::client);
         Endpoint::new(Runtime::new(runtime), tls).with_root_token(self.root_token.clone())
     }
@@ -428,7 +437,7 @@ impl World {
 
     /// Asks the process to shut down, as SIGTERM does, and kills it if it is still running after
     /// `limit`.
-    pub async fn stop(&self, i: usize, limit: Duration) -> (bool, bool) {
+    pub async fn stop(&self, i: usize, limit: Duration) -> Shutdown {
         let _turn = self.slots[i].turn.lock().await;
         let stop = {
             let mut state = lock(&self.slots[i].state);
@@ -439,17 +448,17 @@ impl World {
             let _ = stop.send(());
         }
         let until = self.time.elapsed() + limit;
-        let mut clean = true;
+        let mut in_time = true;
         while matches!(self.phase(i), Phase::Starting | Phase::Serving) {
             if self.time.elapsed() > until {
-                clean = false;
+                in_time = false;
                 break;
             }
             sleep(Duration::from_millis(20)).await;
         }
-        let whole = self.phase(i) == Phase::Ended(End::Stopped);
+        let graceful = self.phase(i) == Phase::Ended(End::Stopped);
         self.end(i, None).await;
-        (clean, whole)
+        Shutdown { in_time, graceful }
     }
 
     /// Suspends the process, as SIGSTOP does.

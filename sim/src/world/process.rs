@@ -77,11 +77,12 @@ impl World {
         self.handle.restart(slot.node);
         let node: NodeHandle = self.handle.get_node(slot.node).expect("it was made at the start");
         let state = slot.state.clone();
-        let chance = Rng::new(self.plan.seed, &format!("member {} {starts}", slot.name));
+        let workload_rng = Rng::new(self.plan.seed, &format!("member {} {starts}", slot.name));
         let in_process = self.in_process;
         drop(node.spawn(async move {
             let thread = runtime.thread(Executor::Serve);
-            let serving = serve(config, Runtime::new(runtime), stopped, &state, in_process, chance);
+            let serving =
+                serve(config, Runtime::new(runtime), stopped, &state, in_process, workload_rng);
             let serving = cpu::run_on(thread, Box::pin(serving));
             let end = crate::runtime::work::counted(serving).await;
             let mut state = lock(&state);
@@ -111,7 +112,11 @@ impl World {
                 sleep(Duration::from_millis(5)).await;
             }
         });
-        assert!(closed.await.is_some(), "{}: the dead process keeps its store open", slot.name);
+        assert!(
+            closed.await.is_some(),
+            "{}: the store of the dead process is still open",
+            slot.name
+        );
         if let Some(model) = model {
             let mut rng = Rng::new(self.plan.seed ^ lock(&slot.state).starts, &slot.name);
             slot.disk.power_loss(model, &mut rng);
@@ -198,7 +203,7 @@ async fn serve(
     stopped: oneshot::Receiver<()>,
     state: &Mutex<State>,
     in_process: InProcess,
-    chance: Rng,
+    workload_rng: Rng,
 ) -> End {
     let starting = mainstay_server::start(config, runtime);
     let mut stopped = std::pin::pin!(async {
@@ -222,14 +227,14 @@ async fn serve(
             state.phase = Phase::Serving;
         }
     }
-    let inside = in_process(server.local().clone(), chance);
+    let inside = in_process(server.local().clone(), workload_rng);
     tokio::select! {
         biased;
         () = &mut stopped => {
             server.stop().await;
             End::Stopped
         }
-        () = inside => unreachable!("it goes on for as long as the member"),
+        () = inside => unreachable!("the in-process workload never completes"),
         reason = server.stopped() => match reason {
             StopReason::Removed => {
                 server.stop().await;

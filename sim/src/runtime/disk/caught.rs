@@ -1,4 +1,4 @@
-//! The file calls of LMDB. Each names a descriptor, and the descriptor leads to the file's tracker.
+//! Handles the calls that `intercept` catches, by mapping each file descriptor to a tracked file.
 
 use std::fs::File;
 use std::io;
@@ -6,14 +6,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 
-use super::{Owner, ROOTS, TRACKED, gone};
+use super::{Owner, ROOTS, TRACKED, dead_process_error};
 use crate::runtime::trace::lock;
 
 /// The result of an intercepted call.
 pub(crate) enum Caught {
-    /// The file is not on a simulated disk, so the call goes to the kernel unchanged.
+    /// The file is not on a simulated disk, so the caller must make the real system call.
     Foreign,
-    /// The simulated disk has handled the call.
     Done(io::Result<()>),
 }
 
@@ -32,17 +31,18 @@ fn caught(fd: i32, act: impl FnOnce(&Owner, &File) -> io::Result<()>) -> Caught 
     let known = lock(&TRACKED).get(&(meta.dev(), meta.ino())).cloned();
     let Some(owner) = known.or_else(|| adopt(fd)) else { return Caught::Foreign };
     if !owner.host.running.load(Ordering::SeqCst) {
-        return Caught::Done(Err(gone()));
+        return Caught::Done(Err(dead_process_error()));
     }
     lock(&owner.host.state).counters.engine += 1;
     let epoch = owner.host.epoch.load(Ordering::SeqCst);
     Caught::Done(act(&Owner { epoch, ..owner }, &file))
 }
 
-/// Starts to track a file that LMDB opened by itself, if it lies on a simulated disk.
+/// Starts tracking a file that LMDB opened directly, if it is on a simulated disk.
 fn adopt(fd: i32) -> Option<Owner> {
     let path = std::fs::read_link(format!("/proc/self/fd/{fd}")).ok()?;
-    // The next process creates LMDB's lock file anew, so a power loss need not change it.
+    // The next process reinitialises LMDB's lock file, so its content after a power cut is
+    // irrelevant.
     if path.file_name().is_some_and(|name| name == "lock.mdb") {
         return None;
     }

@@ -1,8 +1,10 @@
-//! Disks that break their contract, as real disks sometimes do. Reads fail, bits flip in data that
-//! is read, written or stored, writes are lost or go to the wrong place, and files are cut off.
+//! Faults of a misbehaving disk: read errors, bit flips (in reads, in writes or at rest), lost or
+//! misdirected writes, and truncated files.
 //!
-//! Writes are damaged only in files of the log. LMDB reads its file through the memory map, and the
-//! crash matrix flips bits there.
+//! Only writes to the Raft log are damaged. LMDB reads through `mmap`, which we can't intercept, so
+//! the crash matrix flips bits in its file instead.
+//!
+//! A `noise` parameter is a random number that selects the file, offset or bit to damage.
 
 use std::fs::File;
 use std::io;
@@ -18,42 +20,44 @@ use crate::runtime::trace::lock;
 pub enum WriteDamage {
     /// One bit is flipped.
     Corruption,
-    /// The data goes elsewhere in the file, to a sector's boundary.
+    /// The data lands at a random sector boundary of the same file.
     Misdirected,
     /// The data is not written at all.
     Lost,
 }
 
-/// Flips one bit of a read.
+/// A pending bit flip in the data that a read returns.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadDamage {
-    /// How many reads are undamaged before.
+    /// How many reads are left intact first.
     after: u64,
-    /// Decides which bit.
+    /// Selects the bit.
     noise: u64,
 }
 
 impl HostDisk {
-    /// Lets the next `n` reads fail with an I/O error, even across restarts.
+    /// Makes the next `n` reads fail with `EIO`, even across restarts.
     pub fn fail_reads(&self, n: u64) {
         lock(&self.state).fail_reads = n;
     }
 
-    /// Flips a bit in one of the next reads, even across restarts. The file itself is undamaged.
+    /// Flips a bit in the result of one read, after `after` intact ones and even across restarts.
+    /// The file itself is not changed.
     pub fn damage_read(&self, after: u64, noise: u64) {
         lock(&self.state).read_damage = Some(ReadDamage { after, noise });
     }
 
-    /// Damages the next write to a file of the log, without an error.
+    /// Silently damages the next write to a Raft log file.
     pub fn damage_write(&self, how: WriteDamage, noise: u64) {
         lock(&self.state).write_damage = Some((how, noise));
     }
 
-    /// Flips a bit of the stored log, in a byte that carries information.
+    /// Flips a bit in a nonzero byte of a log segment, so that it hits data and not preallocated
+    /// space.
     pub fn corrupt_log(&self, noise: u64) {
-        let Some(path) = self.a_segment(noise) else { return };
+        let Some(path) = self.pick_segment(noise) else { return };
         let bytes = std::fs::read(&path).expect("a segment is read");
-        // Most of a segment is preallocated zeros, which are faster to skip by the page.
+        // Most of a segment is preallocated zeros, which we skip page by page for speed.
         let last_page = bytes.chunks(4096).rposition(|page| page != [0; 4096]).unwrap_or(0);
         let end = bytes.len().min((last_page + 1) * 4096);
         let nonzero: Vec<usize> = (0..end).filter(|at| bytes[*at] != 0).collect();
@@ -66,24 +70,24 @@ impl HostDisk {
         }
     }
 
-    /// Cuts off a segment of the log at some place.
+    /// Truncates a log segment at a random length.
     pub fn cut_log(&self, noise: u64) {
-        let Some(path) = self.a_segment(noise) else { return };
+        let Some(path) = self.pick_segment(noise) else { return };
         let file = File::options().write(true).open(path).expect("a segment is opened");
         let len = file.metadata().expect("a file has a length").len();
         file.set_len(noise / 7 % len.max(1)).expect("a file is cut");
         lock(&self.state).counters.damages += 1;
     }
 
-    /// Chooses one of the segments of the log.
-    fn a_segment(&self, noise: u64) -> Option<PathBuf> {
+    fn pick_segment(&self, noise: u64) -> Option<PathBuf> {
         let mut found = self.files();
         found.retain(|path| is_segment(path));
         let at = noise % found.len().max(1) as u64;
         found.into_iter().nth(usize::try_from(at).expect("an index fits"))
     }
 
-    /// Lists the files in order, without those in quarantine.
+    /// Lists all files outside the quarantine directory, sorted so that the result is
+    /// deterministic.
     fn files(&self) -> Vec<PathBuf> {
         let (mut found, mut dirs) = (Vec::new(), vec![self.root.clone()]);
         while let Some(dir) = dirs.pop() {
@@ -100,7 +104,7 @@ impl HostDisk {
         found
     }
 
-    /// Cuts the store of a stopped member off, so that at most LMDB's meta pages are left.
+    /// Truncates a stopped member's `data.mdb`, leaving at most its two meta pages.
     pub fn cut_store(&self, noise: u64) {
         for path in self.files().into_iter().filter(|path| path.ends_with("data.mdb")) {
             let mut bytes = std::fs::read(&path).expect("a store is read");
@@ -110,10 +114,11 @@ impl HostDisk {
         lock(&self.state).counters.damages += 1;
     }
 
-    /// Returns all files, like the snapshot of a volume.
+    /// Copies all files, like a volume snapshot.
     pub fn save(&self) -> Vec<(PathBuf, Vec<u8>)> {
         let read = |path: PathBuf| (path.clone(), std::fs::read(path).expect("a file is read"));
-        // Closing LMDB's lock file would release the locks of a running member.
+        // Skip `lock.mdb`: closing any descriptor of it would release a running member's `fcntl`
+        // locks.
         self.files().into_iter().filter(|path| !path.ends_with("lock.mdb")).map(read).collect()
     }
 
@@ -126,14 +131,14 @@ impl HostDisk {
         }
     }
 
-    /// Removes all planned damage that has not happened yet.
+    /// Cancels pending read errors, read and write damage, and crashes in syncs.
     pub fn spare(&self) {
         let mut state = lock(&self.state);
         (state.fail_reads, state.read_damage, state.write_damage) = (0, None, None);
         (state.crash_in_sync, state.crash_in_log_sync) = (None, None);
     }
 
-    pub(super) fn may_read(&self) -> io::Result<()> {
+    pub(super) fn inject_read_error(&self) -> io::Result<()> {
         let mut state = lock(&self.state);
         if state.fail_reads == 0 {
             return Ok(());
@@ -155,8 +160,8 @@ impl HostDisk {
         state.counters.damages += 1;
     }
 
-    /// Returns the damage for this write, if there is any. Writes of zeros are left alone, because
-    /// they only prepare a future segment and nothing depends on them.
+    /// Takes the pending damage for this write, if any. All-zero writes are skipped, because they
+    /// only preallocate a segment and damaging them would test nothing.
     pub(super) fn next_write_damage(&self, written: &[u8]) -> Option<(WriteDamage, u64)> {
         let mut state = lock(&self.state);
         if state.write_damage.is_none() || written.iter().all(|byte| *byte == 0) {
@@ -168,8 +173,8 @@ impl HostDisk {
     }
 }
 
-/// Says whether a file belongs to the log, or will do so. The log opens each new segment under the
-/// name of a preallocated one.
+/// Returns `true` for a log segment, or for a preallocated file that will be renamed to one while
+/// it is open.
 pub(super) fn is_log(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     is_segment(path) || name.starts_with("spare.") || name.starts_with("new.")
@@ -180,7 +185,7 @@ fn is_segment(path: &Path) -> bool {
     path.extension().is_some_and(|it| it == "raft") && !path.ends_with("0000000000000000.raft")
 }
 
-/// Flips one bit of data that is not empty. `noise` decides which one.
+/// Flips the bit of `data` that `noise` selects. `data` must not be empty.
 pub(super) fn flip(data: &mut [u8], noise: u64) {
     let bits = data.len() as u64 * 8;
     let bit = noise % bits;

@@ -1,15 +1,14 @@
-//! Sends LMDB's file calls through the simulated disk.
+//! Routes LMDB's libc file calls through the simulated disk.
 //!
-//! LMDB is C code that is linked into this program, and it calls `pwrite` and similar functions by
-//! name. The functions here have those names, so the linker connects LMDB to them. A call on a file
-//! of a simulated disk goes to [`crate::runtime::disk`]. The disk records the write until it is
-//! synced, and rejects it if the process is dead or the disk is full. A sync costs no real I/O. All
-//! other calls go to the kernel unchanged.
+//! LMDB is linked statically, and this module defines `pwrite` and related symbols, so the linker
+//! binds LMDB to them instead of to libc. A call on a file of a simulated disk goes to
+//! [`crate::runtime::disk`], which tracks the write until it is synced and can inject faults. Any
+//! other call becomes the raw system call.
 //!
-//! Rust's standard library calls the `…64` variants, which this module does not define. So the
-//! simulator's own file access is never intercepted.
+//! Rust's standard library uses `pwrite64` and `ftruncate64`, which we don't override, so the
+//! simulator's own writes are not intercepted.
 //!
-//! NB: Reads and the memory map see the real file, because every write goes there at once.
+//! Reads and `mmap` need no interception, because every write reaches the real file immediately.
 
 use std::io;
 use std::sync::Once;
@@ -18,7 +17,7 @@ use libc::{c_int, c_void, iovec, off_t, size_t, ssize_t};
 
 use crate::runtime::disk::{Caught, caught_resize, caught_sync, caught_write};
 
-/// Makes sure that the linker includes this module.
+/// References the overrides, so that the linker can't discard them.
 pub(crate) fn install() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -70,11 +69,11 @@ pub(crate) unsafe extern "C" fn pwrite(
     n: size_t,
     at: off_t,
 ) -> ssize_t {
-    // SAFETY: the caller promises `n` readable bytes at `buf`, as pwrite(2) requires.
+    // SAFETY: pwrite(2) requires the caller to pass `n` readable bytes at `buf`.
     let data = unsafe { std::slice::from_raw_parts(buf.cast::<u8>(), n) };
     match caught_write(fd, data, u64::try_from(at).unwrap_or(0)) {
         Caught::Done(result) => outcome(result, n),
-        // SAFETY: the very call that was made.
+        // SAFETY: forwards the caller's arguments unchanged.
         Caught::Foreign => unsafe { libc::syscall(libc::SYS_pwrite64, fd, buf, n, at) as ssize_t },
     }
 }
@@ -82,7 +81,7 @@ pub(crate) unsafe extern "C" fn pwrite(
 unsafe fn gather(iov: *const iovec, count: c_int) -> Vec<u8> {
     let mut data = Vec::new();
     for i in 0..usize::try_from(count).unwrap_or(0) {
-        // SAFETY: the caller promises `count` vectors of readable bytes, as writev(2) requires.
+        // SAFETY: writev(2) requires the caller to pass `count` valid `iovec`s.
         let part = unsafe { &*iov.add(i) };
         // SAFETY: as above.
         data.extend_from_slice(unsafe {
@@ -101,18 +100,18 @@ pub(crate) unsafe extern "C" fn pwritev(
     n: c_int,
     at: off_t,
 ) -> ssize_t {
-    // SAFETY: the caller's promise for pwritev(2).
+    // SAFETY: pwritev(2) requires the caller to pass `n` valid `iovec`s.
     let data = unsafe { gather(iov, n) };
     match caught_write(fd, &data, u64::try_from(at).unwrap_or(0)) {
         Caught::Done(result) => outcome(result, data.len()),
-        // SAFETY: the very call that was made (the kernel takes the offset in two halves).
+        // SAFETY: forwards the caller's arguments (the kernel takes the offset in two halves).
         Caught::Foreign => unsafe {
             libc::syscall(libc::SYS_pwritev, fd, iov, c_int::max(n, 0), at, 0) as ssize_t
         },
     }
 }
 
-/// Returns the position of the descriptor's cursor, and then moves the cursor by `n`.
+/// Advances the file offset of `fd` by `n` bytes, and returns the old offset.
 fn cursor(fd: c_int, n: usize) -> Option<u64> {
     // SAFETY: lseek touches no memory.
     let at = unsafe { libc::syscall(libc::SYS_lseek, fd, 0, libc::SEEK_CUR) };
@@ -126,8 +125,8 @@ fn cursor(fd: c_int, n: usize) -> Option<u64> {
 /// As `write(2)`.
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn write(fd: c_int, buf: *const c_void, n: size_t) -> ssize_t {
-    // SAFETY: the very call that was made; LMDB uses write(2) only to copy an environment, and
-    // everything else in this process (pipes, sockets, terminals) must not be touched.
+    // SAFETY: forwards the caller's arguments unchanged. We never intercept write(2): LMDB uses it
+    // only to copy an environment, and pipes, sockets and terminals must be left alone.
     unsafe { libc::syscall(libc::SYS_write, fd, buf, n) as ssize_t }
 }
 
@@ -136,7 +135,7 @@ pub(crate) unsafe extern "C" fn write(fd: c_int, buf: *const c_void, n: size_t) 
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn writev(fd: c_int, iov: *const iovec, n: c_int) -> ssize_t {
     if fd >= 3 {
-        // SAFETY: the caller's promise for writev(2).
+        // SAFETY: writev(2) requires the caller to pass `n` valid `iovec`s.
         let data = unsafe { gather(iov, n) };
         // SAFETY: lseek touches no memory.
         let at = unsafe { libc::syscall(libc::SYS_lseek, fd, 0, libc::SEEK_CUR) };
@@ -147,7 +146,7 @@ pub(crate) unsafe extern "C" fn writev(fd: c_int, iov: *const iovec, n: c_int) -
             return outcome(result, data.len());
         }
     }
-    // SAFETY: the very call that was made.
+    // SAFETY: forwards the caller's arguments unchanged.
     unsafe { libc::syscall(libc::SYS_writev, fd, iov, n) as ssize_t }
 }
 
@@ -157,7 +156,7 @@ pub(crate) unsafe extern "C" fn writev(fd: c_int, iov: *const iovec, n: c_int) -
 pub(crate) unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
     match caught_sync(fd) {
         Caught::Done(result) => status(result),
-        // SAFETY: the very call that was made.
+        // SAFETY: forwards the caller's argument unchanged.
         Caught::Foreign => unsafe { libc::syscall(libc::SYS_fdatasync, fd) as c_int },
     }
 }
@@ -168,7 +167,7 @@ pub(crate) unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
 pub(crate) unsafe extern "C" fn fsync(fd: c_int) -> c_int {
     match caught_sync(fd) {
         Caught::Done(result) => status(result),
-        // SAFETY: the very call that was made.
+        // SAFETY: forwards the caller's argument unchanged.
         Caught::Foreign => unsafe { libc::syscall(libc::SYS_fsync, fd) as c_int },
     }
 }
@@ -179,7 +178,7 @@ pub(crate) unsafe extern "C" fn fsync(fd: c_int) -> c_int {
 pub(crate) unsafe extern "C" fn ftruncate(fd: c_int, len: off_t) -> c_int {
     match caught_resize(fd, u64::try_from(len).unwrap_or(0)) {
         Caught::Done(result) => status(result),
-        // SAFETY: the very call that was made.
+        // SAFETY: forwards the caller's arguments unchanged.
         Caught::Foreign => unsafe { libc::syscall(libc::SYS_ftruncate, fd, len) as c_int },
     }
 }

@@ -1,4 +1,4 @@
-//! The disk from the view of a process: the runtime's [`Disk`] and its files. The log uses it.
+//! Implements the runtime's [`Disk`] and [`DiskFile`] for one process on a [`HostDisk`].
 
 use std::fs::File;
 use std::io;
@@ -10,32 +10,31 @@ use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 
 use super::damage::{flip, is_log};
 use super::undo::NameOp;
-use super::{HostDisk, Owner, SECTOR, WriteDamage, gone};
+use super::{HostDisk, Owner, SECTOR, WriteDamage, dead_process_error};
 use crate::runtime::trace::lock;
 
-/// The disk as one process of the machine sees it.
+/// One process's handle to its machine's disk.
 #[derive(Clone)]
 pub struct SimDisk {
     pub(super) host: Arc<HostDisk>,
     pub(super) epoch: u64,
 }
 
-/// A file that a process has open.
 pub struct SimFile {
     file: File,
     owner: Owner,
-    /// Whether it belongs to the log.
+    /// Whether this is a Raft log file, which some faults target.
     is_log: bool,
-    /// Makes it count among the open files.
+    /// A clone of `HostDisk::open`, which counts this file against the descriptor limit.
     _open: Arc<()>,
 }
 
-struct Held {
+struct HeldLock {
     disk: SimDisk,
     path: PathBuf,
 }
 
-impl Drop for Held {
+impl Drop for HeldLock {
     fn drop(&mut self) {
         let mut state = lock(&self.disk.host.state);
         if state.locks.get(&self.path) == Some(&self.disk.epoch) {
@@ -45,12 +44,11 @@ impl Drop for Held {
 }
 
 impl SimDisk {
-    /// Returns the disk itself, as the nemesis sees it.
+    /// Returns the underlying disk, on which faults are injected.
     pub fn host(&self) -> &Arc<HostDisk> {
         &self.host
     }
 
-    /// Says whether the process is still alive.
     pub fn alive(&self) -> bool {
         self.host.alive(self.epoch)
     }
@@ -63,10 +61,10 @@ impl Disk for SimDisk {
 
     fn open(&self, path: &Path, how: OpenMode) -> io::Result<Box<dyn DiskFile>> {
         self.host.operation(self.epoch, matches!(how, OpenMode::Create | OpenMode::CreateNew))?;
-        self.host.has_descriptor()?;
+        self.host.check_descriptor_limit()?;
         let fresh = !path.exists();
         if fresh && matches!(how, OpenMode::Create | OpenMode::CreateNew) {
-            self.host.needs_room(0)?;
+            self.host.reserve_space(0)?;
         }
         let file = match how {
             OpenMode::Read => File::open(path)?,
@@ -83,8 +81,7 @@ impl Disk for SimDisk {
             lock(&self.host.state).names.push(NameOp::Created { dir, path: path.to_owned() });
         }
         let owner = if how == OpenMode::Read {
-            // The tracker needs a handle of its own that can write, because it resets files after a
-            // power loss.
+            // The tracker needs a writable descriptor to roll the file back after a power cut.
             let writable = File::options().read(true).write(true).open(path)?;
             self.host.track(&writable, self.epoch)?
         } else {
@@ -134,7 +131,7 @@ impl Disk for SimDisk {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         self.host.operation(self.epoch, true)?;
         if !path.exists() {
-            self.host.needs_room(0)?;
+            self.host.reserve_space(0)?;
         }
         let mut missing = Vec::new();
         let mut at = path;
@@ -160,7 +157,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.host.syncs(self.epoch)?;
+        self.host.begin_sync(self.epoch)?;
         let mut state = lock(&self.host.state);
         let (settled, open) = std::mem::take(&mut state.names)
             .into_iter()
@@ -185,7 +182,7 @@ impl Disk for SimDisk {
         }
         state.locks.insert(path.to_owned(), self.epoch);
         drop(state);
-        Ok(Lock::new(Held { disk: self.clone(), path: path.to_owned() }))
+        Ok(Lock::new(HeldLock { disk: self.clone(), path: path.to_owned() }))
     }
 
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
@@ -201,9 +198,9 @@ impl Disk for SimDisk {
 impl DiskFile for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         if !self.owner.alive() {
-            return Err(gone());
+            return Err(dead_process_error());
         }
-        self.owner.host.may_read()?;
+        self.owner.host.inject_read_error()?;
         let mut have = 0;
         while have < buf.len() {
             match FileExt::read_at(&self.file, &mut buf[have..], offset + have as u64)? {
@@ -228,7 +225,7 @@ impl DiskFile for SimFile {
                 self.owner.write(&self.file, &corrupt, offset, false)
             }
             WriteDamage::Misdirected => {
-                // The write stays within the file, because a disk never makes a file longer.
+                // Stay within the file, because a misdirected write can't change the file's length.
                 let room = self.file.metadata()?.len().saturating_sub(buf.len() as u64);
                 let sectors = room / SECTOR as u64 + 1;
                 self.owner.write(&self.file, buf, noise % sectors * SECTOR as u64, false)
@@ -238,7 +235,7 @@ impl DiskFile for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         if self.is_log {
-            self.owner.host.syncs_log(self.owner.epoch)?;
+            self.owner.host.begin_log_sync(self.owner.epoch)?;
         }
         self.owner.sync()
     }

@@ -151,8 +151,8 @@ fn what_a_failed_sync_was_to_write_is_lost_though_later_syncs_succeed() {
     });
 }
 
-/// After a failed sync a new process reads the last batch from the kernel's memory. It must write
-/// the batch again before it relies on it.
+/// After a failed fsync, the next process reads the last batch from the page cache although it is
+/// not on disk. It must rewrite the batch before relying on it.
 #[test]
 fn a_log_that_is_opened_after_a_failed_sync_makes_durable_what_it_returns() {
     check(|host| {
@@ -239,7 +239,7 @@ fn lmdb_is_caught_and_its_commits_survive_a_power_loss() {
 
 #[test]
 fn lmdb_loses_a_commit_whose_sync_did_not_happen_and_only_that() {
-    // Each operation of one commit in turn is the one in which the machine dies.
+    // Cut the power in each disk operation of one commit in turn.
     let mut survived = std::collections::BTreeSet::new();
     for n in 1..12 {
         for model in [Persistence::Nothing, Persistence::Subset, Persistence::Torn] {
@@ -269,7 +269,7 @@ fn lmdb_loses_a_commit_whose_sync_did_not_happen_and_only_that() {
 
 #[test]
 fn a_commit_without_sync_would_be_caught() {
-    // The same calls as LMDB's with NOSYNC: nothing is synced, so nothing survives.
+    // Makes the calls that LMDB would make with `MDB_NOSYNC`: without an fsync, nothing survives.
     check(|host| {
         host.boot();
         let path = host.root().join("data");

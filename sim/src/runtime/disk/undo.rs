@@ -1,6 +1,5 @@
-//! Records what a power loss may take back. For each file, these are the writes since its last
-//! sync. For names, these are the creations, changes and removals since the last sync of their
-//! directories.
+//! The undo log that a power cut rolls back: each file's writes since its last fsync, and the
+//! creates, renames and unlinks since the last fsync of their directory.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -20,7 +19,7 @@ pub(super) struct Tracked {
 
 pub(super) struct Undo {
     pub(super) offset: u64,
-    /// The old content, as far as the file reached.
+    /// The bytes that the write replaced. Shorter than the write if it extended the file.
     pub(super) before: Vec<u8>,
     pub(super) after: Data,
     pub(super) len_before: u64,
@@ -28,22 +27,23 @@ pub(super) struct Undo {
     pub(super) fate: Fate,
 }
 
-/// What a power loss does to a write.
+/// What a power cut does to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// No sync has covered it yet, so the persistence model decides.
-    Open,
-    /// Written through a descriptor that syncs each write. It always survives, but it is recorded,
-    /// because an older write below it may be taken back.
-    Through,
-    /// A sync has covered it, but it replaced a part of a write whose sync failed.
+    /// The [`Persistence`] model decides whether it survives.
+    Unsynced,
+    /// Written with `O_DSYNC`, so it always survives. We still record it, because rolling back an
+    /// older, overlapping write would otherwise erase it.
+    WriteThrough,
+    /// Durable, but recorded for the same reason: the file has a `SyncFailed` write to roll back.
     Synced,
-    /// Its sync failed. The kernel has marked its pages as clean, so no later sync writes them.
-    Forgotten,
+    /// Always lost. After a failed fsync the kernel marks the pages clean, so no later fsync writes
+    /// them.
+    SyncFailed,
 }
 
-/// The written data. The log fills new segments with megabytes of zeros, which are not stored as
-/// bytes.
+/// The content of a write. The Raft log preallocates segments with megabytes of zeros, for which we
+/// store only the length.
 pub(super) enum Data {
     Bytes(Vec<u8>),
     Zeros(usize),
@@ -72,7 +72,8 @@ fn is_long_zeros(data: &[u8]) -> bool {
     data.len() >= ZEROS.len() && data.chunks(ZEROS.len()).all(|part| *part == ZEROS[..part.len()])
 }
 
-/// Writes the data. Zeros beyond the end become a hole, which reads the same and takes no memory.
+/// Like `write_all_at`, but a long run of zeros past the end of the file becomes a sparse hole,
+/// which reads the same and takes no space.
 pub(super) fn put_at(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
     if is_long_zeros(data) && offset >= file.metadata()?.len() {
         return file.set_len(offset + data.len() as u64);
@@ -87,13 +88,18 @@ pub(super) enum NameOp {
 }
 
 impl Tracked {
-    pub(super) fn note(&mut self, offset: u64, data: &[u8], durable: bool) -> io::Result<()> {
-        let fate = if durable { Fate::Through } else { Fate::Open };
+    pub(super) fn record_write(
+        &mut self,
+        offset: u64,
+        data: &[u8],
+        durable: bool,
+    ) -> io::Result<()> {
+        let fate = if durable { Fate::WriteThrough } else { Fate::Unsynced };
         if durable && self.undo.is_empty() {
             return Ok(());
         }
-        // NB: The caller's descriptor may be open for writing only (LMDB's meta pages), so this
-        // uses another one.
+        // Read through our own descriptor, because the caller's may be write-only (as LMDB's is for
+        // its meta pages).
         let file = self.file.as_ref().expect("a tracked file is open from the beginning");
         let len_before = file.metadata()?.len();
         let reached = usize::try_from(len_before.saturating_sub(offset)).unwrap_or(usize::MAX);
@@ -110,31 +116,28 @@ impl Tracked {
         Ok(())
     }
 
-    /// A sync has succeeded, so all open writes are certain. Data that an earlier failed sync has
-    /// lost stays lost.
-    pub(super) fn settle(&mut self) {
-        if self.undo.iter().all(|write| write.fate != Fate::Forgotten) {
+    /// Makes all unsynced writes durable. Writes lost by an earlier failed fsync stay lost.
+    pub(super) fn mark_synced(&mut self) {
+        if self.undo.iter().all(|write| write.fate != Fate::SyncFailed) {
             self.undo.clear();
         }
-        for write in self.undo.iter_mut().filter(|write| write.fate != Fate::Forgotten) {
+        for write in self.undo.iter_mut().filter(|write| write.fate != Fate::SyncFailed) {
             write.fate = Fate::Synced;
         }
     }
 
-    /// A sync has failed. The kernel still shows the open writes, but never writes them to the
-    /// disk.
-    pub(super) fn forget(&mut self) {
-        for write in self.undo.iter_mut().filter(|write| write.fate == Fate::Open) {
-            write.fate = Fate::Forgotten;
+    /// Dooms all unsynced writes: they stay readable in the page cache, but never reach the disk.
+    pub(super) fn mark_sync_failed(&mut self) {
+        for write in self.undo.iter_mut().filter(|write| write.fate == Fate::Unsynced) {
+            write.fate = Fate::SyncFailed;
         }
     }
 
-    /// How many writes depend on the persistence model.
-    pub(super) fn open(&self) -> u64 {
-        self.undo.iter().filter(|write| write.fate == Fate::Open).count() as u64
+    pub(super) fn unsynced_writes(&self) -> u64 {
+        self.undo.iter().filter(|write| write.fate == Fate::Unsynced).count() as u64
     }
 
-    pub(super) fn lose(&mut self, model: Persistence, rng: &mut Rng) -> u64 {
+    pub(super) fn apply_power_loss(&mut self, model: Persistence, rng: &mut Rng) -> u64 {
         let undo = std::mem::take(&mut self.undo);
         let Some(file) = &self.file else { return 0 };
         for write in undo.iter().rev() {
@@ -149,8 +152,8 @@ impl Tracked {
         let mut lost = 0;
         for (i, write) in undo.iter().enumerate() {
             match write.fate {
-                Fate::Open => {}
-                Fate::Through => {
+                Fate::Unsynced => {}
+                Fate::WriteThrough => {
                     let _ = put_at(file, &write.after.bytes(), write.offset);
                     continue;
                 }
@@ -159,8 +162,8 @@ impl Tracked {
                     let _ = file.set_len(write.len_after);
                     continue;
                 }
-                // The file system's journal keeps the length in any case.
-                Fate::Forgotten => {
+                // The file system journals the new length even though the data is lost.
+                Fate::SyncFailed => {
                     let _ = file.set_len(write.len_after);
                     lost += 1;
                     continue;
@@ -189,7 +192,7 @@ impl Tracked {
     }
 }
 
-/// Splits a write at the disk's sectors.
+/// Splits a write at sector boundaries into `(offset, data)` pieces.
 fn sectors(mut offset: u64, mut data: &[u8]) -> Vec<(u64, &[u8])> {
     let mut parts = Vec::new();
     while !data.is_empty() {
@@ -211,7 +214,8 @@ impl NameOp {
         }
     }
 
-    /// The change can no longer be undone. Frees the space of what it removed or replaced.
+    /// Called once the operation is durable. Deletes the unlinked or replaced files that we had
+    /// kept in case of an undo.
     pub(super) fn settle(self, state: &mut State) {
         let (Self::Removed { kept, .. } | Self::Renamed { replaced: Some(kept), .. }) = self else {
             return;
@@ -228,7 +232,7 @@ impl NameOp {
             let id = (meta.dev(), meta.ino());
             state.files.remove(&id);
             lock(&TRACKED).remove(&id);
-            // If this fails, the file goes with the run's directory.
+            // On failure, the file is deleted later with the run's temporary directory.
             let _ = std::fs::remove_file(&path);
         }
     }

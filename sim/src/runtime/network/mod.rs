@@ -1,33 +1,32 @@
-//! The simulated network: byte streams between machines. The seed decides every delay and loss.
+//! The simulated network: TCP-like byte streams, with every delay and loss decided by the seed.
 //!
-//! madsim's own sockets have one latency for all links, and reject a connection over a cut link at
-//! once. The streams here behave like a kernel's TCP instead. A *link* is one direction between two
-//! machines. A *packet* is the data of one write, the end of a stream (FIN), or its abort (RST).
-//! One task, the *pump*, delivers each packet when it is due:
+//! We don't use madsim's sockets, which have one latency for all links and refuse connections
+//! across a partition immediately, whereas real ones hang. A *link* is one direction between two
+//! hosts. A *packet* is the data of one write, a FIN or an RST. A single task, the *pump*, delivers
+//! each packet when it is due.
 //!
-//! - A lost packet causes a delay until it is sent again, and never missing bytes. TCP is reliable
-//!   until it resets.
-//! - Over a cut link, a packet is sent again with growing pauses. If a sender hears nothing back
-//!   for [`Params::give_up`], it resets its own side. The other side notices only when it sends.
-//! - A connection over a cut link times out. A connection to a port that nobody listens on is
-//!   rejected after a round trip.
-//! - When a process is killed, its kernel closes its streams by FIN or RST, which travel like all
-//!   packets.
-//! - A machine without power sends nothing. Its peers hear nothing until it has restarted and they
-//!   send again. Then they get an RST.
-//! - A link may have a [`Bandwidth`]. Then written data waits in the socket's buffer, and the link
-//!   sends one packet of each connection in turn. So a small message waits for the data of its own
-//!   connection, but hardly for that of others.
+//! - Packet loss shows up as a retransmission delay, never as missing bytes.
+//! - On a cut link, packets are retransmitted with exponential backoff. A sender that gets no
+//!   acknowledgement for [`Params::give_up`] resets its own side, and its peer finds out only when
+//!   it next sends.
+//! - Connecting across a cut link times out. Connecting to a port without a listener is refused
+//!   after one round trip.
+//! - When a process is killed, its kernel closes its sockets with a FIN or an RST, which travel
+//!   like any other packet.
+//! - A machine without power sends nothing. Its peers get an RST only when they send to it after it
+//!   has rebooted.
+//! - On a link with a [`Bandwidth`], written data queues in the socket buffer, and the link serves
+//!   its connections round-robin. A small message therefore waits behind the data of its own
+//!   connection, but hardly behind that of others.
 //!
 //! Invariants:
-//! - The bytes of a stream arrive in order, once and unchanged. After a reset, nothing more
-//!   arrives.
-//! - A stream never delivers anything that was written after the death of its process.
-//! - In each direction, at most [`Params::window`] bytes are on their way or unread. A writer that
-//!   has more must wait.
+//! - A stream's bytes arrive in order, exactly once and unmodified. Nothing arrives after a reset.
+//! - A stream never delivers data that was written after its process died.
+//! - In each direction, at most [`Params::window`] bytes are in flight or unread. Beyond that, the
+//!   writer blocks.
 //!
-//! Left out: datagrams, which no server here uses; slow start; and duplicate packets, which TCP
-//! hides. The Raft simulation at level 0 duplicates messages instead.
+//! Not modelled: UDP (which the server doesn't use), slow start, and duplicate packets (which TCP
+//! hides; `raft_sim` duplicates messages instead).
 
 mod sockets;
 
@@ -46,29 +45,29 @@ use crate::runtime::rng::Rng;
 use crate::runtime::time::Alarm;
 use crate::runtime::trace::{Trace, lock};
 
-/// The port on which members listen for one another.
 pub const PEER_PORT: u16 = 2380;
 
-/// A simulated machine, of a server or of a client.
+/// The address of a simulated member or client machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Host(pub u32);
 
-/// The properties of the whole network.
+/// Settings that apply to every link.
 #[derive(Clone, Debug)]
 pub struct Params {
-    /// The shortest and longest delay of a packet.
+    /// The minimum and maximum one-way latency of a packet.
     pub delay: (Duration, Duration),
-    /// How many of a million packets wait in a long queue, and the longest such wait.
+    /// Tail latency: how many packets per million get an extra delay, and its maximum.
     pub tail: (u32, Duration),
-    /// How many of a million packets are lost once and sent again.
+    /// How many packets per million are lost once and retransmitted.
     pub loss: u32,
-    /// The pause before a lost packet is sent again.
+    /// The retransmission timeout for such a packet.
     pub retransmit: Duration,
-    /// How long a sender waits for a sign of the other side before it gives up a stream.
+    /// How long a sender waits for an acknowledgement before it resets the connection (like
+    /// `TCP_USER_TIMEOUT`). Also the connect timeout.
     pub give_up: Duration,
-    /// The bytes that may be on their way or unread in one direction.
+    /// How many bytes may be in flight or unread in one direction of a connection.
     pub window: usize,
-    /// The most bytes that one write accepts.
+    /// The most bytes that one `write` accepts. Larger writes are short.
     pub segment: usize,
 }
 
@@ -86,48 +85,43 @@ impl Default for Params {
     }
 }
 
-/// The limits of a link.
+/// The throughput limit of a link.
 #[derive(Clone, Copy, Debug)]
 pub struct Bandwidth {
-    /// The bytes per second, which all connections share.
+    /// Bytes per second, shared by all connections on the link.
     pub rate: usize,
-    /// The bytes that each connection may have in its sockets and on their way. It replaces
-    /// [`Params::window`].
+    /// Overrides [`Params::window`] for each connection on the link.
     pub window: usize,
 }
 
-/// Counts what happened on the network, so that a report can show which faults took effect.
+/// Event counts, so that a report can show which faults actually took effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Connections made.
     pub connected: u64,
-    /// Connections that spoke HTTP/2.
+    /// Connections that began with the HTTP/2 preface.
     pub http2: u64,
     /// Connections that began a TLS handshake.
     pub tls: u64,
-    /// Connections that spoke HTTP/1.1, by probes.
+    /// Connections that began with an HTTP/1.1 `GET` or `POST`.
     pub http1: u64,
-    /// Connections that spoke anything else.
+    /// Connections that began with anything else.
     pub foreign: u64,
-    /// Connections rejected.
     pub rejected: u64,
-    /// Connections that timed out.
     pub timed_out: u64,
-    /// Sides of streams that were reset, for whatever reason.
+    /// Connection ends that were reset, for any reason.
     pub resets: u64,
-    /// Sides of streams that gave up because they heard nothing.
+    /// Connection ends that timed out after [`Params::give_up`].
     pub gave_up: u64,
-    /// Packets sent.
     pub packets: u64,
-    /// Packets that were lost once.
+    /// Packets that were lost and retransmitted.
     pub lost: u64,
-    /// Packets that met a long queue.
+    /// Packets that got the tail latency.
     pub delayed: u64,
-    /// Packets that met a cut link.
+    /// Delivery and connection attempts that hit a cut link.
     pub held: u64,
     /// Writes that were accepted only in part.
     pub short_writes: u64,
-    /// Writes that had to wait until the other side had read.
+    /// Writes that blocked on a full window.
     pub full_windows: u64,
 }
 
@@ -145,15 +139,16 @@ struct State {
     epochs: BTreeMap<Host, u64>,
     names: BTreeMap<String, Host>,
     listeners: BTreeMap<(Host, u16), mpsc::UnboundedSender<SimStream>>,
-    /// The number of cuts of each link. Faults overlap, and one must not heal the cut of another.
+    /// How many active faults cut each link. It is a count, so that healing one of two overlapping
+    /// faults leaves the link cut.
     cut: BTreeMap<(Host, Host), u32>,
     slow: BTreeMap<(Host, Host), Duration>,
     links: BTreeMap<(Host, Host), Link>,
-    silent: BTreeSet<Host>,
-    /// Members that no other member can open a connection to.
-    undialled: BTreeSet<Host>,
+    powered_off: BTreeSet<Host>,
+    /// Hosts that refuse new connections to [`PEER_PORT`].
+    refuses_peers: BTreeSet<Host>,
     connections: BTreeMap<u64, Connection>,
-    /// What the pump has to do, by the time when it is due.
+    /// The pump's queue, ordered by due time and then by sequence number.
     due: BTreeMap<(Instant, u64), Due>,
     next: u64,
     pump: Arc<Alarm>,
@@ -161,53 +156,53 @@ struct State {
 }
 
 enum Due {
-    /// The first packet of a pipe arrives.
+    /// The first in-flight packet of `(connection id, sending side)` arrives.
     Arrival(u64, usize),
-    /// A link has sent a packet, and is free for the next one.
+    /// The link `(from, to)` has finished transmitting a packet, and can start the next one.
     Free(Host, Host),
 }
 
-/// A link with a bandwidth.
+/// The state of a link with a [`Bandwidth`].
 struct Link {
     bandwidth: Bandwidth,
-    /// The pipes with unsent packets, in the order of their turns.
+    /// The `(connection id, sending side)` pairs with unsent packets, in round-robin order.
     waiting: VecDeque<(u64, usize)>,
     is_busy: bool,
-    /// The bytes that it has sent.
+    /// Total bytes transmitted.
     sent: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Side {
     Open,
-    /// Its owner has closed it, or died.
+    /// The process has closed the socket, or died.
     Closed,
-    /// It was reset, and its owner has not closed it yet.
+    /// The connection was reset, but the process still holds the socket.
     Reset,
 }
 
 struct Connection {
     hosts: [Host; 2],
     sides: [Side; 2],
-    /// The listening process has accepted it. Until then, it belongs to the kernel and uses no
-    /// descriptor of the process.
+    /// Whether the listener has accepted it. Until then it sits in the kernel's backlog, and
+    /// doesn't use one of the server's descriptors.
     accepted: bool,
-    /// `pipes[i]` leads from side `i` to the other.
+    /// `pipes[i]` carries what side `i` sends. Side 0 connected, and side 1 listened.
     pipes: [Pipe; 2],
 }
 
 #[derive(Default)]
 struct Pipe {
-    /// Packets that wait for a link with a bandwidth.
-    unsent: VecDeque<What>,
-    /// Packets on their way.
+    /// Packets queued for a link with a [`Bandwidth`].
+    unsent: VecDeque<Payload>,
+    /// Packets in flight.
     queue: VecDeque<Packet>,
-    /// Bytes that have arrived and were not read.
+    /// Data that has arrived but has not been read.
     inbox: VecDeque<Bytes>,
-    /// Bytes on their way or unread.
+    /// Bytes written but not yet read, which the window limits.
     bytes: usize,
     last_arrival: Option<Instant>,
-    /// Since when nothing has come back for the delivered packets.
+    /// Since when packets have been arriving while the reverse link, and so their ACKs, is cut.
     unacknowledged: Option<Instant>,
     sent: bool,
     fin_sent: bool,
@@ -220,10 +215,10 @@ struct Packet {
     arrives: Instant,
     sent: Instant,
     backoff: Duration,
-    what: What,
+    payload: Payload,
 }
 
-enum What {
+enum Payload {
     Data(Bytes),
     Fin,
     Rst,
@@ -257,68 +252,68 @@ impl State {
 
     fn is_cut(&self, from: Host, to: Host) -> bool {
         self.cut.get(&(from, to)).is_some_and(|cuts| *cuts > 0)
-            || self.silent.contains(&from)
-            || self.silent.contains(&to)
+            || self.powered_off.contains(&from)
+            || self.powered_off.contains(&to)
     }
 
     fn epoch(&self, host: Host) -> u64 {
         self.epochs.get(&host).copied().unwrap_or_default()
     }
 
-    /// Sends a packet from one side of a connection.
-    fn send(&mut self, id: u64, side: usize, what: What) {
+    /// Sends a packet from `side` of connection `id`, queueing it if the link has a bandwidth.
+    fn send(&mut self, id: u64, side: usize, payload: Payload) {
         let Some(hosts) = self.connections.get(&id).map(|c| c.hosts) else { return };
         let (from, to) = (hosts[side], hosts[1 - side]);
-        if self.silent.contains(&from) {
+        if self.powered_off.contains(&from) {
             return;
         }
         let _simulator = Heap::NONE.enter();
         let Some(link) = self.links.get_mut(&(from, to)) else {
-            return self.launch(id, side, what, Duration::ZERO);
+            return self.launch(id, side, payload, Duration::ZERO);
         };
         let connection = self.connections.get_mut(&id).expect("it was there a moment ago");
         let unsent = &mut connection.pipes[side].unsent;
         if unsent.is_empty() {
             link.waiting.push_back((id, side));
         }
-        unsent.push_back(what);
+        unsent.push_back(payload);
         if !link.is_busy {
             self.transmit(from, to);
         }
     }
 
-    /// Lets a free link send a packet of the pipe whose turn it is.
+    /// Transmits the next packet on an idle link, taking the connections round-robin.
     fn transmit(&mut self, from: Host, to: Host) {
         let Some(link) = self.links.get_mut(&(from, to)) else { return };
         link.is_busy = false;
         while let Some((id, side)) = link.waiting.pop_front() {
-            // A reset may have removed the packets.
+            // A reset may have removed the connection or its packets since it was queued.
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             let unsent = &mut connection.pipes[side].unsent;
-            // A fast link has large packets, which saves the simulation time.
+            // Use 2 ms worth of data per packet, so that a fast link needs fewer simulation events.
             let most = (link.bandwidth.rate / 500).clamp(1_460, 64 << 10);
-            let what = match unsent.front_mut() {
-                Some(What::Data(data)) if data.len() > most => {
-                    Some(What::Data(data.split_to(most)))
+            let payload = match unsent.front_mut() {
+                Some(Payload::Data(data)) if data.len() > most => {
+                    Some(Payload::Data(data.split_to(most)))
                 }
                 _ => unsent.pop_front(),
             };
-            let Some(what) = what else { continue };
+            let Some(payload) = payload else { continue };
             if !unsent.is_empty() {
                 link.waiting.push_back((id, side));
             }
-            let bytes = if let What::Data(data) = &what { data.len() } else { 0 };
+            let bytes = if let Payload::Data(data) = &payload { data.len() } else { 0 };
             let takes =
                 Duration::from_nanos(bytes as u64 * 1_000_000_000 / link.bandwidth.rate as u64);
             (link.is_busy, link.sent) = (true, link.sent + bytes);
-            self.launch(id, side, what, takes);
+            self.launch(id, side, payload, takes);
             self.schedule(self.now() + takes, Due::Free(from, to));
             return;
         }
     }
 
-    /// Puts a packet on its way. Its last byte leaves after `takes`.
-    fn launch(&mut self, id: u64, side: usize, what: What, takes: Duration) {
+    /// Puts a packet in flight. `takes` is its transmission time, which adds to the latency.
+    fn launch(&mut self, id: u64, side: usize, payload: Payload, takes: Duration) {
         let (hosts, now) = (self.connections[&id].hosts, self.now());
         let due = now + takes + self.delay(hosts[side], hosts[1 - side]);
         let connection = self.connections.get_mut(&id).expect("it was there a moment ago");
@@ -326,7 +321,7 @@ impl State {
         let arrives = pipe.last_arrival.map_or(due, |last| last.max(due));
         pipe.last_arrival = Some(arrives);
         let first = pipe.queue.is_empty();
-        pipe.queue.push_back(Packet { arrives, sent: now, backoff: Duration::ZERO, what });
+        pipe.queue.push_back(Packet { arrives, sent: now, backoff: Duration::ZERO, payload });
         if first {
             self.schedule(arrives, Due::Arrival(id, side));
         }
@@ -351,18 +346,17 @@ impl State {
         }
     }
 
-    /// Delivers the first packet of a pipe, or schedules it again.
+    /// Delivers the first in-flight packet from `side`, or backs off if the link is cut.
     fn deliver(&mut self, id: u64, side: usize, now: Instant) {
         let Some(hosts) = self.connections.get(&id).map(|c| c.hosts) else { return };
         let (from, to) = (hosts[side], hosts[1 - side]);
-        let (cut, mute) = (self.is_cut(from, to), self.is_cut(to, from));
+        let (cut, reverse_cut) = (self.is_cut(from, to), self.is_cut(to, from));
         let give_up = self.params.give_up;
         let connection = self.connections.get_mut(&id).expect("it was there a moment ago");
         let pipe = &mut connection.pipes[side];
         let Some(packet) = pipe.queue.front_mut() else { return };
         if packet.arrives > now {
-            // This was scheduled for a packet that a reset has removed. The present packet has a
-            // time of its own.
+            // A stale event for a packet that a reset dropped. The current head has its own event.
             return;
         }
         if cut {
@@ -380,33 +374,34 @@ impl State {
             return;
         }
         let packet = pipe.queue.pop_front().expect("it was just looked at");
-        let (what, took) = (packet.what, now - packet.sent);
+        let (payload, took) = (packet.payload, now - packet.sent);
         let next = pipe.queue.front().map(|packet| packet.arrives.max(now));
-        let (kind, len) = match &what {
-            What::Data(data) => ("data", data.len()),
-            What::Fin => ("fin", 0),
-            What::Rst => ("rst", 0),
+        let (kind, len) = match &payload {
+            Payload::Data(data) => ("data", data.len()),
+            Payload::Fin => ("fin", 0),
+            Payload::Rst => ("rst", 0),
         };
         self.trace.note(kind, [id, side as u64, len as u64]);
         crate::runtime::recording::arrived(from.0, to.0, took, kind, len);
-        let silence = if mute { Some(*pipe.unacknowledged.get_or_insert(now)) } else { None };
+        let silence =
+            if reverse_cut { Some(*pipe.unacknowledged.get_or_insert(now)) } else { None };
         pipe.unacknowledged = silence;
-        let mut response = false;
-        match (connection.sides[1 - side], what) {
-            (Side::Open, What::Data(data)) => {
+        let mut needs_rst = false;
+        match (connection.sides[1 - side], payload) {
+            (Side::Open, Payload::Data(data)) => {
                 pipe.inbox.push_back(data);
                 wake(&mut pipe.reader);
             }
-            (Side::Open, What::Fin) => {
+            (Side::Open, Payload::Fin) => {
                 pipe.fin_received = true;
                 wake(&mut pipe.reader);
             }
-            (Side::Open, What::Rst) => self.reset_side(id, 1 - side),
-            (_, What::Data(_)) => response = true,
-            (_, What::Fin | What::Rst) => {}
+            (Side::Open, Payload::Rst) => self.reset_side(id, 1 - side),
+            (_, Payload::Data(_)) => needs_rst = true,
+            (_, Payload::Fin | Payload::Rst) => {}
         }
-        if response {
-            self.send(id, 1 - side, What::Rst);
+        if needs_rst {
+            self.send(id, 1 - side, Payload::Rst);
         }
         if let Some(next) = next {
             self.schedule(next, Due::Arrival(id, side));
@@ -423,7 +418,8 @@ impl State {
         self.remove_if_over(id);
     }
 
-    /// Resets one side. Its owner sees an error, and its packets on their way are lost.
+    /// Resets one side: its process gets `ECONNRESET`, and the packets that it has in flight are
+    /// dropped.
     fn reset_side(&mut self, id: u64, side: usize) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.pipes[side].queue.clear();
@@ -436,7 +432,7 @@ impl State {
         wake(&mut connection.pipes[1 - side].reader);
     }
 
-    /// The owner of one side closes it or dies, and its kernel tells the other side.
+    /// Closes one side. Like Linux, sends an RST if there is unread data, and a FIN otherwise.
     fn close_side(&mut self, id: u64, side: usize) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let was = std::mem::replace(&mut connection.sides[side], Side::Closed);
@@ -444,9 +440,9 @@ impl State {
         let fin_sent = connection.pipes[side].fin_sent;
         if was == Side::Open {
             if unread {
-                self.send(id, side, What::Rst);
+                self.send(id, side, Payload::Rst);
             } else if !fin_sent {
-                self.send(id, side, What::Fin);
+                self.send(id, side, Payload::Fin);
             }
         }
         self.remove_if_over(id);
@@ -472,7 +468,7 @@ impl State {
 }
 
 impl Network {
-    /// Creates a network without hosts in the current simulation. The pump is a task of the caller.
+    /// Creates a network without hosts, and spawns the pump on the caller's madsim node.
     pub fn new(params: Params, rng: Rng, trace: Trace) -> Self {
         let state = State {
             params,
@@ -485,8 +481,8 @@ impl Network {
             cut: BTreeMap::new(),
             slow: BTreeMap::new(),
             links: BTreeMap::new(),
-            silent: BTreeSet::new(),
-            undialled: BTreeSet::new(),
+            powered_off: BTreeSet::new(),
+            refuses_peers: BTreeSet::new(),
             connections: BTreeMap::new(),
             due: BTreeMap::new(),
             next: 0,
@@ -503,14 +499,14 @@ impl Network {
         network
     }
 
-    /// Gives a host a name, so that others can connect to it.
+    /// Registers `host` under the `name` that others connect to.
     pub fn add_host(&self, host: Host, name: &str) {
         let mut state = lock(&self.state);
         state.epochs.entry(host).or_default();
         state.names.insert(name.to_owned(), host);
     }
 
-    /// Starts a process on a host. Earlier processes have no effect any more.
+    /// Returns the network handle for a new process on `host`, and invalidates earlier handles.
     pub fn boot(&self, host: Host) -> Port {
         let mut state = lock(&self.state);
         let epoch = state.epochs.entry(host).or_default();
@@ -520,7 +516,7 @@ impl Network {
         Port { network: self.clone(), host, epoch }
     }
 
-    /// Cuts one direction between two hosts.
+    /// Blocks all packets from `from` to `to`. The reverse direction is unaffected.
     pub fn cut(&self, from: Host, to: Host) {
         *lock(&self.state).cut.entry((from, to)).or_default() += 1;
     }
@@ -530,25 +526,25 @@ impl Network {
         lock(&self.state).cut.entry((from, to)).and_modify(|cuts| *cuts = cuts.saturating_sub(1));
     }
 
-    /// Heals every cut and slow link. Hosts without power stay silent.
+    /// Undoes all cuts, added delays and [`Network::reject_dials`]. Hosts without power stay off.
     pub fn heal_all(&self) {
         let mut state = lock(&self.state);
         state.cut.clear();
         state.slow.clear();
-        state.undialled.clear();
+        state.refuses_peers.clear();
     }
 
-    /// Rejects new connections to the port that a member has for its peers, or accepts them again.
+    /// Sets whether `to` refuses new connections to [`PEER_PORT`]. Existing ones keep working.
     pub fn reject_dials(&self, to: Host, reject: bool) {
         let mut state = lock(&self.state);
         if reject {
-            state.undialled.insert(to);
+            state.refuses_peers.insert(to);
         } else {
-            state.undialled.remove(&to);
+            state.refuses_peers.remove(&to);
         }
     }
 
-    /// Counts the sockets that a host's processes have open.
+    /// Counts the connections for which `host` holds a file descriptor.
     pub fn sockets(&self, host: Host) -> usize {
         let state = lock(&self.state);
         let mine = |c: &Connection| {
@@ -558,28 +554,28 @@ impl Network {
         state.connections.values().map(mine).sum()
     }
 
-    /// Adds a delay to every packet in one direction.
+    /// Adds `by` to the latency from `from` to `to`, replacing any earlier addition.
     pub fn slow(&self, from: Host, to: Host, by: Duration) {
         lock(&self.state).slow.insert((from, to), by);
     }
 
-    /// Gives one direction between two hosts a bandwidth, for the rest of the run.
+    /// Limits the bandwidth from `from` to `to` for the rest of the run.
     pub fn limit(&self, from: Host, to: Host, bandwidth: Bandwidth) {
         let idle = Link { bandwidth, waiting: VecDeque::new(), is_busy: false, sent: 0 };
         lock(&self.state).links.entry((from, to)).or_insert(idle).bandwidth = bandwidth;
     }
 
-    /// Returns how many bytes a link has sent since it got a bandwidth.
+    /// Returns how many bytes a link has transmitted since [`Network::limit`] was first called for
+    /// it.
     pub fn sent(&self, from: Host, to: Host) -> usize {
         lock(&self.state).links.get(&(from, to)).map_or(0, |link| link.sent)
     }
 
-    /// Changes the properties of the network from now on.
     pub fn set_params(&self, params: Params) {
         lock(&self.state).params = params;
     }
 
-    /// Resets every connection between two hosts, both sides at once; returns how many there were.
+    /// Resets both sides of every connection between `a` and `b`, and returns how many there were.
     pub fn reset_between(&self, a: Host, b: Host) -> usize {
         let mut state = lock(&self.state);
         let met: Vec<u64> = state
@@ -596,7 +592,8 @@ impl Network {
         met.len()
     }
 
-    /// A process died. Its ports close, and the kernel closes its streams.
+    /// Does what the kernel does when the process on `host` dies: closes its listeners and
+    /// connections.
     pub fn kill(&self, host: Host) {
         let mut state = lock(&self.state);
         state.end_process(host);
@@ -605,13 +602,14 @@ impl Network {
         }
     }
 
-    /// A machine lost its power. It sends nothing until [`Network::power_on`].
+    /// Drops `host`'s connections without telling its peers. It is unreachable until
+    /// [`Network::power_on`].
     pub fn power_off(&self, host: Host) {
         let mut state = lock(&self.state);
         state.end_process(host);
-        state.silent.insert(host);
+        state.powered_off.insert(host);
         for (id, side) in state.connections_of(host) {
-            // A connection of a host to itself is listed twice, and may be over after its first
+            // A loopback connection is listed twice, and may have been removed after its first
             // side.
             let Some(connection) = state.connections.get_mut(&id) else { continue };
             connection.pipes[side].queue.clear();
@@ -621,12 +619,11 @@ impl Network {
         }
     }
 
-    /// The power is back. The machine responds to packets of earlier connections with a reset.
+    /// Makes `host` reachable again. It answers data on its old connections with an RST.
     pub fn power_on(&self, host: Host) {
-        lock(&self.state).silent.remove(&host);
+        lock(&self.state).powered_off.remove(&host);
     }
 
-    /// Returns the counts so far.
     pub fn counters(&self) -> Counters {
         lock(&self.state).counters
     }
@@ -638,8 +635,7 @@ impl State {
         self.listeners.retain(|(h, _), _| *h != host);
     }
 
-    /// A SYN arrived. Makes the connection and gives the far side to the listener, or returns the
-    /// reason against it.
+    /// Creates a connection and returns its `[client, server]` ends, or `None` if `to` refuses it.
     fn establish(
         &mut self,
         network: &Network,
@@ -647,8 +643,9 @@ impl State {
         to: Host,
         port: u16,
     ) -> Option<[SimStream; 2]> {
-        let undialled = port == PEER_PORT && self.undialled.contains(&to);
-        if undialled || self.listeners.get(&(to, port)).is_none_or(mpsc::UnboundedSender::is_closed)
+        let refuses_peers = port == PEER_PORT && self.refuses_peers.contains(&to);
+        if refuses_peers
+            || self.listeners.get(&(to, port)).is_none_or(mpsc::UnboundedSender::is_closed)
         {
             self.counters.rejected += 1;
             return None;

@@ -10,12 +10,12 @@ use mainstay_runtime::{Address, BoxFuture, Listener, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
-use super::{Host, Network, Side, What, wake};
+use super::{Host, Network, Payload, Side, wake};
 use crate::runtime::memory::Heap;
 use crate::runtime::time::Sleep;
 use crate::runtime::trace::lock;
 
-/// The network as one process of a host sees it.
+/// One process's handle to the network (not a TCP port).
 #[derive(Clone)]
 pub struct Port {
     pub(super) network: Network,
@@ -24,17 +24,15 @@ pub struct Port {
 }
 
 impl Port {
-    /// Returns the host.
     pub fn host(&self) -> Host {
         self.host
     }
 
-    /// Says whether the process is still alive.
     pub fn alive(&self) -> bool {
         lock(&self.network.state).epoch(self.host) == self.epoch
     }
 
-    /// Opens a listening port. Like a kernel, this rejects a second listener on the same port.
+    /// Fails with `AddrInUse` if the port already has a listener.
     pub fn listen(&self, port: u16) -> io::Result<SimListener> {
         if !self.alive() {
             return Err(reset_error());
@@ -48,7 +46,6 @@ impl Port {
         Ok(SimListener { accepted, port })
     }
 
-    /// Connects to a named host's port.
     pub async fn connect(&self, name: &str, port: u16) -> io::Result<SimStream> {
         let (to, give_up, time) = {
             let state = lock(&self.network.state);
@@ -60,7 +57,7 @@ impl Port {
         let start = time.now_instant();
         let mut pause = Duration::from_millis(200);
         loop {
-            // The handshake has two packets, one in each direction.
+            // One round trip, for the SYN and the SYN-ACK.
             let trip = {
                 let mut state = lock(&self.network.state);
                 state.delay(self.host, to) + state.delay(to, self.host)
@@ -81,8 +78,7 @@ impl Port {
         }
     }
 
-    /// Waits for the packets of the handshake. They do not arrive while the link is cut in either
-    /// direction.
+    /// Makes one connection attempt. Returns `None` if the link is cut in either direction.
     fn handshake(&self, to: Host, port: u16) -> Option<io::Result<SimStream>> {
         let mut state = lock(&self.network.state);
         if state.is_cut(self.host, to) || state.is_cut(to, self.host) {
@@ -91,8 +87,8 @@ impl Port {
         }
         let made = state.establish(&self.network, self.host, to, port);
         let accept = state.listeners.get(&(to, port)).cloned();
-        // NB: If nobody takes the stream, it is dropped here, and its destructor takes the lock
-        // again.
+        // Unlock first: if the listener is gone, the streams are dropped below, and
+        // `SimStream::drop` takes the same lock.
         drop(state);
         let rejected = || io::Error::new(io::ErrorKind::ConnectionRefused, "connection refused");
         Some(match (made, accept) {
@@ -104,7 +100,6 @@ impl Port {
     }
 }
 
-/// A listening port of a simulated host.
 pub struct SimListener {
     accepted: mpsc::UnboundedReceiver<SimStream>,
     port: u16,
@@ -113,7 +108,8 @@ pub struct SimListener {
 impl Listener for SimListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async {
-            // After its process was killed, this task will be dropped soon and never accepts again.
+            // The channel closes only when the process is killed, so hang until this task is
+            // dropped.
             let Some(stream) = self.accepted.recv().await else { std::future::pending().await };
             let mut state = lock(&stream.network.state);
             if let Some(connection) = state.connections.get_mut(&stream.id) {
@@ -195,7 +191,7 @@ impl AsyncRead for SimStream {
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
-/// The first bytes of a TLS handshake record (RFC 8446, section 5.1).
+/// The first byte of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
 impl AsyncWrite for SimStream {
@@ -228,7 +224,7 @@ impl AsyncWrite for SimStream {
         let first = !std::mem::replace(&mut pipe.sent, true);
         state.counters.short_writes += u64::from(n < data.len());
         if first && self.side == 0 {
-            // Compares only as many bytes as there are, because the first write may be short.
+            // The first write may be short, so compare only the bytes that we have.
             let begins = |with: &[u8]| data[..n].iter().zip(with).all(|(a, b)| a == b);
             match data.first() {
                 _ if begins(HTTP2_PREFACE) => state.counters.http2 += 1,
@@ -237,7 +233,7 @@ impl AsyncWrite for SimStream {
                 _ => state.counters.foreign += 1,
             }
         }
-        state.send(self.id, self.side, What::Data(Bytes::copy_from_slice(&data[..n])));
+        state.send(self.id, self.side, Payload::Data(Bytes::copy_from_slice(&data[..n])));
         Poll::Ready(Ok(n))
     }
 
@@ -252,7 +248,7 @@ impl AsyncWrite for SimStream {
         };
         let open = connection.sides[self.side] == Side::Open;
         if open && !std::mem::replace(&mut connection.pipes[self.side].fin_sent, true) {
-            state.send(self.id, self.side, What::Fin);
+            state.send(self.id, self.side, Payload::Fin);
         }
         Poll::Ready(Ok(()))
     }

@@ -8,7 +8,7 @@ use mainstay_runtime::{Listener, Stream};
 const A: Host = Host(1);
 const B: Host = Host(2);
 
-/// Runs a test between two hosts. `a` is connected to `b`.
+/// Runs `situation` with the network, host A's handle, and A's and B's ends of one connection.
 fn check<F: Future<Output = ()> + 'static>(
     params: Params,
     situation: impl FnOnce(Network, Port, SimStream, Box<dyn Stream>) -> F + 'static,
@@ -67,7 +67,7 @@ fn a_cut_link_delays_and_then_breaks() {
         let mut buf = [0; 4];
         far.read_exact(&mut buf).await.unwrap();
         assert!(elapsed() > Duration::from_secs(3) && elapsed() < Duration::from_secs(6));
-        // Of two overlapping faults, only one ends.
+        // Two faults overlap and only one is healed, so the link stays cut.
         network.cut(A, B);
         network.cut(A, B);
         network.heal(A, B);
@@ -76,7 +76,7 @@ fn a_cut_link_delays_and_then_breaks() {
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
         assert!(elapsed() > Duration::from_secs(18), "{:?}", elapsed());
         assert_eq!(network.counters().gave_up, 1);
-        // The other side does not notice before it sends.
+        // The other side notices only when it sends.
         network.heal(A, B);
         assert!(
             crate::runtime::time::within(Duration::from_secs(60), far.read(&mut buf))

@@ -110,7 +110,7 @@ pub(crate) fn filling(options: &Options) -> Held {
         must(scene.world.phase(i) == Phase::Serving, "the member has stopped")?;
         // Puts must still be rejected after a restart.
         must(
-            scene.world.stop(i, Duration::from_secs(20)).await.0,
+            scene.world.stop(i, Duration::from_secs(20)).await.in_time,
             "the member does not stop when asked",
         )?;
         scene.world.start(i).await;
@@ -189,7 +189,7 @@ pub(crate) fn filling_one_of_three(options: &Options) -> Held {
             "there is an alarm, although the full member is not needed",
         )?;
         must(
-            scene.world.stop(at_other, Duration::from_secs(20)).await.0,
+            scene.world.stop(at_other, Duration::from_secs(20)).await.in_time,
             "the member does not stop when asked",
         )?;
         sleep(Duration::from_secs(5)).await;
