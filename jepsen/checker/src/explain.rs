@@ -19,23 +19,12 @@ use crate::history::{Record, WatchRecord, What};
 use crate::lookahead::{Fitness, Lookahead};
 use crate::model::Etcd;
 use crate::op::*;
-use crate::ops::{Op, Ops, Outcome};
+use crate::ops::{Op, Ops, Outcome, Unknown};
 use crate::verdict::FinalState;
 use crate::witness::{View, Witness, views};
 
 /// A range of keys, with etcd's meaning.
 pub(crate) type Keys = (Blob, Blob);
-
-/// An operation that may have made the revision of a gap.
-pub(crate) struct Unknown {
-    /// Its place among all operations.
-    pub op: usize,
-    floor: i64,
-    /// If the operation happened, then at this revision or before, as with an acknowledged revoke.
-    latest: i64,
-    /// Gaps at which somebody saw a value that only this operation writes.
-    sightings: BTreeSet<i64>,
-}
 
 /// The maker of a gap's revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -627,17 +616,6 @@ fn lease_torn(store: &Etcd, revision: i64, deleted: &BTreeSet<&Blob>) -> Option<
         };
         (lease != 0).then_some(lease)
     })
-}
-
-/// Calls `each` with every put that an operation may make.
-pub(crate) fn puts<'a>(operation: &'a Operation, each: &mut dyn FnMut(&'a Put)) {
-    match operation {
-        Operation::Put(put) => each(put),
-        Operation::Txn(txn) => {
-            txn.success.iter().chain(&txn.failure).for_each(|op| puts(op, each));
-        }
-        _ => {}
-    }
 }
 
 /// Adds the ranges that an operation depends on or changes.

@@ -18,10 +18,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::explain::puts;
 use crate::lease_expiry::LeaderIntervals;
 use crate::linear::LeaseEnd;
-use crate::op::{Operation, Reply};
+use crate::op::{Operation, Reply, puts};
 use crate::ops::{Op, Ops, Outcome};
 use crate::verdict::{Options, Verdict, Violation};
 

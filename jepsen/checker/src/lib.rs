@@ -22,6 +22,19 @@
 //! listed in [`Verdict::undecided`]. The checkers do not judge liveness, auth and membership. With
 //! [`GroundTruth`] (a simulation's apply log), they need not guess anything.
 //!
+//! # Module order
+//!
+//! Outside of tests, a module imports only from those listed before it:
+//!
+//! 1. Plain data: `blob`, `op`, `history`, `wire`, `abuse`.
+//! 2. The sequential model: `timeline`, `model`.
+//! 3. What the checks share: `verdict`, `ops`, `compare`, `wgl`, `generate` (for their tests).
+//! 4. Attribution of unclaimed revisions: `witness`, `lookahead`, `explain`.
+//! 5. The checks: `realtime`, `linear`, `lease_expiry`, `lease`, `watch`, `registers`, `serial`.
+//! 6. The entry points, which run them all: `checks`.
+//!
+//! # Example
+//!
 //! ```
 //! use checker::{Options, check, history};
 //!
@@ -53,6 +66,7 @@
 
 pub mod abuse;
 pub mod blob;
+mod checks;
 mod compare;
 mod explain;
 #[cfg(test)]
@@ -76,11 +90,10 @@ pub mod wire;
 mod witness;
 
 pub use blob::Blob;
+pub use checks::{check, check_with_truth};
 pub use history::{Record, WatchRecord, WatchRequest, What};
 pub use model::{Etcd, Rejection};
-pub use verdict::{
-    FinalState, GroundTruth, Options, Stats, Verdict, Violation, check, check_with_truth,
-};
+pub use verdict::{FinalState, GroundTruth, Options, Stats, Verdict, Violation};
 
 #[cfg(test)]
 mod tests {

@@ -12,10 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::blob::Blob;
-use crate::explain::{Unknown, puts};
 use crate::model::Etcd;
 use crate::op::*;
-use crate::ops::Ops;
+use crate::ops::{Ops, Unknown};
 use crate::verdict::FinalState;
 
 /// How well a change fits what is shown later.

@@ -349,6 +349,17 @@ pub fn ranges_meet(a: (&[u8], &[u8]), b: (&[u8], &[u8])) -> bool {
     in_range(b.0, a.0, a.1) || in_range(a.0, b.0, b.1)
 }
 
+/// Calls `each` with every put that an operation may make.
+pub(crate) fn puts<'a>(operation: &'a Operation, each: &mut dyn FnMut(&'a Put)) {
+    match operation {
+        Operation::Put(put) => each(put),
+        Operation::Txn(txn) => {
+            txn.success.iter().chain(&txn.failure).for_each(|op| puts(op, each));
+        }
+        _ => {}
+    }
+}
+
 impl Operation {
     /// Whether the operation may change the store's keys.
     pub fn mutates(&self) -> bool {

@@ -6,7 +6,7 @@
 //! its floor. These two comparisons are all the rules about real time, and one pass over the
 //! records finds the floors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{Record, WatchRecord, What};
 use crate::op::{Operation, Reply};
@@ -49,6 +49,17 @@ impl<'h> Op<'h> {
     pub(crate) fn evidence(&self) -> Vec<usize> {
         std::iter::once(self.call).chain(self.ret).collect()
     }
+}
+
+/// An operation that may have made the revision of a gap.
+pub(crate) struct Unknown {
+    /// Its place among all operations.
+    pub op: usize,
+    pub floor: i64,
+    /// If the operation happened, then at this revision or before, as with an acknowledged revoke.
+    pub latest: i64,
+    /// Gaps at which somebody saw a value that only this operation writes.
+    pub sightings: BTreeSet<i64>,
 }
 
 /// A moment at which the greatest revision shown grew.

@@ -309,8 +309,7 @@ fn check_history(outcome: &mut Outcome) {
         return;
     }
     outcome.violations.extend(monotonic::check(&outcome.records));
-    let check =
-        |truth| checker::verdict::check_with_truth(&outcome.records, &outcome.judgement, truth);
+    let check = |truth| checker::check_with_truth(&outcome.records, &outcome.judgement, truth);
     let truth = ground_truth::end();
     // First use only what the clients saw, as a test with real processes must. Fall back to the
     // ground truth only if that leaves the checker undecided.

@@ -12,12 +12,13 @@
 //!
 //! Left out: auth, quotas, members and clocks. A lease ends only when somebody revokes it.
 
+mod rejection;
 mod validate;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+pub use self::rejection::Rejection;
 use self::validate::validate;
 use crate::blob::Blob;
 use crate::op::*;
@@ -25,44 +26,6 @@ use crate::timeline::{Timeline, scan};
 
 /// Largest time to live that a lease may ask for, in seconds.
 pub const TTL_MAX: i64 = 9_000_000_000;
-
-/// Why a request was rejected; displayed as etcd's own message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
-pub enum Rejection {
-    EmptyKey,
-    KeyNotFound,
-    ValueProvided,
-    LeaseProvided,
-    TooManyOps,
-    DuplicateKey,
-    Compacted,
-    FutureRevision,
-    LeaseNotFound,
-    LeaseExists,
-    TtlTooLarge,
-    /// The operation is not allowed inside a txn.
-    NotInTxn,
-}
-
-impl fmt::Display for Rejection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Rejection::EmptyKey => "etcdserver: key is not provided",
-            Rejection::KeyNotFound => "etcdserver: key not found",
-            Rejection::ValueProvided => "etcdserver: value is provided",
-            Rejection::LeaseProvided => "etcdserver: lease is provided",
-            Rejection::TooManyOps => "etcdserver: too many operations in txn request",
-            Rejection::DuplicateKey => "etcdserver: duplicate key given in txn request",
-            Rejection::Compacted => "etcdserver: mvcc: required revision has been compacted",
-            Rejection::FutureRevision => "etcdserver: mvcc: required revision is a future revision",
-            Rejection::LeaseNotFound => "etcdserver: requested lease not found",
-            Rejection::LeaseExists => "etcdserver: lease already exists",
-            Rejection::TtlTooLarge => "etcdserver: too large lease TTL",
-            Rejection::NotInTxn => "etcdserver: key not found",
-        })
-    }
-}
 
 /// The state of a sequential etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]

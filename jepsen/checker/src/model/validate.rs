@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use super::rejection::Rejection;
 use crate::blob::Blob;
-use crate::model::Rejection;
 use crate::op::*;
 
 /// Largest number of operations (or compares) at one level of a txn.

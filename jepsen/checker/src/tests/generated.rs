@@ -1,8 +1,9 @@
 //! The checkers accept correct histories, whatever the seed.
 
+use crate::checks::{check, check_with_truth};
 use crate::generate::{Plan, generate};
 use crate::history;
-use crate::verdict::{Options, Verdict, check, check_with_truth};
+use crate::verdict::{Options, Verdict};
 
 fn options(revision: i64) -> Options {
     Options { watch_complete_to: Some(revision), ..Options::default() }

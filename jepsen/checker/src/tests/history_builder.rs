@@ -2,10 +2,11 @@
 //! one.
 
 use crate::blob::Blob;
+use crate::checks::{check, check_with_truth};
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::model::Etcd;
 use crate::op::*;
-use crate::verdict::{GroundTruth, Options, Verdict, check, check_with_truth};
+use crate::verdict::{GroundTruth, Options, Verdict};
 
 /// A history under construction.
 pub(crate) struct HistoryBuilder {

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::checks::check;
 use crate::generate::{Generated, Plan, Random, generate};
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::*;
-use crate::verdict::{Options, check};
+use crate::verdict::Options;
 
 struct Mutation {
     name: &'static str,

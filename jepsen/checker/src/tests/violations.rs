@@ -1,9 +1,10 @@
 //! Histories with one known mistake each, and the check that must report it.
 
+use crate::checks::check_with_truth;
 use crate::history::What;
 use crate::op::*;
 use crate::tests::history_builder::*;
-use crate::verdict::{FinalState, check_with_truth};
+use crate::verdict::FinalState;
 
 fn stale_kv(builder: &HistoryBuilder, key: &str, revision: i64) -> KeyValue {
     builder.store.timeline().get(key.as_bytes(), revision).expect("it was there").clone()
