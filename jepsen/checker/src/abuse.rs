@@ -1,7 +1,8 @@
-//! The list of attacks. The simulator and `jepsen abuse` each match on it, so both have all of
-//! them.
+//! The kinds of abusive clients. The list lives here because both the simulator and `jepsen abuse`
+//! match on it exhaustively, so a new kind doesn't compile until both implement it.
 
-/// Declares an enum whose variants each have a name for command lines and reports.
+/// Declares a fieldless enum with `ALL`, `name()` and `Display`, given the name that each variant
+/// has on command lines and in reports.
 #[macro_export]
 macro_rules! kinds {
     ($(#[$doc:meta])* $name:ident { $($(#[$vdoc:meta])* $variant:ident = $text:literal,)* }) => {
@@ -10,10 +11,10 @@ macro_rules! kinds {
         pub enum $name { $($(#[$vdoc])* $variant,)* }
 
         impl $name {
-            /// All kinds.
+            /// Every variant, in declaration order.
             pub const ALL: &[$name] = &[$($name::$variant),*];
 
-            /// Returns its name.
+            /// The name used on command lines and in reports.
             pub fn name(self) -> &'static str {
                 match self { $($name::$variant => $text,)* }
             }
@@ -28,47 +29,48 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// The kinds of abusive clients.
+    /// A way in which a client can try to exhaust a member's resources.
     Abuse {
-        /// It sends tiny or malformed requests, and reads nothing from its socket.
+        /// Sends tiny or malformed requests, and never reads from its socket.
         UnreadResponses = "unread-responses",
-        /// It opens and resets streams as fast as it can.
+        /// Opens and resets HTTP/2 streams as fast as it can.
         Resets = "resets",
-        /// It opens many connections, and sends no request.
+        /// Opens many connections without sending a request.
         IdleConnections = "idle-connections",
-        /// It sends large requests to the JSON gateway.
+        /// Sends large requests to the JSON gateway.
         JsonBodies = "json-bodies",
-        /// It opens many streams, and sends a compressed message on each.
+        /// Opens many watch streams, and sends a gzip bomb on each.
         GzipWatches = "gzip-watches",
-        /// It sends large puts that must fail.
+        /// Sends large puts that the server has to reject.
         RejectedPuts = "rejected-puts",
-        /// It sends transactions with as many puts and deletes as fit.
+        /// Sends txns with as many puts and deletes as the limits allow.
         HugeTxn = "huge-txn",
-        /// It sends all but the end of many large puts.
+        /// Starts many large puts, but never sends their last bytes.
         UnfinishedPuts = "unfinished-puts",
-        /// It asks for many long lists with a short deadline.
+        /// Requests many large ranges with a short deadline.
         ExpiredLists = "expired-lists",
-        /// It asks for many lists in the order of their values.
+        /// Requests many ranges sorted by value.
         SortedLists = "sorted-lists",
-        /// It reads a large value hundreds of times in one transaction.
+        /// Reads a large value hundreds of times in one txn.
         NestedReads = "nested-reads",
-        /// It writes more than the budget in large values.
+        /// Writes large values that add up to more than the memory budget.
         LargeValues = "large-values",
-        /// It copies a large value with small puts, and does not read the previous ones.
+        /// Sends small puts that each make the server copy a large previous value, and doesn't read
+        /// the responses.
         PreviousValues = "previous-values",
-        /// It asks for thousands of leases.
+        /// Requests thousands of leases.
         LeaseGrants = "lease-grants",
-        /// It watches one prefix thousands of times, and writes many of its keys at once.
+        /// Opens thousands of watches on one prefix, then writes many keys under it together.
         ManyWatchers = "many-watchers",
-        /// It falls far behind with a watch.
+        /// Lets a watch fall far behind.
         LaggingWatch = "lagging-watch",
-        /// It asks for many long responses, and reads only their first bytes.
+        /// Requests many large responses, and reads only the first bytes of each.
         StalledReaders = "stalled-readers",
     }
 }
 
 impl Abuse {
-    /// Tells whether a member does much for such a client, so that it takes long to simulate.
+    /// Returns `true` if this client causes so much work on the server that it is slow to simulate.
     pub fn is_costly(self) -> bool {
         matches!(
             self,

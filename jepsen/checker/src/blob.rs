@@ -1,8 +1,8 @@
-//! Keys and values: bytes that are cheap to share and pleasant to read in a history.
+//! Byte strings for keys and values that are cheap to clone and readable in a JSON history.
 //!
-//! The model, the replies and the ground truth all hold the same keys and values; a [`Blob`] shares
-//! one allocation between them. In JSON it is a plain string where the bytes are text, and `hex:…`
-//! where they are not (or where the text itself begins with `hex:`), so any bytes survive the round
+//! The model, the replies and the ground truth all hold the same keys and values, so a [`Blob`]
+//! shares one allocation between them. It serializes as a plain string if it is valid UTF-8, and as
+//! `hex:…` otherwise (or if the text itself starts with `hex:`), so arbitrary bytes survive a round
 //! trip.
 
 use std::borrow::Borrow;
@@ -18,7 +18,6 @@ use serde::ser::{Serialize, Serializer};
 pub struct Blob(Arc<[u8]>);
 
 impl Blob {
-    /// Copies the bytes.
     pub fn new(bytes: impl AsRef<[u8]>) -> Self {
         Blob(Arc::from(bytes.as_ref()))
     }
@@ -31,7 +30,7 @@ impl Deref for Blob {
     }
 }
 
-// Sound for ordered maps: a blob compares and hashes as its bytes do.
+// `Borrow` requires that a `Blob` compares and hashes like its bytes, which the derives ensure.
 impl Borrow<[u8]> for Blob {
     fn borrow(&self) -> &[u8] {
         &self.0

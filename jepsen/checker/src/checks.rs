@@ -9,12 +9,13 @@ use crate::timeline::Timeline;
 use crate::verdict::{GroundTruth, Options, Verdict, Violation};
 use crate::{lease, linear, realtime, registers, serial, watch};
 
-/// Judges a history.
+/// Runs all checks on a history.
 pub fn check(records: &[Record], options: &Options) -> Verdict {
     check_with_truth(records, options, None)
 }
 
-/// Judges a history with the ground truth.
+/// Like [`check`], but if `truth` is given, also compares the history with it and uses it to
+/// resolve operations with an unknown outcome.
 pub fn check_with_truth(
     records: &[Record],
     options: &Options,
@@ -53,15 +54,15 @@ pub fn check_with_truth(
     realtime::reads_below_compaction(&ops, options, &mut verdict.violations);
     let ends = if verdict.undecided.is_empty() { &replay.lease_ends[..] } else { &[] };
     lease::check(&ops, ends, options, &mut verdict);
-    let known_to_be = known.is_some() || verdict.undecided.is_empty();
-    let judge = watch::Judge {
-        known: known_to_be,
+    let timeline_is_known = known.is_some() || verdict.undecided.is_empty();
+    let watch_checker = watch::WatchChecker {
+        known: timeline_is_known,
         timeline: known.as_ref().unwrap_or(replay.store.timeline()),
         guessed: &replay.guessed,
         ops: &ops,
         options,
     };
-    judge.check(records, &mut verdict);
+    watch_checker.check(records, &mut verdict);
     registers::check(&ops, options, &mut verdict);
     serial::check(&ops, options, &mut verdict);
 
@@ -69,8 +70,7 @@ pub fn check_with_truth(
     verdict
 }
 
-/// Sorts violations by the first record of their evidence, removes duplicates, and keeps the first
-/// few of each check.
+/// Sorts violations by their evidence, removes duplicates, and keeps the first `most` per check.
 fn limit(violations: &mut Vec<Violation>, most: usize) {
     violations.sort_by(|a, b| (&a.evidence, a).cmp(&(&b.evidence, b)));
     violations.dedup();
@@ -82,7 +82,8 @@ fn limit(violations: &mut Vec<Violation>, most: usize) {
     });
 }
 
-/// Converts the ground truth to a timeline. Rejects it if it has gaps.
+/// Converts the revisions of `truth` above `base` to a timeline. Fails if a revision is missing or
+/// holds a change with a different `mod_revision`.
 fn timeline(base: i64, truth: &GroundTruth) -> Result<Timeline, Violation> {
     let mut timeline = Timeline::new(base);
     for (revision, changes) in &truth.revisions {

@@ -1,25 +1,25 @@
-//! Compares replies with the model's, field by field. Each kind of difference has its own name.
+//! Compares a server's reply with the model's, field by field, and classifies the first difference.
 //!
-//! | checker | what it says |
+//! | check | what went wrong |
 //! |---|---|
-//! | `lost-write` | a read at or above a write's revision shows the key as it was before the write |
-//! | `txn-atomic` | the same for a write of several keys, so a part of it is missing; or a txn does not see its own write |
-//! | `dirty-read` | a value or key that nobody wrote |
-//! | `future-read` | a key newer than the reply's own revision |
+//! | `lost-write` | a read at or after a write's revision returns the key's state from before the write |
+//! | `txn-atomic` | the same, where the write changed several keys or a txn misses its own write |
+//! | `dirty-read` | a read returns a key or value that no successful write produced |
+//! | `future-read` | a key's `mod_revision` is higher than the reply's revision |
 //! | `key-metadata` | the value is right, but the version, a revision or the lease is wrong |
-//! | `order` | right keys in the wrong order |
-//! | `serializable-state` | a serializable read does not show the state of any moment that it could have read |
-//! | `count` | wrong count, or wrong `more` |
-//! | `prev-kv` | wrong `prev_kv`, or one that was not asked for |
-//! | `delete-count` | wrong number of deleted keys |
+//! | `order` | the right keys are returned in the wrong order |
+//! | `serializable-state` | a serializable read doesn't match the store at the revision it reports |
+//! | `count` | `count` or `more` is wrong, or the reply has a key that the request doesn't select |
+//! | `prev-kv` | `prev_kv` is wrong, missing, or present without being requested |
+//! | `delete-count` | the number of deleted keys is wrong |
 //! | `txn-branch` | a txn took the wrong branch |
-//! | `txn-results` | the inner replies of a txn do not fit its operations |
+//! | `txn-results` | a txn's nested replies don't correspond to its operations |
 
-use crate::model::{Etcd, sort_key};
+use crate::model::{Etcd, cmp_by_target};
 use crate::op::*;
 use crate::timeline::Timeline;
 
-/// A difference: the name of the check, and a description.
+/// A difference between two replies, with the name of the check that it fails.
 #[derive(Clone, Debug)]
 pub(crate) struct Mismatch {
     pub checker: &'static str,
@@ -30,18 +30,20 @@ fn mismatch(checker: &'static str, message: String) -> Option<Mismatch> {
     Some(Mismatch { checker, message })
 }
 
-/// The circumstances of a comparison: the state after the operation, whether the response may be
-/// stale, and the revision in the reply.
+/// What we need besides the two replies in order to classify a difference.
 pub(crate) struct Context<'m> {
+    /// The model after it has executed the operation.
     pub store: &'m Etcd,
     pub serializable: bool,
+    /// The revision in the header of the server's outermost reply.
     pub revision: i64,
-    /// Whether this is inside a txn. Then the state before it is gone and cannot be checked again.
+    /// Set for an operation inside a txn. `store` has then moved past the state that the operation
+    /// saw, so we can't run its range again.
     pub inner: bool,
 }
 
 impl Context<'_> {
-    /// Finds the first difference between what the model returns and what the server returned.
+    /// Returns the first difference between the model's reply (`expected`) and the server's.
     pub(crate) fn diff(
         &self,
         op: &Operation,
@@ -76,7 +78,8 @@ impl Context<'_> {
         }
     }
 
-    /// Inner headers have only a revision, and recorders may leave it out.
+    /// Compares the revisions of nested headers, unless the recorder left the server's at 0. Outer
+    /// headers need no comparison, since their revision is what the replay sorts by.
     fn header(&self, expected: &Header, actual: &Header) -> Option<Mismatch> {
         if !self.inner || actual.revision == 0 || actual.revision == expected.revision {
             return None;
@@ -105,7 +108,7 @@ impl Context<'_> {
                 let found = if std::mem::discriminant(expected) == std::mem::discriminant(actual) {
                     inner.diff(op, expected, actual)
                 } else {
-                    mismatch("txn-results", format!("{actual:?} is no reply to {op:?}"))
+                    mismatch("txn-results", format!("{actual:?} is not a reply to {op:?}"))
                 };
                 found.map(|found| Mismatch {
                     message: format!("inner operation {place}: {}", found.message),
@@ -146,18 +149,17 @@ impl Context<'_> {
     fn equal_but_for_ties(&self, range: &Range, want: &[KeyValue], got: &[KeyValue]) -> bool {
         range.sort_target != SortTarget::Key
             && want.len() == got.len()
-            && want.iter().zip(got).all(|(a, b)| sort_key(range.sort_target, a, b).is_eq())
+            && want.iter().zip(got).all(|(a, b)| cmp_by_target(range.sort_target, a, b).is_eq())
             && (range.limit > 0 || got.iter().all(|kv| want.contains(kv)))
     }
 
-    /// etcd's sort is not stable. Equal keys may have any order, and a limit may remove any of
-    /// them.
+    /// Checks a range that is sorted by something other than the key. etcd's sort is not stable, so
+    /// ties may come in any order, and a limit may cut off any of the tied keys.
     fn sorted(&self, range: &Range, want: &RangeReply, got: &RangeReply) -> Option<Mismatch> {
         let at = if range.revision > 0 { range.revision } else { self.store.revision() };
-        let all = self.store.select(range, at).0;
+        let all = self.store.select(range, at).kvs;
         let mut rest: Vec<&KeyValue> = all.iter().collect();
-        // With keys_only, the response lacks the values that it is sorted by, so the order cannot
-        // be checked.
+        // We can't check an order by value if `keys_only` has stripped the values.
         let hidden = range.keys_only && range.sort_target == SortTarget::Value;
         for (place, kv) in got.kvs.iter().enumerate() {
             match rest.iter().position(|other| *other == kv) {
@@ -169,15 +171,15 @@ impl Context<'_> {
             let tied = want
                 .kvs
                 .get(place)
-                .is_some_and(|other| sort_key(range.sort_target, other, kv).is_eq());
+                .is_some_and(|other| cmp_by_target(range.sort_target, other, kv).is_eq());
             if !(tied || hidden) {
-                return mismatch("order", format!("{} stands at place {place}", kv.key));
+                return mismatch("order", format!("{} is out of order at index {place}", kv.key));
             }
         }
         (got.kvs.len() != want.kvs.len()).then(|| self.classify(&want.kvs, &got.kvs))
     }
 
-    /// Names the first difference between two lists of keys.
+    /// Classifies the first difference between two lists of keys, which must not be equal.
     fn classify(&self, want: &[KeyValue], got: &[KeyValue]) -> Mismatch {
         let timeline = self.store.timeline();
         let at = want.iter().zip(got).take_while(|(a, b)| a == b).count();
@@ -201,14 +203,14 @@ impl Context<'_> {
                         Some(_) => ("count", format!("{} does not belong here", g.key)),
                         None => ("dirty-read", format!("{} was never written", g.key)),
                     },
-                    (None, None) => ("order", format!("keys stand in another order from {at} on")),
+                    (None, None) => ("order", format!("keys are out of order from index {at} on")),
                 }
             }
         };
         Mismatch { checker, message }
     }
 
-    /// Returns the name of the check for a write whose effect is missing.
+    /// Chooses the check to report when the effect of the write at `revision` is missing.
     fn lost(&self, revision: i64) -> &'static str {
         let own = self.inner && revision == self.revision;
         let part = self.store.timeline().at(revision).len() > 1;

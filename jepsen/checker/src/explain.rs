@@ -1,16 +1,18 @@
-//! Finds out who made the revisions that no acknowledged write claims.
+//! Attributes the revisions that no acknowledged write claims.
 //!
-//! Such a revision is a *gap*. It was made by an operation whose outcome is unknown, by a revoked
-//! lease, or by a lease that expired. The replay tries these *candidates* in an order in which the
-//! first one is nearly always right. Everything that was ever shown of the gap's revision is its
-//! *witness*, and it rules out most candidates. A read always counts. A watch event counts less,
-//! because the watch itself may be wrong.
+//! We call such a revision a *gap*. Its *candidates* are the things that could have created it: an
+//! operation with an unknown outcome, a lease revoke (whose reply doesn't say whether it deleted
+//! keys), or a lease expiry. Most candidates are ruled out by the gap's *witness*, which is
+//! everything that clients saw of that revision (witness.rs). Silence counts as well: a change
+//! didn't happen if a watch that would have delivered it did not.
 //!
-//! A watch also counts by what it did not show: a change that it must have shown and did not show
-//! never happened.
+//! A candidate must always agree with what reads returned. Watch evidence is dropped as a last
+//! resort, so that a faulty watch is reported as a watch violation rather than as an unexplained
+//! gap.
 //!
-//! If a guess is wrong, a later reply contradicts it, and the replay goes back (linear.rs). Replies
-//! about a key's future help to guess right at once (lookahead.rs).
+//! If we pick the wrong candidate, a later reply contradicts it and the replay backtracks
+//! (linear.rs). That is rare, because candidates are ranked by later observations of their keys
+//! (lookahead.rs).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,60 +21,61 @@ use crate::history::{Record, WatchRecord, What};
 use crate::lookahead::{Fitness, Lookahead};
 use crate::model::Etcd;
 use crate::op::*;
-use crate::ops::{Op, Ops, Outcome, Unknown};
+use crate::ops::{Op, Ops, Outcome, UnplacedOp};
 use crate::verdict::FinalState;
-use crate::witness::{View, Witness, views};
+use crate::witness::{WatchCoverage, Witness, coverages};
 
-/// A range of keys, with etcd's meaning.
-pub(crate) type Keys = (Blob, Blob);
+/// `(key, range_end)`, as interpreted by [`in_range`].
+pub(crate) type KeyRange = (Blob, Blob);
 
-/// The maker of a gap's revision.
+/// Something that may have created a gap's revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Candidate {
-    /// An operation, by its place among those with an unknown outcome.
+    /// An index into [`Gaps::unknown`].
     Op(usize),
-    /// A lease that expired.
+    /// The expiry of the lease with this id.
     Lease(i64),
 }
 
-/// How certain the maker of a gap's revision is.
+/// How sure we are that the chosen candidate created a gap's revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Confidence {
-    /// Somebody else may have made it, with other changes.
+    /// Another candidate also fits, and would have made different changes.
     Guess,
-    /// Somebody else may have made it, with exactly the same changes.
+    /// Other candidates also fit, but would have made exactly the same changes.
     SameChanges,
-    /// Nobody else can have made it.
+    /// No other candidate fits.
     Certain,
 }
 
-/// Which candidates of a gap were tried already.
+/// The position of the next candidate to try for a gap, so that backtracking can resume there.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cursor {
     phase: usize,
-    place: usize,
+    index: usize,
 }
 
 impl Cursor {
-    /// The first phase whose candidates need not explain what watches showed. They are the last
-    /// resort for a gap that nothing else explains. Then the watch is wrong.
-    pub(crate) const LAST_RESORT: Cursor = Cursor { phase: LAST_RESORT, place: 0 };
+    /// The start of the phases that ignore watch evidence. If only such a candidate fits a gap, the
+    /// watch must be at fault.
+    pub(crate) const LAST_RESORT: Cursor = Cursor { phase: LAST_RESORT, index: 0 };
 }
 
-/// A phase tries one kind of candidate, and says how much of the witness a candidate must explain.
+/// One pass over a gap's candidates.
 struct Phase {
     kind: Kind,
+    /// Whether a candidate must also agree with the watch evidence.
     with_events: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
-    /// Operations that were not seen elsewhere, with this fitness.
+    /// Operations with this fitness whose values were seen at this revision or not at all.
     Fresh(Fitness),
-    /// Expired leases.
+    /// Lease expiries.
     Leases,
-    /// Operations whose values were seen at other revisions.
-    Seen,
+    /// Operations whose values were seen only at other revisions.
+    SeenElsewhere,
 }
 
 const fn phases(with_events: bool) -> [Phase; LAST_RESORT] {
@@ -81,17 +84,18 @@ const fn phases(with_events: bool) -> [Phase; LAST_RESORT] {
         Phase { kind: Kind::Leases, with_events },
         Phase { kind: Kind::Fresh(Fitness::Neutral), with_events },
         Phase { kind: Kind::Fresh(Fitness::Unlikely), with_events },
-        Phase { kind: Kind::Seen, with_events },
+        Phase { kind: Kind::SeenElsewhere, with_events },
     ]
 }
 
 const LAST_RESORT: usize = 5;
-const FIRST: [Phase; LAST_RESORT] = phases(true);
-const LAST: [Phase; LAST_RESORT] = phases(false);
+const STRICT_PHASES: [Phase; LAST_RESORT] = phases(true);
+const LAST_RESORT_PHASES: [Phase; LAST_RESORT] = phases(false);
 
-/// The earliest end of each lease. Each acknowledged grant and renewal adds a TTL.
-fn lives_until(ops: &Ops<'_>) -> BTreeMap<i64, u64> {
-    let mut lives = BTreeMap::new();
+/// Returns the earliest time at which each lease may expire: the maximum of invocation time plus
+/// TTL over its acknowledged grants and renewals.
+fn earliest_expiry(ops: &Ops<'_>) -> BTreeMap<i64, u64> {
+    let mut expiries = BTreeMap::new();
     for op in &ops.all {
         let (id, ttl) = match (op.operation, op.reply()) {
             (_, Some(Reply::LeaseGrant(reply))) => (reply.id, reply.ttl),
@@ -101,31 +105,31 @@ fn lives_until(ops: &Ops<'_>) -> BTreeMap<i64, u64> {
             _ => continue,
         };
         let ttl = u64::try_from(ttl).unwrap_or(0).saturating_mul(1_000_000_000);
-        let until: &mut u64 = lives.entry(id).or_default();
+        let until: &mut u64 = expiries.entry(id).or_default();
         *until = (*until).max(op.call_time.saturating_add(ttl));
     }
-    lives
+    expiries
 }
 
-/// Everything that is known about the gaps of a history.
+/// The candidates and the evidence for all gaps of a history.
 pub(crate) struct Gaps<'h> {
     /// Sorted by floor.
-    pub unknown: Vec<Unknown>,
+    pub unknown: Vec<UnplacedOp>,
+    /// `used[i]` is set while the replay attributes some gap to `unknown[i]`.
     pub used: Vec<bool>,
-    /// Empty if there are no gaps.
+    /// By revision. Empty if the history has no gaps.
     witness: BTreeMap<i64, Witness<'h>>,
     /// Keys that were ever put with a lease.
     leased: BTreeSet<&'h Blob>,
-    /// The earliest end of each lease, from its grant and its renewals.
-    lives_until: BTreeMap<i64, u64>,
-    /// What watches must have shown of each change.
-    views: Vec<View<'h>>,
+    /// By lease id.
+    earliest_expiry: BTreeMap<i64, u64>,
+    coverages: Vec<WatchCoverage<'h>>,
     lookahead: Lookahead<'h>,
 }
 
 impl<'h> Gaps<'h> {
-    /// Collects candidates and witnesses. `is_gap` tells whether nobody claims a revision.
-    /// `any_gap` tells whether there is such a revision at all.
+    /// Collects candidates and evidence. `is_gap(r)` must return `true` if no acknowledged write
+    /// claims revision `r`. If `any_gap` is `false`, we skip indexing the evidence.
     pub(crate) fn new(
         records: &'h [Record],
         ops: &Ops<'h>,
@@ -148,7 +152,7 @@ impl<'h> Gaps<'h> {
                 (Outcome::Ok(reply), Operation::LeaseRevoke(_)) => reply.header().revision,
                 _ => continue,
             };
-            unknown.push(Unknown {
+            unknown.push(UnplacedOp {
                 op: number,
                 floor: op.floor,
                 latest,
@@ -162,14 +166,14 @@ impl<'h> Gaps<'h> {
             unknown,
             witness: BTreeMap::new(),
             leased,
-            lives_until: lives_until(ops),
-            views: Vec::new(),
+            earliest_expiry: earliest_expiry(ops),
+            coverages: Vec::new(),
             lookahead: Lookahead::default(),
         };
         if any_gap {
             gaps.collect_witnesses(records, states, is_gap);
             gaps.collect_sightings(ops);
-            gaps.views = views(records);
+            gaps.coverages = coverages(records);
             gaps.lookahead = Lookahead::new(ops, &gaps.unknown, &gaps.leased, states);
         }
         gaps
@@ -202,7 +206,7 @@ impl<'h> Gaps<'h> {
                         if let Some(kv) = &event.prev_kv
                             && is_gap(kv.mod_revision)
                         {
-                            witness.entry(kv.mod_revision).or_default().before.push(kv);
+                            witness.entry(kv.mod_revision).or_default().prev_kvs.push(kv);
                         }
                     }
                 }
@@ -231,8 +235,9 @@ impl<'h> Gaps<'h> {
         }
     }
 
-    /// Returns whether somebody else could have made `revision` as well, even somebody who was used
-    /// elsewhere. This considers everything that was ever shown. The store is unchanged afterwards.
+    /// Checks whether any candidate other than `chosen` also fits `revision`, including those
+    /// already used for other gaps. `store` must be at `revision`, and is restored before
+    /// returning.
     pub(crate) fn confidence(
         &self,
         store: &mut Etcd,
@@ -251,14 +256,14 @@ impl<'h> Gaps<'h> {
         let mut confidence = Confidence::Certain;
         for other in others {
             if other == chosen
-                || !self.possible(ops, other, revision, witness)
-                || self.out_of_question(store, ops, revision, other)
+                || !self.may_have_created(ops, other, revision, witness)
+                || self.is_impossible_put(store, ops, revision, other)
             {
                 continue;
             }
             if self.apply(store, ops, revision, other)
-                && self.suits(store, Kind::Seen)
-                && self.fits(store, revision, true, truth)
+                && self.suits_phase(store, Kind::SeenElsewhere)
+                && self.matches_evidence(store, revision, true, truth)
             {
                 let same = store.timeline().at(revision) == made;
                 confidence =
@@ -273,8 +278,8 @@ impl<'h> Gaps<'h> {
         confidence
     }
 
-    /// Tells from the request alone whether a plain put is impossible.
-    fn out_of_question(
+    /// Returns `true` if `candidate` is a plain put that the lookahead rules out.
+    fn is_impossible_put(
         &self,
         store: &Etcd,
         ops: &Ops<'h>,
@@ -284,7 +289,8 @@ impl<'h> Gaps<'h> {
         self.put_fitness(store, ops, revision, candidate) == Some(Fitness::Impossible)
     }
 
-    /// Returns the fitness of a candidate that is a plain put. Most candidates are.
+    /// Rates `candidate` without applying it, which is possible if it is a plain put (as most are).
+    /// Returns `None` otherwise.
     fn put_fitness(
         &self,
         store: &Etcd,
@@ -294,25 +300,26 @@ impl<'h> Gaps<'h> {
     ) -> Option<Fitness> {
         let Candidate::Op(number) = candidate else { return None };
         let Operation::Put(put) = ops.all[self.unknown[number].op].operation else { return None };
-        // A put that keeps the old value does not tell which value the key will have.
+        // With `ignore_value`, the request doesn't tell us the resulting value.
         if put.ignore_value {
             return None;
         }
         Some(self.lookahead.fitness_of_put(store, revision, &put.key, &put.value))
     }
 
-    /// A cheap test that rules out some candidates.
-    fn possible(
+    /// A cheap filter: an operation can't have created `revision` if it had completed at a lower
+    /// one, or if it doesn't touch the keys of the witness's first read and first event.
+    fn may_have_created(
         &self,
         ops: &Ops<'h>,
-        who: Candidate,
+        candidate: Candidate,
         revision: i64,
         witness: Option<&Witness<'h>>,
     ) -> bool {
-        let Candidate::Op(number) = who else { return true };
+        let Candidate::Op(number) = candidate else { return true };
         let candidate = &self.unknown[number];
         let operation = ops.all[candidate.op].operation;
-        // A revoke changes the keys of its lease, and these can be any keys.
+        // A revoke deletes whatever is attached to its lease, so it may touch any key.
         let anywhere = matches!(operation, Operation::LeaseRevoke(_));
         let here = |key: &Blob| {
             let mut touched = anywhere;
@@ -326,8 +333,9 @@ impl<'h> Gaps<'h> {
             })
     }
 
-    /// Returns the first watch event of the present revision that contradicts the store.
-    pub(crate) fn contradicted(&self, store: &Etcd) -> Option<&'h Event> {
+    /// Returns the first watch event for the store's current revision that disagrees with the
+    /// store.
+    pub(crate) fn contradicting_event(&self, store: &Etcd) -> Option<&'h Event> {
         let revision = store.revision();
         let timeline = store.timeline();
         let events = &self.witness.get(&revision)?.events;
@@ -342,8 +350,10 @@ impl<'h> Gaps<'h> {
         })
     }
 
-    /// Applies the next candidate that can have made `revision`. Returns it with the position after
-    /// it. `truth` is what really happened, if that is known.
+    /// Finds the next candidate from `cursor` on that fits `revision`, leaves it applied to
+    /// `store`, and returns it with the cursor to resume from. `truth` holds the revision's real
+    /// changes, if known. Each candidate tried decrements `budget`, but it is the caller who
+    /// enforces it.
     pub(crate) fn next(
         &self,
         store: &mut Etcd,
@@ -354,55 +364,63 @@ impl<'h> Gaps<'h> {
         budget: &mut u64,
     ) -> Option<(Candidate, Cursor)> {
         let witness = self.witness.get(&revision);
-        let (phases, skipped) =
-            if cursor.phase < LAST_RESORT { (&FIRST, 0) } else { (&LAST, LAST_RESORT) };
-        let soft = !self.views.is_empty() || witness.is_some_and(Witness::soft);
+        let (phases, skipped) = if cursor.phase < LAST_RESORT {
+            (&STRICT_PHASES, 0)
+        } else {
+            (&LAST_RESORT_PHASES, LAST_RESORT)
+        };
+        let has_watch_evidence =
+            !self.coverages.is_empty() || witness.is_some_and(Witness::has_watch_evidence);
         while let Some(phase) = phases.get(cursor.phase - skipped) {
-            if phase.with_events || (soft && truth.is_none()) {
-                for candidate in self.list(store, ops, phase, revision, cursor.place) {
-                    cursor.place += 1;
+            if phase.with_events || (has_watch_evidence && truth.is_none()) {
+                for candidate in self.candidates(store, ops, phase, revision, cursor.index) {
+                    cursor.index += 1;
                     let Some(candidate) = candidate else { continue };
                     *budget = budget.saturating_sub(1);
-                    if phase.with_events && !self.possible(ops, candidate, revision, witness) {
+                    if phase.with_events
+                        && !self.may_have_created(ops, candidate, revision, witness)
+                    {
                         continue;
                     }
-                    if !self.quickly(store, ops, revision, phase.kind, candidate) {
+                    if !self.put_may_suit_phase(store, ops, revision, phase.kind, candidate) {
                         continue;
                     }
                     if self.apply(store, ops, revision, candidate)
-                        && self.suits(store, phase.kind)
-                        && self.fits(store, revision, phase.with_events, truth)
+                        && self.suits_phase(store, phase.kind)
+                        && self.matches_evidence(store, revision, phase.with_events, truth)
                     {
                         return Some((candidate, cursor));
                     }
                     store.undo_to(revision - 1);
                 }
             }
-            cursor = Cursor { phase: cursor.phase + 1, place: 0 };
+            cursor = Cursor { phase: cursor.phase + 1, index: 0 };
         }
         None
     }
 
-    /// Returns the candidates of a phase from a position on, the latest invocation first. `None`
-    /// marks a candidate that is impossible, because it is used or its time does not fit. Leases
-    /// that should still exist come last.
-    fn list<'a>(
+    /// Lists the candidates of `phase`, skipping the first `index`.
+    ///
+    /// Operations come in order of descending floor, so roughly the most recently invoked first.
+    /// Ineligible ones are yielded as `None`, which keeps cursor positions stable. Among leases,
+    /// those that shouldn't have expired yet come last.
+    fn candidates<'a>(
         &'a self,
         store: &Etcd,
         ops: &Ops<'h>,
         phase: &Phase,
         revision: i64,
-        place: usize,
+        index: usize,
     ) -> Box<dyn Iterator<Item = Option<Candidate>> + 'a> {
         if phase.kind == Kind::Leases {
             let mut leases: Vec<i64> = store.leases_with_keys().collect();
             let by = ops.first_seen(revision).map_or(u64::MAX, |seen| seen.time);
-            leases.sort_by_key(|id| self.lives_until.get(id).is_some_and(|until| *until > by));
-            return Box::new(leases.into_iter().skip(place).map(|id| Some(Candidate::Lease(id))));
+            leases.sort_by_key(|id| self.earliest_expiry.get(id).is_some_and(|until| *until > by));
+            return Box::new(leases.into_iter().skip(index).map(|id| Some(Candidate::Lease(id))));
         }
         let before = self.unknown.partition_point(|candidate| candidate.floor < revision);
-        let fresh = phase.kind != Kind::Seen;
-        Box::new((0..before).rev().skip(place).map(move |number| {
+        let fresh = phase.kind != Kind::SeenElsewhere;
+        Box::new((0..before).rev().skip(index).map(move |number| {
             let candidate = &self.unknown[number];
             let here = candidate.sightings.is_empty() || candidate.sightings.contains(&revision);
             let fits = !self.used[number] && candidate.latest >= revision && here == fresh;
@@ -410,17 +428,18 @@ impl<'h> Gaps<'h> {
         }))
     }
 
-    /// Returns whether the last change of the store has the wanted fitness.
-    fn suits(&self, store: &Etcd, kind: Kind) -> bool {
+    /// Returns `true` if the store's latest revision has a fitness that phases of this `kind`
+    /// accept.
+    fn suits_phase(&self, store: &Etcd, kind: Kind) -> bool {
         let fitness = self.lookahead.fitness_of_latest(store);
         match kind {
             Kind::Fresh(wanted) => fitness == wanted,
-            Kind::Leases | Kind::Seen => fitness != Fitness::Impossible,
+            Kind::Leases | Kind::SeenElsewhere => fitness != Fitness::Impossible,
         }
     }
 
-    /// The same for a plain put, before it is applied, because most candidates are plain puts.
-    fn quickly(
+    /// A fast path for [`Self::suits_phase`], which rejects a plain put without applying it.
+    fn put_may_suit_phase(
         &self,
         store: &Etcd,
         ops: &Ops<'h>,
@@ -432,15 +451,15 @@ impl<'h> Gaps<'h> {
         self.put_fitness(store, ops, revision, candidate).is_none_or(|fitness| fitness == wanted)
     }
 
-    /// Applies a candidate. Returns false if it changes nothing here.
+    /// Applies a candidate to `store`. Returns `false` if it is rejected or changes no key.
     pub(crate) fn apply(
         &self,
         store: &mut Etcd,
         ops: &Ops<'h>,
         revision: i64,
-        who: Candidate,
+        candidate: Candidate,
     ) -> bool {
-        match who {
+        match candidate {
             Candidate::Lease(id) => store.end_lease(id),
             Candidate::Op(number) => {
                 let operation = ops.all[self.unknown[number].op].operation;
@@ -449,9 +468,9 @@ impl<'h> Gaps<'h> {
         }
     }
 
-    /// Returns whether the last change of the store, at `revision`, agrees with everything that was
-    /// shown of it, and with `truth`, if that is known.
-    fn fits(
+    /// Returns `true` if the store's changes at `revision` equal `truth` or, if that is unknown,
+    /// agree with the witness. Watch evidence counts only if `with_events` is set.
+    fn matches_evidence(
         &self,
         store: &Etcd,
         revision: i64,
@@ -465,12 +484,12 @@ impl<'h> Gaps<'h> {
         let none = Witness::default();
         let witness = self.witness.get(&revision).unwrap_or(&none);
         let same = |seen: &KeyValue, kv: &KeyValue| {
-            // A read with keys_only shows no value, and some releases of etcd show no lease either.
-            let bare = seen.value.is_empty();
+            // A `keys_only` read returns no value, and in some etcd releases no lease either.
+            let keys_only = seen.value.is_empty();
             seen.key == kv.key
                 && seen.version == kv.version
                 && seen.create_revision == kv.create_revision
-                && (bare || (seen.value == kv.value && seen.lease == kv.lease))
+                && (keys_only || (seen.value == kv.value && seen.lease == kv.lease))
         };
         let put = |seen: &KeyValue| {
             made.iter().any(|change| change.kind == EventKind::Put && same(seen, &change.kv))
@@ -484,10 +503,11 @@ impl<'h> Gaps<'h> {
                 .iter()
                 .any(|event| event.kind == change.kind && event.kv.key == change.kv.key)
         };
-        let unseen = |change: &Change| self.views.iter().any(|view| view.shows(change));
+        let unseen =
+            |change: &Change| self.coverages.iter().any(|coverage| coverage.would_deliver(change));
         witness.reads.iter().all(|seen| put(seen))
             && (!with_events
-                || (witness.before.iter().all(|seen| put(seen))
+                || (witness.prev_kvs.iter().all(|seen| put(seen))
                     && witness.events.iter().all(|event| match event.kind {
                         EventKind::Put => put(&event.kv),
                         EventKind::Delete => deleted(&event.kv),
@@ -495,12 +515,17 @@ impl<'h> Gaps<'h> {
                     && made.iter().all(|change| shown(change) || !unseen(change))))
     }
 
-    /// Returns whether a candidate changes one of these keys.
-    pub(crate) fn concerns(&self, ops: &Ops<'h>, who: Candidate, keys: &BTreeSet<Keys>) -> bool {
+    /// Returns `true` if the candidate may read or change any of `keys`.
+    pub(crate) fn touches_any(
+        &self,
+        ops: &Ops<'h>,
+        candidate: Candidate,
+        keys: &BTreeSet<KeyRange>,
+    ) -> bool {
         let meets = |start: &[u8], end: &[u8]| {
             keys.iter().any(|(from, to)| ranges_meet((from, to), (start, end)))
         };
-        match who {
+        match candidate {
             Candidate::Op(number) => match ops.all[self.unknown[number].op].operation {
                 Operation::LeaseRevoke(_) => self.leased.iter().any(|key| meets(key, b"")),
                 operation => {
@@ -513,15 +538,15 @@ impl<'h> Gaps<'h> {
         }
     }
 
-    /// Returns the keys that the candidates of a gap could change, whether used or not.
-    pub(crate) fn candidate_keys(&self, ops: &Ops<'h>, revision: i64) -> BTreeSet<Keys> {
+    /// Returns every key range that some candidate for `revision`, used or not, could touch.
+    pub(crate) fn candidate_keys(&self, ops: &Ops<'h>, revision: i64) -> BTreeSet<KeyRange> {
         let mut keys = self.operations_keys(ops, revision);
         keys.extend(self.leased.iter().map(|key| ((*key).clone(), Blob::default())));
         keys
     }
 
-    /// Returns the keys that those of them that are operations could change.
-    pub(crate) fn operations_keys(&self, ops: &Ops<'h>, revision: i64) -> BTreeSet<Keys> {
+    /// Like [`Self::candidate_keys`], but without the keys that only a lease's end could delete.
+    pub(crate) fn operations_keys(&self, ops: &Ops<'h>, revision: i64) -> BTreeSet<KeyRange> {
         let before = self.unknown.partition_point(|candidate| candidate.floor < revision);
         let mut keys = BTreeSet::new();
         for candidate in self.unknown[..before].iter().filter(|other| other.latest >= revision) {
@@ -530,8 +555,8 @@ impl<'h> Gaps<'h> {
         keys
     }
 
-    /// Returns the lowest gap whose explanation could affect these keys.
-    pub(crate) fn relevant_from(&self, ops: &Ops<'h>, keys: &BTreeSet<Keys>) -> i64 {
+    /// Returns the lowest revision at which a gap could affect `keys`, or `i64::MAX` if none can.
+    pub(crate) fn relevant_from(&self, ops: &Ops<'h>, keys: &BTreeSet<KeyRange>) -> i64 {
         let meets = |start: &Blob, end: &[u8]| {
             keys.iter().any(|(from, to)| ranges_meet((from, to), (start, end)))
         };
@@ -549,7 +574,8 @@ impl<'h> Gaps<'h> {
         from
     }
 
-    /// Returns the name and the description of a violation: a revision that nobody can have made.
+    /// Diagnoses a gap that no candidate fits. Returns the check name, message and evidence for the
+    /// violation.
     pub(crate) fn unexplained(
         &self,
         store: &Etcd,
@@ -570,7 +596,7 @@ impl<'h> Gaps<'h> {
                 }
             }
         }
-        // An empty value identifies no put, because puts that keep the old value also have one.
+        // Skip empty values: every `ignore_value` put has one, so they don't identify a request.
         for kv in written.iter().filter(|kv| !kv.value.is_empty()) {
             let again = ops.all.iter().find(|op| {
                 let mut same = false;
@@ -586,7 +612,7 @@ impl<'h> Gaps<'h> {
                 return ("duplicate-apply", message, op.evidence());
             }
         }
-        if let Some(lease) = lease_torn(store, revision, &deleted) {
+        if let Some(lease) = torn_lease(store, revision, &deleted) {
             let message = format!(
                 "lease {lease} lost its keys in more than one revision, r{revision} among them"
             );
@@ -603,31 +629,31 @@ impl<'h> Gaps<'h> {
     }
 }
 
-/// Finds the lease for which this revision removed only some keys, or removed some later than the
-/// others.
-fn lease_torn(store: &Etcd, revision: i64, deleted: &BTreeSet<&Blob>) -> Option<i64> {
+/// Returns the lease of one of the `deleted` keys, if any had one. Since no candidate fits
+/// `revision`, that lease's keys weren't all deleted together.
+fn torn_lease(store: &Etcd, revision: i64, deleted: &BTreeSet<&Blob>) -> Option<i64> {
     let timeline = store.timeline();
     deleted.iter().find_map(|key| {
         let lease_before = |at: i64| timeline.get(key, at - 1).map_or(0, |kv| kv.lease);
         let lease = match store.get(key) {
             Some(kv) => kv.lease,
-            // The key is already gone in the model. This checks whether it went with a lease.
+            // The model has already deleted the key, so use the lease that it had before that.
             None => lease_before(timeline.last_change(key, revision)?.kv.mod_revision),
         };
         (lease != 0).then_some(lease)
     })
 }
 
-/// Adds the ranges that an operation depends on or changes.
-pub(crate) fn touched(operation: &Operation, keys: &mut BTreeSet<Keys>) {
+/// Adds the key ranges that `operation` may read or write to `keys`.
+pub(crate) fn touched(operation: &Operation, keys: &mut BTreeSet<KeyRange>) {
     operation.touches(&mut |start, end| {
         keys.insert((start.clone(), Blob::new(end)));
     });
 }
 
-/// Returns the keys that matter to one operation in the present state. For a revoke, these are the
-/// keys of the lease.
-pub(crate) fn keys_of(store: &Etcd, op: &Op<'_>) -> BTreeSet<Keys> {
+/// Returns the key ranges that `op` depends on. For a revoke, these are the keys currently attached
+/// to the lease in `store`.
+pub(crate) fn keys_of(store: &Etcd, op: &Op<'_>) -> BTreeSet<KeyRange> {
     let mut keys = BTreeSet::new();
     match op.operation {
         Operation::LeaseRevoke(revoke) => {

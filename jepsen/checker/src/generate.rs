@@ -1,10 +1,12 @@
-//! Generates random correct histories, by a simulated concurrent run of the sequential model.
+//! Generates random valid histories by simulating concurrent clients of the sequential model.
 //!
-//! Processes invoke operations. The model applies each one at some moment between its call and its
-//! return. If the response is lost, the model applies it at any later moment or never. Watchers
-//! read the model's timeline, and leases expire by the simulated clock. One seed decides
-//! everything. The checkers must accept all of these histories. Tests then break one promise at a
-//! time.
+//! Each operation is applied to the model at a random point between its invocation and its reply.
+//! If the request times out first, it is applied at some later point or never. Watches are fed from
+//! the model's timeline, and leases expire on a simulated clock. The same `Plan` always gives the
+//! same history.
+//!
+//! The checker must accept every such history. `tests/mutate.rs` then corrupts them to verify that
+//! it rejects invalid ones.
 
 use std::collections::BTreeMap;
 
@@ -14,29 +16,24 @@ use crate::model::Etcd;
 use crate::op::*;
 use crate::verdict::GroundTruth;
 
-/// The parameters of a history.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// The seed of all choices.
     pub seed: u64,
-    /// The number of operations.
     pub operations: usize,
-    /// The number of logical clients.
+    /// The number of concurrent clients.
     pub processes: u64,
-    /// Keys, named `k0`, `k1` ….
+    /// The number of distinct keys, which are named `k0`, `k1` and so on.
     pub keys: u64,
-    /// How many of a hundred responses are lost.
+    /// The chance of losing the request, and again of losing the reply, in percent.
     pub unknown_percent: u64,
-    /// The number of watches that are opened during the run.
+    /// The maximum number of watches to open.
     pub watches: u64,
-    /// Whether leases are used.
     pub leases: bool,
-    /// Whether there are compactions.
     pub compactions: bool,
 }
 
 impl Plan {
-    /// A small run with all features.
+    /// A short history that uses every feature.
     pub(crate) fn rich(seed: u64) -> Self {
         Plan {
             seed,
@@ -51,33 +48,29 @@ impl Plan {
     }
 }
 
-/// A generated history.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Generated {
-    /// What the clients saw.
     pub records: Vec<Record>,
-    /// What happened.
     pub truth: GroundTruth,
-    /// The last revision, delivered to every watch that is still open.
+    /// The final revision. Every watch that is still open has received all events up to it.
     pub revision: i64,
 }
 
-/// The random choices of a test.
+/// A seeded random number generator.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(mainstay_raft::Random);
 
 impl Random {
-    /// Creates a generator. The same seed gives the same numbers.
     pub(crate) fn new(seed: u64) -> Self {
         Random(mainstay_raft::Random::new(seed))
     }
 
-    /// A number below `n`, which must not be 0.
+    /// Returns a number in `0..n`. Panics if `n` is 0.
     pub(crate) fn below(&mut self, n: u64) -> u64 {
         self.0.next_u64() % n
     }
 
-    /// Returns true this many times in a hundred.
+    /// Returns `true` with a probability of `n` percent.
     pub(crate) fn percent(&mut self, n: u64) -> bool {
         self.below(100) < n
     }
@@ -88,7 +81,7 @@ const NODES: u64 = 3;
 
 struct Pending {
     operation: Operation,
-    /// The response, once the operation is applied.
+    /// The result, once the operation has been applied.
     applied: Option<Result<Reply, String>>,
 }
 
@@ -97,7 +90,7 @@ struct Lease {
     ends: u64,
 }
 
-struct Viewer {
+struct Watcher {
     stream: u64,
     watch: u64,
     request: WatchRequest,
@@ -112,16 +105,15 @@ struct Run {
     store: Etcd,
     records: Vec<Record>,
     pending: BTreeMap<u64, Pending>,
-    /// Operations whose response was lost before they were applied.
+    /// Operations that timed out before being applied, and may still take effect.
     lost: Vec<Operation>,
     leases: BTreeMap<i64, Lease>,
     next_lease: i64,
     next_value: u64,
     next_watch: u64,
-    viewers: Vec<Viewer>,
+    watchers: Vec<Watcher>,
 }
 
-/// Generates a history.
 pub(crate) fn generate(plan: &Plan) -> Generated {
     let mut run = Run {
         random: Random::new(plan.seed),
@@ -135,7 +127,7 @@ pub(crate) fn generate(plan: &Plan) -> Generated {
         next_lease: 1,
         next_value: 0,
         next_watch: 0,
-        viewers: Vec::new(),
+        watchers: Vec::new(),
     };
     run.all();
     let revision = run.store.revision();
@@ -185,12 +177,12 @@ impl Run {
                     self.record(process, what);
                 }
             }
-            self.aside();
+            self.background_step();
         }
-        // Goes backwards, because a canceled watch leaves the list. Does this twice, because the
-        // first message of a new watch says only that it exists.
+        // Flush all watches. We iterate backwards because `deliver` removes a canceled watch, and
+        // twice because the first call for a new watch only sends `Created`.
         for _ in 0..2 {
-            (0..self.viewers.len()).rev().for_each(|at| self.deliver(at, i64::MAX));
+            (0..self.watchers.len()).rev().for_each(|at| self.deliver(at, i64::MAX));
         }
     }
 
@@ -202,8 +194,8 @@ impl Run {
         self.records.push(Record { time: self.time, process, node: 1 + process % NODES, what });
     }
 
-    /// Does everything else: late operations, expired leases, and watches.
-    fn aside(&mut self) {
+    /// Randomly applies a timed-out operation, expires leases, and opens or feeds a watch.
+    fn background_step(&mut self) {
         if !self.lost.is_empty() && self.random.percent(10) {
             let at = usize::try_from(self.random.below(self.lost.len() as u64)).expect("small");
             let operation = self.lost.swap_remove(at);
@@ -226,8 +218,8 @@ impl Run {
         if self.next_watch < self.plan.watches && self.random.percent(5) {
             self.open_watch();
         }
-        if !self.viewers.is_empty() && self.random.percent(30) {
-            let at = usize::try_from(self.random.below(self.viewers.len() as u64)).expect("small");
+        if !self.watchers.is_empty() && self.random.percent(30) {
+            let at = usize::try_from(self.random.below(self.watchers.len() as u64)).expect("small");
             let most = 1 + i64::try_from(self.random.below(4)).expect("small");
             self.deliver(at, most);
         }
@@ -265,7 +257,7 @@ impl Run {
         Ok(reply)
     }
 
-    /// Makes a serializable read by a member that is behind.
+    /// Answers a serializable read as a member that lags by up to three revisions would.
     fn stale(&mut self, range: &Range) -> Reply {
         let now = self.store.revision();
         let behind = i64::try_from(self.random.below(4)).expect("small");
@@ -447,7 +439,7 @@ impl Run {
     fn open_watch(&mut self) {
         self.next_watch += 1;
         let watch = self.next_watch;
-        // Every other watch shares the stream of the one before.
+        // Watches share streams in pairs.
         let stream = watch.div_ceil(2);
         let (key, range_end) = match self.random.below(3) {
             0 => (self.key(), Blob::default()),
@@ -470,13 +462,13 @@ impl Run {
         };
         self.watch_record(WatchRecord::Create { stream, watch, request: request.clone() });
         let next = request.start_revision;
-        self.viewers.push(Viewer { stream, watch, request, next, created: false });
+        self.watchers.push(Watcher { stream, watch, request, next, created: false });
     }
 
-    /// Delivers at most `most` further revisions to one watch.
+    /// Advances `watchers[at]` by up to `most` revisions, or sends its `Created` or `Canceled`.
     fn deliver(&mut self, at: usize, most: i64) {
         let now = self.store.revision();
-        let Viewer { stream, watch, request, next, created } = &mut self.viewers[at];
+        let Watcher { stream, watch, request, next, created } = &mut self.watchers[at];
         let (stream, watch, request) = (*stream, *watch, request.clone());
         let header = |revision| Header { revision, member: 1, term: 2 };
         if !*created {
@@ -487,7 +479,7 @@ impl Run {
         }
         let from = *next;
         if from < self.store.compacted() {
-            self.viewers.swap_remove(at);
+            self.watchers.swap_remove(at);
             let compact_revision = self.store.compacted();
             self.watch_record(WatchRecord::Canceled {
                 watch,
@@ -513,7 +505,7 @@ impl Run {
                 }
             }
         }
-        self.viewers[at].next = from.max(to + 1);
+        self.watchers[at].next = from.max(to + 1);
         if !events.is_empty() {
             if request.fragment && events.len() > 1 {
                 let rest = events.split_off(events.len() / 2);

@@ -1,22 +1,23 @@
-//! The history: what clients did and saw, with one JSON object in each line.
+//! The history format: what clients sent and received, as one JSON object per line.
 //!
-//! A *record* is one thing that one process (a logical client) did or learnt at one moment. An
-//! operation begins with an `invoke` and later ends with one of these:
-//! - `ok`: it happened, and this is the reply.
-//! - `fail`: it certainly did not happen. The server rejected it before it was proposed or applied.
-//! - `info`: the outcome is unknown. It may have happened at any time since the invocation, may
-//!   still happen, or may never happen. An invocation without an end means the same.
+//! A [`Record`] is one thing that a *process* (a logical client) did or observed. As in Jepsen, an
+//! operation starts with an `invoke` record and completes with one of:
+//! - `ok`: the operation took effect, and the record holds the reply.
+//! - `fail`: it definitely did not take effect, because the server rejected it.
+//! - `info`: the outcome is unknown, as after a timeout. The operation may take effect at any time
+//!   after its invocation, even after this record, or never. An invocation that is never completed
+//!   means the same.
 //!
-//! A watch sends messages at any time, so each of its messages is a record of its own (`watch`).
+//! Watch responses don't pair up with requests, so each watch message is a separate `watch` record.
 //!
-//! Rules for recorders:
-//! - The order of the records is the order in real time. Write an `invoke` before the request
-//!   leaves, and its end after the reply has arrived.
-//! - A process has at most one open operation. After `info`, it may continue.
-//! - The recorder numbers streams and watches itself, and never uses a number twice in one history.
-//!   A server's own watch ids begin at 0 on every stream. Lease ids that the recorder chooses must
-//!   also be unique.
-//! - If the reply to a read is lost, record `info` or `fail`. Both are right, because a read has no
+//! A recorder must follow these rules:
+//! - Records are in real-time order. Record the `invoke` before sending the request, and the
+//!   completion after receiving the reply.
+//! - A process has at most one operation in flight. Unlike in Jepsen, it may continue after `info`.
+//! - Stream and watch ids are assigned by the recorder and are unique within the history (the
+//!   server's watch ids won't do, since they restart at 0 on every stream). Lease ids that the
+//!   recorder chooses must be unique too.
+//! - A read whose reply was lost may be recorded as either `info` or `fail`, since it has no
 //!   effect.
 
 use std::fmt;
@@ -31,136 +32,106 @@ use crate::op::{Event, Header, Operation, Reply};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Record {
-    /// Monotonic time in nanoseconds, of one clock for the whole history.
+    /// Nanoseconds on a monotonic clock that is shared by all processes.
     pub time: u64,
     /// The logical client.
     pub process: u64,
-    /// The node that it was connected to.
+    /// The node that the client was connected to.
     pub node: u64,
-    /// What happened.
     pub what: What,
 }
 
-/// The content of a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum What {
-    /// A request leaves.
+    /// The client is about to send this request.
     Invoke(Operation),
-    /// Its reply arrived.
+    /// The operation succeeded with this reply.
     Ok(Reply),
-    /// It surely did not happen; the error message.
+    /// The operation definitely did not take effect. Holds the error message.
     Fail(String),
-    /// The outcome is unknown; the error message.
+    /// The operation may or may not take effect. Holds the error message.
     Info(String),
-    /// An event of a watch stream.
+    /// A message sent or received on a watch stream.
     Watch(WatchRecord),
 }
 
-/// The events of a watch stream.
+/// A message on a watch stream. `stream` and `watch` are ids assigned by the recorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum WatchRecord {
     /// The client requests a watch.
-    Create {
-        /// The recorder's number of the stream.
-        stream: u64,
-        /// The recorder's number of the watch.
-        watch: u64,
-        /// What was asked.
-        request: WatchRequest,
-    },
+    Create { stream: u64, watch: u64, request: WatchRequest },
     /// The server confirms the watch.
     Created {
-        /// The watch.
         watch: u64,
-        /// The header. Its revision is the store's revision at that moment.
+        /// Its revision is the store's revision when the watch was created.
         header: Header,
     },
     /// A response with events.
     Events {
-        /// The watch.
         watch: u64,
-        /// The header of the response.
         header: Header,
-        /// Whether more of the same response follows.
+        /// Set if the response continues in the watch's next `Events` record.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         fragment: bool,
-        /// The events, in the order they came.
+        /// In the order in which they were received.
         events: Vec<Event>,
     },
-    /// A progress notice for one watch, or for the whole stream if `watch` is absent.
+    /// A progress notification.
     Progress {
-        /// The stream.
         stream: u64,
-        /// The watch, or nothing if the notice is for the whole stream.
+        /// `None` if the notification applies to every watch on the stream.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         watch: Option<u64>,
-        /// The header. The client has received everything up to its revision.
+        /// The server promises that it has delivered all events up to this header's revision.
         header: Header,
     },
-    /// The client cancels the watch.
-    CancelRequested {
-        /// The watch.
-        watch: u64,
-    },
-    /// The server ended the watch, or rejected it.
+    /// The client asks to cancel the watch.
+    CancelRequested { watch: u64 },
+    /// The server canceled the watch, or refused to create it.
     Canceled {
-        /// The watch.
         watch: u64,
-        /// The header of the response.
         header: Header,
-        /// The compact revision, if compaction was the reason.
+        /// The compact revision if the watch was canceled because of a compaction, otherwise 0.
         #[serde(default)]
         compact_revision: i64,
-        /// The reason given.
         #[serde(default)]
         reason: String,
     },
-    /// The stream broke or was closed; nothing more arrives on it.
-    Closed {
-        /// The stream.
-        stream: u64,
-    },
+    /// The stream broke or was closed, which ends all of its watches.
+    Closed { stream: u64 },
 }
 
-/// A request for a watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WatchRequest {
-    /// The first key.
     pub key: Blob,
-    /// The end of the range, as in `Range`.
+    /// Exclusive end of the range, with the special values described at [`crate::op::in_range`].
     pub range_end: Blob,
-    /// The first revision wanted; 0 means from now on.
+    /// The first revision to deliver (inclusive). 0 means the one after the store's current
+    /// revision.
     pub start_revision: i64,
-    /// Whether events contain the key as it was before them.
+    /// Include each key's previous state in its events.
     pub prev_kv: bool,
-    /// Whether puts are left out.
     pub no_put: bool,
-    /// Whether deletes are left out.
     pub no_delete: bool,
-    /// Whether the client wants progress notices from time to time.
+    /// Ask for periodic progress notifications.
     pub progress_notify: bool,
-    /// Whether the server may split a response into fragments.
+    /// Allow the server to split a large response into fragments.
     pub fragment: bool,
 }
 
-/// Why a history could not be read or written.
+/// Why a history could not be read or written. Line numbers start at 1.
 #[derive(Debug)]
 pub enum HistoryError {
-    /// Line `line` (counted from 1) is not a record.
+    /// The line is not a valid JSON [`Record`].
     Line {
-        /// The line's number.
         line: usize,
-        /// What is wrong with it.
         error: serde_json::Error,
     },
-    /// Reading or writing failed at line `line`.
     Io {
-        /// The line's number.
         line: usize,
-        /// The failure.
         error: std::io::Error,
     },
 }
@@ -180,7 +151,7 @@ impl fmt::Display for HistoryError {
 
 impl std::error::Error for HistoryError {}
 
-/// Reads a history; empty lines are skipped.
+/// Parses a history from JSON lines, skipping blank lines.
 pub fn read(mut input: impl BufRead) -> Result<Vec<Record>, HistoryError> {
     let mut records = Vec::new();
     let mut text = Vec::new();
@@ -199,7 +170,7 @@ pub fn read(mut input: impl BufRead) -> Result<Vec<Record>, HistoryError> {
     Ok(records)
 }
 
-/// Writes a history, one line a record. Give it a buffered writer.
+/// Writes a history as JSON lines. `output` should be buffered, since we write once per record.
 pub fn write<'a>(
     mut output: impl Write,
     records: impl IntoIterator<Item = &'a Record>,

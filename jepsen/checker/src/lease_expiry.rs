@@ -1,23 +1,20 @@
-//! Finds leases that outlive their TTL, from the leaders' responses about them.
+//! Computes the latest time at which a lease may expire, for the `lease-late` check: no leader may
+//! renew a lease after that time, or report a remaining TTL that reaches beyond it.
 //!
-//! | checker | rule |
-//! |---|---|
-//! | `lease-late` | no leader renews a lease that should have ended, or says that it has more time left than it can have |
+//! Under a stable leader, a lease expires one TTL after its last renewal. A leader change can
+//! extend that, because the new leader only knows what is in the log. The docs of the server's
+//! `lease` module give the bounds:
+//! - A lease's deadline is checkpointed to the log once half of its TTL (at most a minute) has
+//!   passed without a renewal. Until then, a new leader gives it the full TTL again.
+//! - After the checkpoint, a leader change adds the time without a leader, plus up to an eighth of
+//!   the TTL (clamped to between 1 and 30 seconds).
 //!
-//! A lease ends its TTL after its last renewal. A change of leaders may add to that, because the
-//! new leader knows only what the log holds of the lease (`src/store/src/lease/mod.rs` of the
-//! server states the bounds):
-//! - The end of a lease is in the log when half its TTL has passed without a renewal. Before that,
-//!   a new leader grants the whole TTL again.
-//! - From then on, a new leader adds the time in which nobody led, and at most an eighth of the TTL
-//!   (or a second).
+//! We therefore need to know when there definitely was a leader, which we infer from the terms in
+//! the headers of acknowledged writes ([`LeaderInterval`]). All other time is treated as
+//! leaderless, so missing information can only make the bound more lenient.
 //!
-//! So the checker must know when there certainly was a leader. It infers that from the terms in the
-//! headers of acknowledged writes ([`LeaderInterval`]). All other time counts as leaderless. So
-//! uncertainty only extends the time that a lease may live.
-//!
-//! Left out: when the keys of an expired lease go. A leader that cannot commit anything cannot end
-//! a lease either.
+//! We don't check how soon an expired lease's keys are deleted, because that takes a commit, and
+//! the leader may have lost its quorum.
 
 use std::collections::BTreeMap;
 
@@ -27,27 +24,26 @@ use crate::ops::Ops;
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLISECOND;
 
-/// How long a leader may wait between two looks at its leases, and something for clocks that
-/// differ.
+/// The longest that a leader waits between two polls of its leases, plus a margin for clock drift.
 const POLL: u64 = 60 * MILLISECOND;
 
-/// An interval in which one member certainly was the leader.
+/// A period during which one member was definitely the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LeaderInterval {
-    /// From here on, its clock for leases runs.
+    /// The leader's lease clock was running by this time.
     from: u64,
-    /// Everything that it had to log by then is in the log of every later leader.
+    /// Any checkpoint that was due by this time was committed, so every later leader has it.
     to: u64,
 }
 
-/// What is known of leaders in a history.
+/// The known periods of leadership, at most one per term, in order.
 pub(crate) struct LeaderIntervals {
     all: Vec<LeaderInterval>,
-    /// By how much clocks may differ in rate, in millionths.
+    /// The maximum clock drift, in parts per million.
     drift: u64,
 }
 
-/// An acknowledged write: when it was asked for, and when its response came.
+/// An acknowledged write, with the times of its invocation and its reply.
 #[derive(Clone, Copy)]
 struct Write {
     call: u64,
@@ -56,9 +52,9 @@ struct Write {
 }
 
 impl LeaderIntervals {
-    /// Finds out who led when.
+    /// Infers the intervals from the acknowledged puts and lease grants of each term.
     pub(crate) fn find(ops: &Ops<'_>, drift: u64) -> Self {
-        // When each member was first seen in a term.
+        // For each `(term, member)`, the time of the member's first reply in that term.
         let mut seen: BTreeMap<(u64, u64), u64> = BTreeMap::new();
         let mut terms: BTreeMap<u64, Vec<Write>> = BTreeMap::new();
         for op in &ops.all {
@@ -72,8 +68,8 @@ impl LeaderIntervals {
             }
         }
         let interval = |(term, writes): (u64, Vec<Write>)| {
-            // A member that is in this term takes new entries from no earlier leader. So there was
-            // a leader when such a member acknowledged a write that came after.
+            // A member that has reached this term accepts no entries from earlier leaders. If it
+            // then receives a write and acknowledges it, this term's leader must have been elected.
             let heard = |write: &&Write| seen[&(term, write.member)] < write.call;
             let elected = writes.iter().filter(heard).map(|write| write.ret).min()?;
             LeaderInterval::of(writes.into_iter().filter(|write| write.call > elected).collect())
@@ -81,24 +77,25 @@ impl LeaderIntervals {
         LeaderIntervals { all: terms.into_iter().filter_map(interval).collect(), drift }
     }
 
-    /// Returns how long a time by a leader's clock may really last.
-    fn slow(&self, time: u64) -> u64 {
-        // A little more than the drift, because a slow clock is the divisor.
+    /// Returns the most real time that can pass while a leader's clock advances by `time`.
+    fn longest_real_time(&self, time: u64) -> u64 {
+        // The exact factor is 1 / (1 − drift), slightly more than 1 + drift, hence the extra 10 %.
         time.saturating_add((time / 1_000_000).saturating_mul(self.drift * 11 / 10))
     }
 
-    /// Returns how short a time by a leader's clock may really be.
-    pub(crate) fn fast(&self, time: u64) -> u64 {
+    /// Returns the least real time that can pass while a leader's clock advances by `time`.
+    pub(crate) fn shortest_real_time(&self, time: u64) -> u64 {
         time - (time / 1_000_000).saturating_mul(self.drift).min(time)
     }
 
-    /// Returns the last moment at which a lease may end whose last renewal was acknowledged at
-    /// `renewed`, as far as a leader can know until `now`.
+    /// Returns the latest time at which a lease may expire if its last renewal was acknowledged at
+    /// `renewed`, allowing for every leader change that may have happened up to `now`.
     pub(crate) fn latest_end(&self, renewed: u64, ttl: u64, now: u64) -> u64 {
         let step = (ttl / 32).clamp(SECOND / 10, 10 * SECOND);
-        let written_after = self.slow((ttl / 2).min(60 * SECOND) + step) + POLL;
-        let lag = self.slow((ttl / 8).clamp(SECOND, 30 * SECOND)) + POLL;
-        let (mut end, mut since, mut written) = (renewed + self.slow(ttl), renewed, false);
+        let checkpoint_after = self.longest_real_time((ttl / 2).min(60 * SECOND) + step) + POLL;
+        let lag = self.longest_real_time((ttl / 8).clamp(SECOND, 30 * SECOND)) + POLL;
+        let (mut end, mut since, mut checkpointed) =
+            (renewed + self.longest_real_time(ttl), renewed, false);
         let lefts = std::iter::once(0).chain(self.all.iter().map(|interval| interval.to));
         let nexts = self.all.iter().map(|interval| interval.from).chain([u64::MAX]);
         for (left, next) in lefts.zip(nexts) {
@@ -108,30 +105,34 @@ impl LeaderIntervals {
             if left >= now {
                 break;
             }
-            // In this time leaders may have changed, more than once.
+            // Between `left` and `next` no leader is known, so there may have been any number of
+            // leader changes.
             let next = next.min(now).max(since);
-            written |= left >= since.saturating_add(written_after);
-            let anew = next + self.slow(ttl);
-            end = if written { anew.min(end + (next - left) + lag) } else { anew };
+            checkpointed |= left >= since.saturating_add(checkpoint_after);
+            let full_ttl = next + self.longest_real_time(ttl);
+            end = if checkpointed { full_ttl.min(end + (next - left) + lag) } else { full_ttl };
             since = next;
         }
-        renewed + self.slow(end - renewed)
+        renewed + self.longest_real_time(end - renewed)
     }
 }
 
 impl LeaderInterval {
-    /// Returns the interval that the writes of one leader prove. `None` if it is too short.
+    /// Returns the interval proven by `writes`, which all went through the same leader, or `None`
+    /// if they are too few or too close together.
     fn of(writes: Vec<Write>) -> Option<Self> {
-        // A leader that takes the second write has applied the first one, and with it the beginning
-        // of its term.
+        // By the time the leader completes a write that was invoked after another one returned, it
+        // has applied that earlier write, and hence the first entry of its term.
         let first = writes.iter().map(|write| write.ret).min()?;
         let from = writes.iter().filter(|write| write.call > first).map(|write| write.ret).min()?;
-        // What was due before the last write but two is proposed at the latest with the last but
-        // one. So it stands before the last one, which is committed.
+        // Take three consecutive writes A, B and C, with B invoked more than `POLL` after A
+        // returned. A checkpoint that was due when A returned is proposed no later than B, so it
+        // precedes C in the log, and C was committed.
         let last = writes.iter().map(|write| write.call).max()?;
-        let but_one =
+        let second_last =
             writes.iter().filter(|write| write.ret < last).map(|write| write.call).max()?;
-        let due = writes.iter().map(|write| write.ret).filter(|ret| ret + POLL < but_one).max()?;
+        let due =
+            writes.iter().map(|write| write.ret).filter(|ret| ret + POLL < second_last).max()?;
         (due > from).then_some(LeaderInterval { from, to: due })
     }
 }
@@ -142,7 +143,7 @@ mod tests {
     use crate::op::{LeaseTimeToLive, Operation, Reply};
     use crate::tests::history_builder::{HistoryBuilder, grant, keep_alive};
 
-    /// Writes ten times a second in a term, for a while.
+    /// Simulates a leader in `term` by adding ten acknowledged puts per second.
     fn lead(s: &mut HistoryBuilder, term: u64, seconds: u64) {
         for _ in 0..seconds * 10 {
             s.wait(SECOND / 10);
@@ -173,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_that_grants_the_whole_ttl_again_is_found() {
-        let tell = |seconds| {
+        let history = |seconds| {
             let mut s = granted();
             lead(&mut s, 1, 12);
             s.wait(SECOND);
@@ -181,8 +182,8 @@ mod tests {
             left(&mut s, seconds);
             s
         };
-        tell(4).assert_right();
-        tell(15).assert_only("lease-late");
+        history(4).assert_valid();
+        history(15).assert_only("lease-late");
     }
 
     #[test]
@@ -192,12 +193,12 @@ mod tests {
         s.wait(SECOND);
         lead(&mut s, 2, 1);
         left(&mut s, 15);
-        s.assert_right();
+        s.assert_valid();
     }
 
     #[test]
     fn a_renewal_after_the_end_is_found_unless_another_may_have_come_between() {
-        let tell = |lost: bool| {
+        let history = |lost: bool| {
             let mut s = granted();
             lead(&mut s, 1, 10);
             if lost {
@@ -208,8 +209,8 @@ mod tests {
             lead(&mut s, 1, 1);
             s
         };
-        tell(true).assert_right();
-        tell(false).assert_only("lease-late");
+        history(true).assert_valid();
+        history(false).assert_only("lease-late");
     }
 
     #[test]
@@ -219,6 +220,6 @@ mod tests {
         s.wait(10 * SECOND);
         lead(&mut s, 2, 1);
         left(&mut s, 4);
-        s.assert_right();
+        s.assert_valid();
     }
 }

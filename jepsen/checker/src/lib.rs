@@ -1,26 +1,27 @@
-//! Judges histories of an etcd-compatible store.
+//! Checks recorded histories of an etcd-compatible store for consistency violations.
 //!
-//! A recorder writes down the clients' requests and the responses ([`history`]: JSON lines, in the
-//! same form from simulations and from real processes). The checkers compare them with a sequential
-//! etcd ([`model`]). They report each broken promise under the name of the check that found it
-//! ([`verdict`]). This crate uses no clock, no threads and no files, so equal histories get equal
-//! verdicts.
+//! The simulator and the tests on real clusters both record their clients' requests and responses
+//! in the same format ([`history`]). [`check`] compares such a history with a sequential model of
+//! etcd ([`model`]), and reports each violation under the name of the check that found it
+//! ([`verdict`]). The crate uses no clocks, threads or files, so the same history always gets the
+//! same verdict.
 //!
-//! | judge | idea | module |
+//! | property | approach | modules |
 //! |---|---|---|
-//! | revision order | every write's revision is its place in one order: sort, replay, compare all replies | `linear`, `realtime`, `compare`, `explain` |
-//! | registers | a search for a valid order that does not look at revisions | [`registers`], [`wgl`] |
-//! | cycles | the versions that transactions saw put them in an order | [`serial`] |
-//! | watches | the promises of a watch, compared with what happened | `watch` |
-//! | leases | never ended early or late, never renewed after the end, all keys removed together | `lease`, `lease_expiry` |
+//! | strict serializability | sort the writes by revision, replay them on the model, compare every reply | `linear`, `realtime`, `compare`, `explain` |
+//! | linearizability per key | search for a valid order, ignoring revisions | [`registers`], [`wgl`] |
+//! | no dependency cycles | build a graph from the versions that transactions read and wrote | [`serial`] |
+//! | watch guarantees | compare the delivered events with the replayed changes | `watch` |
+//! | lease guarantees | compare expiries with the times of grants and renewals | `lease`, `lease_expiry` |
 //!
-//! The module docs of `linear`, `realtime`, `compare`, `watch` and `lease` list the names of the
-//! checks. There are three more: `history` (the recorder broke its rules), `register` and `serial`.
+//! The docs of `linear`, `realtime`, `compare`, `watch` and `lease` list the names of their checks.
+//! The others are `register`, `serial`, and `history` (the recording itself is malformed).
 //!
-//! **Guarantees.** A reported violation is real. Where something is unknown, such as a lost
-//! response, the checkers assume that the store was right. A search that uses up its budget is
-//! listed in [`Verdict::undecided`]. The checkers do not judge liveness, auth and membership. With
-//! [`GroundTruth`] (a simulation's apply log), they need not guess anything.
+//! The checks are designed to have no false positives: where the history leaves something open,
+//! such as the outcome of a request that timed out, they assume that the store behaved correctly.
+//! If a search runs out of budget, its question is listed in [`Verdict::undecided`]. Given a
+//! [`GroundTruth`] (the simulator's apply log), the checks don't have to guess what each revision
+//! contained. Liveness, auth and membership are not checked.
 //!
 //! # Module order
 //!

@@ -1,31 +1,33 @@
-//! Checks strict serializability by the order of revisions.
+//! Checks strict serializability by replaying the history in revision order.
 //!
-//! Every acknowledged write names its revision, which is its place in the order of all writes. So
-//! no search for an order is needed. This module sorts the writes by revision, replays them through
-//! the model, and checks:
-//! - No two writes claim the same revision (`revision-unique`), and the order agrees with real time
-//!   (realtime.rs).
-//! - Each reply is the model's, field by field (the names are in compare.rs). `rejected` means that
-//!   etcd must have rejected the request, and `effect` that keys changed which the reply does not
-//!   mention.
-//! - Somebody can have made each revision that no write claims (`gap`, `duplicate-apply`,
-//!   `lease-atomic`; explain.rs), and acknowledged revokes removed their keys (`lease-revoke`).
-//! - The members' final states are the model's (`final-state`), and the ground truth agrees, if
-//!   there is one (`ground-truth`).
+//! The reply to a write contains its revision, which is its position in the total order of writes.
+//! So unlike a general linearizability checker, we don't have to search for an order. We sort the
+//! writes by revision, run them through the model, and check that:
+//! - No two writes claim the same revision (`revision-unique`). realtime.rs checks that the order
+//!   agrees with real time.
+//! - Every reply equals the model's (see compare.rs for the check names). In addition, `rejected`
+//!   reports a successful request that the model rejects, and `effect` one where the model and the
+//!   reply disagree on whether any key changed.
+//! - Every *gap*, a revision that no write claims, can be attributed to some operation or lease
+//!   expiry (`gap`, `duplicate-apply`, `lease-atomic`; see explain.rs).
+//! - An acknowledged revoke leaves none of the lease's keys behind (`lease-revoke`).
+//! - The members' final states (`final-state`) and the ground truth, if given (`ground-truth`),
+//!   match the model.
 //!
-//! Only the explanation of gaps involves a choice. After a mismatch, the replay goes back to the
-//! latest gap with another explanation that affects the keys in question (backjumping). If that
-//! fails, it tries every explanation. It reports the mismatch only if no explanation avoids it. If
-//! the budget ends first, it reports the mismatch as undecided.
+//! Attributing gaps is the only step that involves a choice. On a mismatch, we backjump to the
+//! latest gap that has another candidate touching the keys involved. If that doesn't help, we
+//! search again without the restriction. A mismatch is a violation only if no attribution avoids
+//! it, and is reported as undecided if the budget runs out first.
 //!
-//! Invariant: after each turn of the loop, the store is at some revision r and contains every
-//! acknowledged write up to r. `choices` has one entry for each gap up to r, in ascending order.
+//! Invariant: between iterations of `Replay::run`, the store is at some revision r and contains
+//! every acknowledged write up to r, and `choices` has one entry per attributed gap up to r, in
+//! ascending order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::blob::Blob;
 use crate::compare::Context;
-use crate::explain::{Candidate, Confidence, Cursor, Gaps, Keys, keys_of};
+use crate::explain::{Candidate, Confidence, Cursor, Gaps, KeyRange, keys_of};
 use crate::history::Record;
 use crate::model::Etcd;
 use crate::op::*;
@@ -34,27 +36,27 @@ use crate::realtime::reads_keys;
 use crate::timeline::Timeline;
 use crate::verdict::{FinalState, Options, Violation};
 
-/// How a lease ended, as far as the replay can tell.
+/// A lease expiry, and the revision that deleted the lease's keys.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseEnd {
     pub lease: i64,
     pub revision: i64,
 }
 
-/// The result of the replay.
 pub(crate) struct Replayed {
     pub store: Etcd,
     pub violations: Vec<Violation>,
     pub undecided: Vec<Violation>,
-    /// Leases whose keys were removed neither by an acknowledged revoke nor by one with an unknown
-    /// outcome.
+    /// The gaps that can only have been a lease expiry. Revokes are not included.
     pub lease_ends: Vec<LeaseEnd>,
-    /// Gaps that somebody else may have made, with the keys that this may affect.
-    pub guessed: BTreeMap<i64, BTreeSet<Keys>>,
+    /// The gaps where another candidate with different changes also fits, each with the keys whose
+    /// state is therefore uncertain.
+    pub guessed: BTreeMap<i64, BTreeSet<KeyRange>>,
+    /// The number of gaps that were attributed to a candidate.
     pub unclaimed: usize,
 }
 
-/// Replays a history in the order of its revisions.
+/// Replays the history in revision order, using `truth` (if given) to attribute gaps.
 pub(crate) fn replay(
     records: &[Record],
     ops: &Ops<'_>,
@@ -94,55 +96,75 @@ pub(crate) fn replay(
         observers,
         store,
         choices: Vec::new(),
-        condemned: BTreeMap::new(),
+        findings: BTreeMap::new(),
         excused: BTreeSet::new(),
         failure: None,
         preferred: BTreeMap::new(),
         searched: BTreeSet::new(),
-        hints: (0, 0),
+        write_hint: 0,
+        observer_hint: 0,
         budget: options.search_budget,
     };
     replay.run();
     replay.finish(options)
 }
 
-/// For how many mismatches to search another explanation of the gaps.
+/// Once this many mismatches have been reported, we stop backtracking for further ones.
 const SEARCHES_MAX: usize = 16;
 
-/// The subject of a mismatch: an operation, or the maker of a revision.
+/// Identifies a mismatch, so that we recognize it when we replay the same revision again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
+    /// The reply to the operation with this index in [`Ops::all`].
     Op(usize),
+    /// A gap that no candidate fits.
     Gap(i64),
+    /// A revision that differs from the ground truth. Negative numbers are used as unique keys for
+    /// `final-state` violations.
     Revision(i64),
-    /// What watches and final states show of a revision.
+    /// A revision that disagrees with a watch event or a final state.
     Shown(i64),
 }
 
-/// A mismatch during the search.
+/// A mismatch to report.
+struct Finding {
+    violation: Violation,
+    /// The search was cut short, so another attribution of the gaps might still avoid it.
+    undecided: bool,
+}
+
+impl Finding {
+    fn certain(violation: Violation) -> Self {
+        Finding { violation, undecided: false }
+    }
+}
+
+/// The mismatch that started the current search.
 struct Failure {
     subject: Subject,
+    /// The store's revision when the mismatch was found.
     at: i64,
     violation: Violation,
+    /// The attribution of each gap at that point, to return to if the search fails.
     choices: BTreeMap<i64, Candidate>,
 }
 
-/// A gap with its explanation.
+/// A gap and the candidate that we currently attribute it to.
 struct Choice {
     revision: i64,
     chosen: Candidate,
     cursor: Cursor,
-    /// The keys of the mismatches for which the replay went back to this gap.
-    conflict: BTreeSet<Keys>,
+    /// The keys involved in the mismatches that made us backtrack to this gap.
+    conflict: BTreeSet<KeyRange>,
 }
 
-/// How the loop continues after a mismatch.
+/// What the replay does after checking something.
 #[derive(PartialEq)]
 enum Next {
-    /// The mismatch was reported. Continue after it.
-    GoOn,
-    /// The store went back to an earlier revision.
-    Again,
+    /// Move on: there was no mismatch, or it has been reported.
+    Continue,
+    /// The store was rolled back to an earlier revision, from which the replay resumes.
+    Backtracked,
 }
 
 struct Replay<'a, 'h> {
@@ -152,26 +174,33 @@ struct Replay<'a, 'h> {
     base: i64,
     last: i64,
     gaps: Gaps<'h>,
-    /// (revision, operation), ascending.
+    /// `(revision, index into ops.all)` of the acknowledged operations that changed keys, sorted.
     writes: Vec<(i64, usize)>,
+    /// Likewise for those that claim no revision: reads, no-op deletes and txns, and revokes.
     observers: Vec<(i64, usize)>,
     store: Etcd,
     choices: Vec<Choice>,
-    /// Mismatches that no explanation avoids; `true` if the search ended early.
-    condemned: BTreeMap<Subject, (Violation, bool)>,
-    /// Gaps that only a wrong watch left unexplained. The checker of watches decides about them.
+    /// The mismatches for which we have stopped looking for a better attribution.
+    findings: BTreeMap<Subject, Finding>,
+    /// Gaps that could be attributed only by ignoring watch evidence. We don't report them, and
+    /// leave it to watch.rs to report the watch.
     excused: BTreeSet<i64>,
     failure: Option<Failure>,
-    /// What to try first when a part is replayed again.
+    /// By revision, the candidate to try first when we replay again after a failed search.
     preferred: BTreeMap<i64, Candidate>,
-    /// Mismatches for which a search for other explanations with the same keys has failed.
+    /// Mismatches for which a search has failed already. The next one tries all candidates, not
+    /// only those that touch the keys involved.
     searched: BTreeSet<Subject>,
     budget: u64,
-    /// Where the last searches in `writes` and `observers` ended.
-    hints: (usize, usize),
+    /// Where the last [`seek`] in `writes` ended.
+    write_hint: usize,
+    /// Likewise for `observers`.
+    observer_hint: usize,
 }
 
-/// Returns the first entry at or after a revision. It is usually a few steps after the last result.
+/// Returns the index of the first entry at or after `revision`. That is usually just past the
+/// previous result, `hint`, so we scan a few entries from there before resorting to a binary
+/// search.
 fn seek(list: &[(i64, usize)], hint: usize, revision: i64) -> usize {
     let behind = |at: usize| at == 0 || list[at - 1].0 < revision;
     let near = (hint..list.len().min(hint + 64)).find(|&at| list[at].0 >= revision);
@@ -188,7 +217,7 @@ impl<'h> Replay<'_, 'h> {
         for &(revision, number) in &self.observers[..early] {
             let message = format!("responded at r{revision}, before the history began");
             let violation = Violation::new("stale-read", message, self.ops.all[number].evidence());
-            self.condemned.insert(Subject::Op(number), (violation, false));
+            self.findings.insert(Subject::Op(number), Finding::certain(violation));
         }
         self.observe(self.base);
         while self.store.revision() < self.last {
@@ -196,43 +225,45 @@ impl<'h> Replay<'_, 'h> {
             if self.failure.is_some() {
                 self.budget = self.budget.saturating_sub(1);
             }
-            let first = seek(&self.writes, self.hints.0, revision);
-            self.hints.0 = first;
+            let first = seek(&self.writes, self.write_hint, revision);
+            self.write_hint = first;
             let next = match self.writes.get(first) {
                 Some(&(at, number)) if at == revision => self.write(revision, number),
                 _ => self.gap(revision),
             };
-            if next == Next::GoOn {
+            if next == Next::Continue {
                 if self.store.revision() < revision {
-                    // Nothing useful can be said about later revisions.
+                    // We couldn't reproduce this revision, so the state from here on is unknown.
                     break;
                 }
-                if self.pass(revision) == Next::GoOn {
+                if self.check_revision(revision) == Next::Continue {
                     continue;
                 }
             }
-            // The gap with the new explanation has responses, too.
+            // Backtracking has applied a new candidate to a gap. Check the reads at that revision
+            // before moving on, which may backtrack again.
             while let Some(choice) = self.choices.last()
                 && choice.revision == self.store.revision()
-                && self.pass(choice.revision) == Next::Again
+                && self.check_revision(choice.revision) == Next::Backtracked
             {}
         }
     }
 
-    /// Checks everything that was returned and shown at a revision. Continues after it if nothing
-    /// contradicts it.
-    fn pass(&mut self, revision: i64) -> Next {
+    /// Runs [`Self::observe`], and ends the current search if that gets us past its mismatch.
+    fn check_revision(&mut self, revision: i64) -> Next {
         let next = self.observe(revision);
-        if next == Next::GoOn && self.failure.as_ref().is_some_and(|failure| failure.at <= revision)
+        if next == Next::Continue
+            && self.failure.as_ref().is_some_and(|failure| failure.at <= revision)
         {
-            // The replay has passed the mismatch, so it has found an explanation without it.
+            // The current attribution avoids the mismatch that started the search.
             self.failure = None;
             self.preferred.clear();
         }
         next
     }
 
-    /// Finds revisions that several acknowledged writes claim, even after the end of the replay.
+    /// Reports revisions claimed by more than one acknowledged write. This is a separate pass, so
+    /// that it also covers revisions that the replay never reaches.
     fn claimed_twice(&mut self) {
         for pair in self.writes.windows(2) {
             let [(revision, one), (same, other)] = *pair else { continue };
@@ -240,7 +271,7 @@ impl<'h> Replay<'_, 'h> {
                 let message = format!("two acknowledged writes claim r{revision}");
                 let (a, b) = (self.ops.all[one].evidence(), self.ops.all[other].evidence());
                 let violation = Violation::new("revision-unique", message, [a, b].concat());
-                self.condemned.insert(Subject::Op(other), (violation, false));
+                self.findings.insert(Subject::Op(other), Finding::certain(violation));
             }
         }
     }
@@ -266,22 +297,24 @@ impl<'h> Replay<'_, 'h> {
         };
         if let Some((checker, message)) = found {
             let keys = keys_of(&self.store, op);
-            let words = format!("{message}; at r{revision} of {:?}", op.operation);
-            let violation = Violation::new(checker, words, op.evidence());
-            // After a wrong branch, the state is unknown.
-            let lost = checker == "txn-branch" || self.store.revision() != revision;
-            if self.mismatch(Subject::Op(number), violation, keys) == Next::Again {
-                return Next::Again;
+            let message = format!("{message}; at r{revision} of {:?}", op.operation);
+            let violation = Violation::new(checker, message, op.evidence());
+            // If the model took another branch or created no revision, we can't tell what the
+            // server wrote.
+            let state_unknown = checker == "txn-branch" || self.store.revision() != revision;
+            if self.mismatch(Subject::Op(number), violation, keys) == Next::Backtracked {
+                return Next::Backtracked;
             }
-            if lost {
+            if state_unknown {
                 self.store.undo_to(revision - 1);
             }
         }
         self.compare_with_truth(revision, number);
-        Next::GoOn
+        Next::Continue
     }
 
-    /// Compares an acknowledged write with the ground truth, which decides about the state.
+    /// Compares an acknowledged write with the ground truth. If they differ, reports it and
+    /// continues with the ground truth's changes.
     fn compare_with_truth(&mut self, revision: i64, number: usize) {
         let Some(truth) = self.truth else { return };
         let evidence = self.ops.all[number].evidence();
@@ -289,7 +322,7 @@ impl<'h> Replay<'_, 'h> {
             let message =
                 format!("acknowledged at r{revision}, and the log ends at r{}", truth.revision());
             let violation = Violation::new("lost-write", message, evidence);
-            self.condemned.insert(Subject::Revision(revision), (violation, false));
+            self.findings.insert(Subject::Revision(revision), Finding::certain(violation));
             return;
         }
         if self.store.timeline().at(revision) == truth.at(revision) {
@@ -298,26 +331,26 @@ impl<'h> Replay<'_, 'h> {
         let made: Vec<Change> = self.store.timeline().at(revision).to_vec();
         let message = format!("r{revision} is {:?}, the model makes {made:?}", truth.at(revision));
         let violation = Violation::new("ground-truth", message, evidence);
-        self.condemned.insert(Subject::Revision(revision), (violation, false));
+        self.findings.insert(Subject::Revision(revision), Finding::certain(violation));
         self.store.undo_to(revision - 1);
         self.store.force(truth.at(revision));
     }
 
-    /// Explains a revision that nobody claims.
+    /// Attributes a gap to the first candidate that fits.
     fn gap(&mut self, revision: i64) -> Next {
-        if self.condemned.contains_key(&Subject::Gap(revision)) {
-            return self.give_up(revision);
+        if self.findings.contains_key(&Subject::Gap(revision)) {
+            return self.skip_gap(revision);
         }
         if let Some(chosen) = self.preferred.remove(&revision)
             && self.gaps.apply(&mut self.store, self.ops, revision, chosen)
         {
             self.choose(revision, chosen, Cursor::default(), BTreeSet::new());
-            return Next::GoOn;
+            return Next::Continue;
         }
         self.store.undo_to(revision - 1);
         if let Some((chosen, cursor)) = self.next_candidate(revision, Cursor::default()) {
             self.choose(revision, chosen, cursor, BTreeSet::new());
-            return Next::GoOn;
+            return Next::Continue;
         }
         let truth = self.truth_at(revision);
         let (checker, message, evidence) =
@@ -325,25 +358,25 @@ impl<'h> Replay<'_, 'h> {
         let violation = Violation::new(checker, message, evidence);
         let keys = self.gaps.candidate_keys(self.ops, revision);
         match self.mismatch(Subject::Gap(revision), violation, keys) {
-            Next::Again => Next::Again,
-            Next::GoOn => self.give_up(revision),
+            Next::Backtracked => Next::Backtracked,
+            Next::Continue => self.skip_gap(revision),
         }
     }
 
-    /// Continues after a gap without an explanation. It uses a candidate that fits if watches are
-    /// ignored, or the ground truth. Without either, the replay ends here.
-    fn give_up(&mut self, revision: i64) -> Next {
+    /// Gets past a gap that no candidate fits, by ignoring watch evidence or else by copying the
+    /// ground truth. If neither works, the store stays below `revision`, which stops the replay.
+    fn skip_gap(&mut self, revision: i64) -> Next {
         if let Some((chosen, cursor)) = self.next_candidate(revision, Cursor::LAST_RESORT) {
             self.excused.insert(revision);
             self.choose(revision, chosen, cursor, BTreeSet::new());
-            return Next::GoOn;
+            return Next::Continue;
         }
         if let Some(truth) = self.truth
             && revision <= truth.revision()
         {
             self.store.force(truth.at(revision));
         }
-        Next::GoOn
+        Next::Continue
     }
 
     fn truth_at(&self, revision: i64) -> Option<&[Change]> {
@@ -361,7 +394,7 @@ impl<'h> Replay<'_, 'h> {
         revision: i64,
         chosen: Candidate,
         cursor: Cursor,
-        conflict: BTreeSet<Keys>,
+        conflict: BTreeSet<KeyRange>,
     ) {
         if let Candidate::Op(number) = chosen {
             self.gaps.used[number] = true;
@@ -369,45 +402,47 @@ impl<'h> Replay<'_, 'h> {
         self.choices.push(Choice { revision, chosen, cursor, conflict });
     }
 
-    /// Checks every response at a revision. The store is at that revision.
+    /// Checks the `observers`, watch events and final states at `revision`, which must be the
+    /// store's current revision.
     fn observe(&mut self, revision: i64) -> Next {
-        let mut at = seek(&self.observers, self.hints.1, revision);
-        self.hints.1 = at;
+        let mut at = seek(&self.observers, self.observer_hint, revision);
+        self.observer_hint = at;
         while let Some(&(_, number)) = self.observers.get(at).filter(|(at, _)| *at == revision) {
             at += 1;
             let op = &self.ops.all[number];
-            let Some((checker, message)) = self.judge_response(op, revision) else { continue };
+            let Some((checker, message)) = self.check_reply(op, revision) else { continue };
             let keys = keys_of(&self.store, op);
-            let words = format!("{message}; at r{revision}, {:?}", op.operation);
-            let violation = Violation::new(checker, words, op.evidence());
-            if self.mismatch(Subject::Op(number), violation, keys) == Next::Again {
-                return Next::Again;
+            let message = format!("{message}; at r{revision}, {:?}", op.operation);
+            let violation = Violation::new(checker, message, op.evidence());
+            if self.mismatch(Subject::Op(number), violation, keys) == Next::Backtracked {
+                return Next::Backtracked;
             }
         }
         if self.truth.is_some() || self.choices.is_empty() {
-            return Next::GoOn;
+            return Next::Continue;
         }
-        // What watches and final states show may contradict a guess. If they are wrong themselves,
-        // their own checkers report it. The messages here are printed only if the search gave up.
-        if let Some(event) = self.gaps.contradicted(&self.store) {
+        // A watch event or final state that disagrees may mean that we guessed a gap wrong, so
+        // backtrack. If no attribution helps, watch.rs or `final_states` reports the problem. The
+        // violations built here only surface, as undecided, if the search is cut short.
+        if let Some(event) = self.gaps.contradicting_event(&self.store) {
             let keys = BTreeSet::from([(event.kv.key.clone(), Blob::default())]);
-            let words = format!("r{revision} does not fit the event of {}", event.kv.key);
-            let silent = Violation::new("watch", words, Vec::new());
-            if self.mismatch(Subject::Shown(revision), silent, keys) == Next::Again {
-                return Next::Again;
+            let message = format!("r{revision} does not fit the event of {}", event.kv.key);
+            let violation = Violation::new("watch", message, Vec::new());
+            if self.mismatch(Subject::Shown(revision), violation, keys) == Next::Backtracked {
+                return Next::Backtracked;
             }
         }
         let mut states = self.states.iter().filter(|state| state.revision == revision);
         if states.any(|state| state.kvs.as_ref().is_some_and(|kvs| !self.store.all().eq(kvs))) {
             let keys = BTreeSet::from([(Blob::new(OPEN_END), Blob::new(OPEN_END))]);
-            let words = format!("r{revision} does not fit a member's keys");
-            let silent = Violation::new("final-state", words, Vec::new());
-            return self.mismatch(Subject::Shown(revision), silent, keys);
+            let message = format!("r{revision} does not fit a member's keys");
+            let violation = Violation::new("final-state", message, Vec::new());
+            return self.mismatch(Subject::Shown(revision), violation, keys);
         }
-        Next::GoOn
+        Next::Continue
     }
 
-    fn judge_response(&mut self, op: &Op<'_>, revision: i64) -> Option<(&'static str, String)> {
+    fn check_reply(&mut self, op: &Op<'_>, revision: i64) -> Option<(&'static str, String)> {
         if let Operation::LeaseRevoke(revoke) = op.operation {
             let left = self.store.attached(revoke.id).count();
             return (left > 0).then(|| {
@@ -431,19 +466,25 @@ impl<'h> Replay<'_, 'h> {
         })
     }
 
-    /// Handles a mismatch: goes back to a gap with another explanation, or reports it.
-    fn mismatch(&mut self, subject: Subject, violation: Violation, keys: BTreeSet<Keys>) -> Next {
-        if self.condemned.contains_key(&subject) {
-            return Next::GoOn;
+    /// Backtracks if an earlier gap could have caused this mismatch on `keys`, and otherwise
+    /// reports it.
+    fn mismatch(
+        &mut self,
+        subject: Subject,
+        violation: Violation,
+        keys: BTreeSet<KeyRange>,
+    ) -> Next {
+        if self.findings.contains_key(&subject) {
+            return Next::Continue;
         }
         let from = self.gaps.relevant_from(self.ops, &keys);
         let decided = self.choices.last().is_none_or(|choice| choice.revision < from);
-        // Each failed search costs a replay. After this many mismatches, another search is not
-        // worth the time.
-        let tired = self.budget == 0 || self.condemned.len() >= SEARCHES_MAX;
-        if decided || (tired && self.failure.is_none()) {
-            self.condemned.insert(subject, (violation, !decided));
-            return Next::GoOn;
+        // Every failed search costs a full replay, which isn't worth it for a history that already
+        // has many mismatches.
+        let exhausted = self.budget == 0 || self.findings.len() >= SEARCHES_MAX;
+        if decided || (exhausted && self.failure.is_none()) {
+            self.findings.insert(subject, Finding { violation, undecided: !decided });
+            return Next::Continue;
         }
         if self.failure.is_none() {
             let choices = self.choices.iter().map(|choice| (choice.revision, choice.chosen));
@@ -454,15 +495,15 @@ impl<'h> Replay<'_, 'h> {
                 choices: choices.collect(),
             });
         }
-        self.go_back(keys);
-        Next::Again
+        self.backjump(keys);
+        Next::Backtracked
     }
 
-    fn go_back(&mut self, mut keys: BTreeSet<Keys>) {
+    fn backjump(&mut self, mut keys: BTreeSet<KeyRange>) {
         let subject = self.failure.as_ref().expect("going back follows a mismatch").subject;
-        // First, this tries only explanations that affect the keys in question, which is nearly
-        // always enough. Other explanations can matter too, because they make a candidate free for
-        // another gap.
+        // The first search only tries candidates that touch the conflicting keys, which is nearly
+        // always enough. The second tries all of them, because changing an unrelated gap can free
+        // up the operation that another gap needs.
         let narrow = !self.searched.contains(&subject);
         let mut from = self.gaps.relevant_from(self.ops, &keys);
         while self.budget > 0
@@ -473,29 +514,32 @@ impl<'h> Replay<'_, 'h> {
             }
             let Choice { revision, chosen, mut cursor, mut conflict } = choice;
             conflict.extend(keys);
-            let any = !narrow || self.gaps.concerns(self.ops, chosen, &conflict);
+            let any = !narrow || self.gaps.touches_any(self.ops, chosen, &conflict);
             while let Some((other, next)) = self.next_candidate(revision, cursor) {
-                if any || self.gaps.concerns(self.ops, other, &conflict) {
+                if any || self.gaps.touches_any(self.ops, other, &conflict) {
                     self.choose(revision, other, next, conflict);
                     return;
                 }
                 self.store.undo_to(revision - 1);
                 cursor = next;
             }
-            // The gaps that used up this gap's candidates, or changed their effect, are involved as
-            // well.
+            // Widen the conflict to earlier gaps that may have used up this gap's candidates or
+            // changed their effect.
             if !narrow {
                 conflict.extend(self.gaps.candidate_keys(self.ops, revision));
             }
             keys = conflict;
             from = self.gaps.relevant_from(self.ops, &keys);
         }
-        // There is no way around the first mismatch, or no budget to find one. So this looks
-        // further or reports it, and continues with the first explanation.
+        // The search is exhausted or out of budget. Replay the original attribution, which will hit
+        // the same mismatch again: either it is reported by then, or it starts the second search.
         let first = self.failure.take().expect("going back follows a mismatch");
         while self.pop().is_some() {}
         if !narrow || self.budget == 0 {
-            self.condemned.insert(first.subject, (first.violation, self.budget == 0));
+            self.findings.insert(
+                first.subject,
+                Finding { violation: first.violation, undecided: self.budget == 0 },
+            );
         }
         self.searched.insert(first.subject);
         self.preferred = first.choices;
@@ -513,18 +557,20 @@ impl<'h> Replay<'_, 'h> {
     fn finish(mut self, options: &Options) -> Replayed {
         self.final_states(&options.final_states);
         for revision in &self.excused {
-            self.condemned.remove(&Subject::Gap(*revision));
+            self.findings.remove(&Subject::Gap(*revision));
         }
         let (mut violations, mut undecided) = (Vec::new(), Vec::new());
-        for (subject, (violation, open)) in std::mem::take(&mut self.condemned) {
+        for (subject, Finding { violation, undecided: cut_short }) in
+            std::mem::take(&mut self.findings)
+        {
             match subject {
-                Subject::Shown(_) if !open => {}
-                _ if open => undecided.push(violation),
+                Subject::Shown(_) if !cut_short => {}
+                _ if cut_short => undecided.push(violation),
                 _ => violations.push(violation),
             }
         }
         let mut lease_ends = Vec::new();
-        let mut guessed: BTreeMap<i64, BTreeSet<Keys>> = BTreeMap::new();
+        let mut guessed: BTreeMap<i64, BTreeSet<KeyRange>> = BTreeMap::new();
         let mut past = if self.choices.is_empty() { Etcd::default() } else { self.store.clone() };
         for Choice { revision, chosen, .. } in self.choices.iter().rev() {
             past.undo_to(*revision);
@@ -540,8 +586,8 @@ impl<'h> Replay<'_, 'h> {
                 _ => {}
             }
         }
-        // If somebody else made an earlier gap, the key may have left its lease there. Then another
-        // lease ended.
+        // If an earlier, guessed gap may really have moved one of the keys to another lease, we
+        // can't be sure which lease expired.
         let may_have_left = |key: &Blob, revision: i64| {
             let attached =
                 self.store.timeline().get(key, revision - 1).map_or(0, |kv| kv.mod_revision);
@@ -567,10 +613,14 @@ impl<'h> Replay<'_, 'h> {
     fn final_states(&mut self, states: &[FinalState]) {
         let claimed = self.writes.last().map_or(0, |(revision, _)| *revision);
         let mut found = Vec::new();
-        // Tells whether another explanation of the gaps may still fit a state, because the search
-        // for one ended early.
-        let open =
-            |revision| matches!(self.condemned.get(&Subject::Shown(revision)), Some((_, true)));
+        // If the search for an attribution that fits this state was cut short, a difference is only
+        // undecided.
+        let cut_short = |revision| {
+            matches!(
+                self.findings.get(&Subject::Shown(revision)),
+                Some(Finding { undecided: true, .. })
+            )
+        };
         for (number, state) in states.iter().enumerate() {
             let FinalState { node, revision, .. } = state;
             if *revision < claimed {
@@ -578,7 +628,7 @@ impl<'h> Replay<'_, 'h> {
                 let message =
                     format!("node {node} ends at r{revision}, r{claimed} was acknowledged");
                 let evidence = self.ops.all[op].evidence();
-                found.push((Violation::new("final-state", message, evidence), false));
+                found.push(Finding::certain(Violation::new("final-state", message, evidence)));
             }
             if let Some(kvs) = &state.kvs
                 && *revision <= self.store.revision()
@@ -593,7 +643,7 @@ impl<'h> Replay<'_, 'h> {
                         kvs.len()
                     );
                     let violation = Violation::new("final-state", message, Vec::new());
-                    found.push((violation, open(*revision)));
+                    found.push(Finding { violation, undecided: cut_short(*revision) });
                 }
             }
             for other in &states[..number] {
@@ -607,13 +657,17 @@ impl<'h> Replay<'_, 'h> {
                         "nodes {} and {node} hash to {a:08x} and {b:08x} at r{revision}",
                         other.node
                     );
-                    found.push((Violation::new("final-state", message, Vec::new()), false));
+                    found.push(Finding::certain(Violation::new(
+                        "final-state",
+                        message,
+                        Vec::new(),
+                    )));
                 }
             }
         }
-        for (number, violation) in found.into_iter().enumerate() {
+        for (number, finding) in found.into_iter().enumerate() {
             let subject = Subject::Revision(-1 - i64::try_from(number).expect("few"));
-            self.condemned.insert(subject, violation);
+            self.findings.insert(subject, finding);
         }
     }
 }

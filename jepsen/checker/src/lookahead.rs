@@ -1,80 +1,92 @@
-//! Collects what replies say about a key's future. This helps to guess who made a gap's revision.
+//! Uses later observations of a key to rank the candidates for a gap (see `explain`).
 //!
-//! If a read at r shows a key with mod revision m, the key did not change in (m, r]. Its version
-//! counts the writes since its create revision. So two such *sights* of one generation tell the
-//! number of hidden writes between them. A candidate that contradicts a sight need not be tried. A
-//! candidate without which a sight cannot be explained is tried first. All this only directs the
-//! search in linear.rs, and the replay decides.
+//! If a read at revision r returns a key with `mod_revision` m, the key didn't change in (m, r].
+//! And since `version` counts the puts since `create_revision`, it tells us how many unacknowledged
+//! puts there must have been. For example, if the replay has a key at version 3, a later read
+//! returns version 5, and only one acknowledged put lies in between, then one gap must be a put to
+//! that key.
 //!
-//! The members' final states are sights as well. This module follows only keys that may change
-//! through an operation with an unknown outcome or through the end of a lease.
+//! The search in linear.rs skips candidates that contradict an observation, and starts with those
+//! that an observation requires. Whether a candidate is accepted is still up to the replay.
+//!
+//! The members' final states count as observations too. We only track keys that a gap can change:
+//! those touched by an `UnplacedOp` and those that were ever attached to a lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::blob::Blob;
 use crate::model::Etcd;
 use crate::op::*;
-use crate::ops::{Ops, Unknown};
+use crate::ops::{Ops, UnplacedOp};
 use crate::verdict::FinalState;
 
-/// How well a change fits what is shown later.
+/// How well a candidate change agrees with later observations, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fitness {
-    /// Something that is shown later is impossible unless this happens here or soon.
+    /// A later observation requires a change like this one, here or in another gap before it.
     Needed,
-    /// Nothing supports or contradicts it.
+    /// No observation supports or contradicts it.
     Neutral,
-    /// Another operation with an unknown outcome would have to undo it.
+    /// It fits only if another gap deletes the key again.
     Unlikely,
-    /// It is impossible in the present state of the replay.
+    /// It contradicts an observation, given the replay's current state.
     Impossible,
 }
 
-/// The state of a key after some revision.
+/// The state that a key is known to have had during the revisions `from..=to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Sight {
-    /// The last revision at which the key is known to be in this state.
+struct Observation {
+    /// Must be the first field, because we sort by the derived `Ord` and binary-search on `to`.
     to: i64,
-    /// The revision that brought the key into this state. For an absent key it is unknown, and `to`
-    /// stands here.
+    /// The key's `mod_revision`. For an absent key we don't know when it was deleted, so this
+    /// equals `to`.
     from: i64,
-    /// Create revision and version; none if absent.
-    life: Option<(i64, i64)>,
+    /// `(create_revision, version)`, or `None` if the key was absent.
+    generation: Option<(i64, i64)>,
+}
+
+/// The revisions `from..=to`. As in [`Observation`], `to` comes first for the derived `Ord`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Interval {
+    to: i64,
+    from: i64,
 }
 
 #[derive(Default)]
-struct Fate {
-    /// Ascending.
-    sights: Vec<Sight>,
-    /// Further stretches without a change, as (last, first), ascending.
-    quiet: Vec<(i64, i64)>,
-    /// Revisions of acknowledged puts and deletes, ascending.
+struct KeyFacts {
+    /// Sorted by `to`.
+    observations: Vec<Observation>,
+    /// Intervals in which a successful compare proves that the key didn't change. Sorted by `to`.
+    unchanged: Vec<Interval>,
+    /// Revisions of the acknowledged puts, ascending.
     puts: Vec<i64>,
+    /// Revisions of the acknowledged deletes that covered the key, ascending.
     deletes: Vec<i64>,
 }
 
-/// Everything that is known about the future of these keys.
+/// What the whole history reveals about the tracked keys, which are those in `singles` or `ranges`.
 #[derive(Default)]
 pub(crate) struct Lookahead<'h> {
     singles: BTreeSet<&'h Blob>,
     ranges: BTreeSet<(&'h Blob, &'h [u8])>,
-    fates: BTreeMap<&'h Blob, Fate>,
-    /// The revision of the acknowledged put of each value to each key.
+    facts: BTreeMap<&'h Blob, KeyFacts>,
+    /// For each `(key, value)`, the revision of the acknowledged put that wrote it.
     values: BTreeMap<(&'h Blob, &'h Blob), i64>,
-    /// Values that several puts may give to a key, and keys whose value a put may keep. Such a
-    /// value does not tell since when it exists.
+    /// `(key, value)` pairs that more than one put writes. Seeing such a value doesn't tell us when
+    /// the key last changed.
     repeated: BTreeSet<(&'h Blob, &'h Blob)>,
+    /// Keys that are the target of an `ignore_value` put, which has the same effect as `repeated`.
     kept: BTreeSet<&'h Blob>,
-    /// Values that a compare found, and the last revision at which one did.
+    /// For each `(key, value)`, the last revision at which a successful compare found it.
     compared: BTreeMap<(&'h Blob, &'h Blob), i64>,
 }
 
 impl<'h> Lookahead<'h> {
-    /// Collects everything shown of the keys that `unknown` operations touch, and of the `leased`
-    /// ones.
+    /// Indexes all observations of the `leased` keys and of the keys that `unknown` operations
+    /// touch.
     pub(crate) fn new(
         ops: &Ops<'h>,
-        unknown: &[Unknown],
+        unknown: &[UnplacedOp],
         leased: &BTreeSet<&'h Blob>,
         states: &'h [FinalState],
     ) -> Self {
@@ -93,51 +105,51 @@ impl<'h> Lookahead<'h> {
             puts(op.operation, &mut |put| {
                 if put.ignore_value {
                     lookahead.kept.insert(&put.key);
-                } else if lookahead.follows(&put.key) && !written.insert((&put.key, &put.value)) {
+                } else if lookahead.tracks(&put.key) && !written.insert((&put.key, &put.value)) {
                     lookahead.repeated.insert((&put.key, &put.value));
                 }
             });
         }
         let responses = || ops.all.iter().filter_map(|op| Some((op.operation, op.reply()?)));
         for (operation, reply) in responses() {
-            lookahead.writes(operation, reply, reply.header().revision);
+            lookahead.add_writes(operation, reply, reply.header().revision);
         }
         for (operation, reply) in responses() {
-            lookahead.reply(operation, reply);
+            lookahead.add_reply(operation, reply);
         }
         for state in states {
-            lookahead.end(state);
+            lookahead.add_final_state(state);
         }
-        for fate in lookahead.fates.values_mut() {
-            fate.sights.sort_unstable();
-            fate.quiet.sort_unstable();
-            fate.puts.sort_unstable();
-            fate.deletes.sort_unstable();
+        for facts in lookahead.facts.values_mut() {
+            facts.observations.sort_unstable();
+            facts.unchanged.sort_unstable();
+            facts.puts.sort_unstable();
+            facts.deletes.sort_unstable();
         }
         lookahead
     }
 
-    fn follows(&self, key: &Blob) -> bool {
+    fn tracks(&self, key: &Blob) -> bool {
         self.singles.contains(key)
             || self.ranges.iter().any(|(start, end)| in_range(key, start, end))
     }
 
-    /// Records what an acknowledged operation wrote.
-    fn writes(&mut self, operation: &'h Operation, reply: &'h Reply, revision: i64) {
+    /// Records the puts and deletes of an acknowledged operation.
+    fn add_writes(&mut self, operation: &'h Operation, reply: &'h Reply, revision: i64) {
         match (operation, reply) {
-            (Operation::Put(put), Reply::Put(_)) if self.follows(&put.key) => {
-                self.fates.entry(&put.key).or_default().puts.push(revision);
+            (Operation::Put(put), Reply::Put(_)) if self.tracks(&put.key) => {
+                self.facts.entry(&put.key).or_default().puts.push(revision);
                 self.values.insert((&put.key, &put.value), revision);
             }
             (Operation::DeleteRange(delete), Reply::DeleteRange(reply)) if reply.deleted > 0 => {
                 if delete.range_end.is_empty() {
-                    if self.follows(&delete.key) {
-                        self.fates.entry(&delete.key).or_default().deletes.push(revision);
+                    if self.tracks(&delete.key) {
+                        self.facts.entry(&delete.key).or_default().deletes.push(revision);
                     }
                 } else {
                     for key in self.singles.iter().copied() {
                         if in_range(key, &delete.key, &delete.range_end) {
-                            self.fates.entry(key).or_default().deletes.push(revision);
+                            self.facts.entry(key).or_default().deletes.push(revision);
                         }
                     }
                 }
@@ -145,58 +157,60 @@ impl<'h> Lookahead<'h> {
             (Operation::Txn(txn), Reply::Txn(reply)) => {
                 let branch = if reply.succeeded { &txn.success } else { &txn.failure };
                 for (operation, reply) in branch.iter().zip(&reply.responses) {
-                    self.writes(operation, reply, revision);
+                    self.add_writes(operation, reply, revision);
                 }
             }
             _ => {}
         }
     }
 
-    fn reply(&mut self, operation: &'h Operation, reply: &'h Reply) {
+    fn add_reply(&mut self, operation: &'h Operation, reply: &'h Reply) {
         let revision = reply.header().revision;
         match (operation, reply) {
             (Operation::Range(range), Reply::Range(found)) => {
                 let at = if range.revision > 0 { range.revision } else { revision };
-                found.kvs.iter().for_each(|kv| self.sight(kv, at));
-                if found.count == 0 && range.range_end.is_empty() && self.follows(&range.key) {
-                    let sight = Sight { to: at, from: at, life: None };
-                    self.fates.entry(&range.key).or_default().sights.push(sight);
+                found.kvs.iter().for_each(|kv| self.add_observation(kv, at));
+                if found.count == 0 && range.range_end.is_empty() && self.tracks(&range.key) {
+                    let observation = Observation { to: at, from: at, generation: None };
+                    self.facts.entry(&range.key).or_default().observations.push(observation);
                 }
             }
             (Operation::Txn(txn), Reply::Txn(found)) => {
                 if found.succeeded {
                     let before = if reply.changed() { revision - 1 } else { revision };
-                    txn.compare.iter().for_each(|compare| self.compared(compare, before));
+                    txn.compare.iter().for_each(|compare| self.add_compare(compare, before));
                 }
-                // The reads of a txn may show its own writes. So each of them counts only for the
-                // revision that wrote the key.
-                reply.each_kv(&mut |kv| self.sight(kv, kv.mod_revision));
+                // A read inside a txn may or may not see the txn's own writes, so we only conclude
+                // that the key had this state at its `mod_revision`.
+                reply.each_kv(&mut |kv| self.add_observation(kv, kv.mod_revision));
             }
-            _ => reply.each_kv(&mut |kv| self.sight(kv, revision - 1)),
+            _ => reply.each_kv(&mut |kv| self.add_observation(kv, revision - 1)),
         }
     }
 
-    /// Records a member's keys at the end.
-    fn end(&mut self, state: &'h FinalState) {
+    fn add_final_state(&mut self, state: &'h FinalState) {
         let Some(kvs) = &state.kvs else { return };
         let present: BTreeSet<&Blob> = kvs.iter().map(|kv| &kv.key).collect();
-        kvs.iter().for_each(|kv| self.sight(kv, state.revision));
+        kvs.iter().for_each(|kv| self.add_observation(kv, state.revision));
         for key in self.singles.iter().copied().filter(|key| !present.contains(*key)) {
-            let sight = Sight { to: state.revision, from: state.revision, life: None };
-            self.fates.entry(key).or_default().sights.push(sight);
+            let observation =
+                Observation { to: state.revision, from: state.revision, generation: None };
+            self.facts.entry(key).or_default().observations.push(observation);
         }
     }
 
-    fn sight(&mut self, kv: &'h KeyValue, to: i64) {
-        if self.follows(&kv.key) {
-            let life = Some((kv.create_revision, kv.version));
-            let sight = Sight { to: to.max(kv.mod_revision), from: kv.mod_revision, life };
-            self.fates.entry(&kv.key).or_default().sights.push(sight);
+    fn add_observation(&mut self, kv: &'h KeyValue, to: i64) {
+        if self.tracks(&kv.key) {
+            let generation = Some((kv.create_revision, kv.version));
+            let observation =
+                Observation { to: to.max(kv.mod_revision), from: kv.mod_revision, generation };
+            self.facts.entry(&kv.key).or_default().observations.push(observation);
         }
     }
 
-    /// A compare that held at `at` tells since when the key has not changed.
-    fn compared(&mut self, compare: &'h Compare, at: i64) {
+    /// Records a compare that held at revision `at`. Equality with a `mod_revision`, or with a
+    /// value that only one put writes, proves that the key hadn't changed since that write.
+    fn add_compare(&mut self, compare: &'h Compare, at: i64) {
         if !compare.range_end.is_empty() || compare.result != CompareResult::Equal {
             return;
         }
@@ -214,13 +228,17 @@ impl<'h> Lookahead<'h> {
             _ => None,
         };
         if let Some(since) = since.filter(|since| *since > 0 && *since <= at)
-            && self.follows(&compare.key)
+            && self.tracks(&compare.key)
         {
-            self.fates.entry(&compare.key).or_default().quiet.push((at, since));
+            self.facts
+                .entry(&compare.key)
+                .or_default()
+                .unchanged
+                .push(Interval { to: at, from: since });
         }
     }
 
-    /// Returns how well a put at `revision` fits the future. The store is at the revision before.
+    /// Rates a put of `key` and `value` at `revision`. `store` must have reached `revision - 1`.
     pub(crate) fn fitness_of_put(
         &self,
         store: &Etcd,
@@ -234,14 +252,14 @@ impl<'h> Lookahead<'h> {
     }
 
     fn fitness(&self, store: &Etcd, revision: i64, kind: EventKind, key: &Blob) -> Fitness {
-        let Some(fate) = self.fates.get(key) else { return Fitness::Neutral };
-        let quiet = fate.quiet.partition_point(|(to, _)| *to < revision);
-        if fate.quiet.get(quiet).is_some_and(|(_, from)| *from < revision) {
+        let Some(facts) = self.facts.get(key) else { return Fitness::Neutral };
+        let unchanged = facts.unchanged.partition_point(|interval| interval.to < revision);
+        if facts.unchanged.get(unchanged).is_some_and(|interval| interval.from < revision) {
             return Fitness::Impossible;
         }
-        let next = fate.sights.partition_point(|sight| sight.to < revision);
-        let Some(sight) = fate.sights.get(next) else { return Fitness::Neutral };
-        if sight.life.is_some() && sight.from < revision {
+        let next = facts.observations.partition_point(|observation| observation.to < revision);
+        let Some(observation) = facts.observations.get(next) else { return Fitness::Neutral };
+        if observation.generation.is_some() && observation.from < revision {
             return Fitness::Impossible;
         }
         let between = |list: &[i64], from: i64, to: i64| {
@@ -249,14 +267,16 @@ impl<'h> Lookahead<'h> {
             i64::try_from(count(to) - count(from)).expect("few")
         };
         let now = store.timeline().get(key, revision - 1);
-        match (kind, sight.life, now) {
+        match (kind, observation.generation, now) {
             (EventKind::Put, Some((create, version)), Some(now))
                 if create == now.create_revision =>
             {
-                // If the sight's own revision is a gap, one hidden write already belongs there.
-                let placed = sight.from > revision && fate.puts.binary_search(&sight.from).is_err();
+                // If the observed `mod_revision` is itself a later gap, that gap accounts for one
+                // of the missing puts.
+                let placed = observation.from > revision
+                    && facts.puts.binary_search(&observation.from).is_err();
                 let acknowledged =
-                    between(&fate.puts, revision - 1, sight.from) + i64::from(placed);
+                    between(&facts.puts, revision - 1, observation.from) + i64::from(placed);
                 match version - now.version - acknowledged {
                     ..=0 => Fitness::Impossible,
                     _ => Fitness::Needed,
@@ -264,19 +284,19 @@ impl<'h> Lookahead<'h> {
             }
             (EventKind::Put, Some((create, _)), None) if create == revision => Fitness::Needed,
             (EventKind::Put, Some((create, _)), _) if create > revision => {
-                match between(&fate.deletes, revision, create) {
+                match between(&facts.deletes, revision, create) {
                     0 => Fitness::Unlikely,
                     _ => Fitness::Neutral,
                 }
             }
-            (EventKind::Put, None, _) => match between(&fate.deletes, revision, sight.to) {
+            (EventKind::Put, None, _) => match between(&facts.deletes, revision, observation.to) {
                 0 => Fitness::Unlikely,
                 _ => Fitness::Neutral,
             },
             (EventKind::Delete, Some((create, _)), _) if create < revision => Fitness::Impossible,
-            (EventKind::Delete, life, Some(_)) => {
-                let end = life.map_or(sight.to, |(create, _)| create);
-                match between(&fate.deletes, revision, end) {
+            (EventKind::Delete, generation, Some(_)) => {
+                let end = generation.map_or(observation.to, |(create, _)| create);
+                match between(&facts.deletes, revision, end) {
                     0 => Fitness::Needed,
                     _ => Fitness::Neutral,
                 }
@@ -285,8 +305,8 @@ impl<'h> Lookahead<'h> {
         }
     }
 
-    /// Returns how well all changes of the store's latest revision fit the future. The worst one
-    /// decides.
+    /// Rates the changes in the store's latest revision as a whole: the worst rating if any change
+    /// is `Unlikely` or `Impossible`, and otherwise the best.
     pub(crate) fn fitness_of_latest(&self, store: &Etcd) -> Fitness {
         let revision = store.revision();
         let made = store.timeline().at(revision);

@@ -1,9 +1,9 @@
-//! Requests and replies of etcd's API as plain data.
+//! The requests and replies of etcd's API as plain, serializable data.
 //!
-//! The fields have the names and meanings of the protocol. The JSON leaves out zero, false and
-//! empty fields. A txn contains the same `Operation`s (only put, range, delete range and txn), and
-//! its reply contains the same `Reply`s. Inner headers have only a revision, and 0 there means that
-//! it was not recorded.
+//! Fields have the same names and meanings as in etcd's protobuf messages. Zero, false and empty
+//! fields are omitted from the JSON. A txn nests the same [`Operation`] type (restricted to put,
+//! range, delete range and txn), and its reply nests [`Reply`]. The headers of nested replies carry
+//! only a revision, where 0 means that it wasn't recorded.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,6 @@ macro_rules! plain {
         $(#[$doc])*
         #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default, deny_unknown_fields)]
-        #[allow(missing_docs, reason = "most fields are those of etcd's messages")]
         pub struct $name {
             $($(#[$fdoc])* #[serde(skip_serializing_if = "absent")] pub $field: $type,)*
         }
@@ -26,7 +25,6 @@ macro_rules! plain {
 }
 
 plain! {
-    /// A key as a reply shows it.
     pub struct KeyValue {
         key: Blob,
         value: Blob,
@@ -38,7 +36,7 @@ plain! {
 }
 
 plain! {
-    /// The header of a reply: who responded, in which term, at which revision of the store.
+    /// The store's revision, and the member and Raft term that produced the reply.
     pub struct Header {
         revision: i64,
         member: u64,
@@ -46,43 +44,35 @@ plain! {
     }
 }
 
-/// The kind of a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
-    /// The key was written.
     Put,
-    /// The key was removed; its `kv` then has only key and mod_revision.
+    /// The accompanying `kv` has only `key` and `mod_revision` set.
     Delete,
 }
 
-/// One change, without the state before it.
+/// A put or delete of one key. `kv` is the key's state afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Change {
-    /// Put or delete.
     pub kind: EventKind,
-    /// The key after it.
     pub kv: KeyValue,
 }
 
-/// One change, from the view of a watcher.
+/// A [`Change`] as delivered to a watcher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
-    /// Put or delete.
     pub kind: EventKind,
-    /// The key after it.
     pub kv: KeyValue,
-    /// The key before the revision, if it was requested and existed.
+    /// The key's state before this revision, if the watch asked for it and the key existed.
     #[serde(default, skip_serializing_if = "absent")]
     pub prev_kv: Option<KeyValue>,
 }
 
-/// A request of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs)]
 pub enum Operation {
     Put(Put),
     Range(Range),
@@ -96,7 +86,6 @@ pub enum Operation {
 }
 
 plain! {
-    /// Writes one key.
     pub struct Put {
         key: Blob,
         value: Blob,
@@ -108,7 +97,7 @@ plain! {
 }
 
 plain! {
-    /// Reads keys; a get is a range with an empty `range_end`.
+    /// A get of a single key is a range with an empty `range_end`.
     pub struct Range {
         key: Blob,
         range_end: Blob,
@@ -126,10 +115,8 @@ plain! {
     }
 }
 
-/// The order of a range's keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs)]
 pub enum SortOrder {
     #[default]
     None,
@@ -137,10 +124,8 @@ pub enum SortOrder {
     Descend,
 }
 
-/// The field by which the keys of a range are sorted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs)]
 pub enum SortTarget {
     #[default]
     Key,
@@ -151,7 +136,6 @@ pub enum SortTarget {
 }
 
 plain! {
-    /// Removes keys.
     pub struct DeleteRange {
         key: Blob,
         range_end: Blob,
@@ -160,7 +144,8 @@ plain! {
 }
 
 plain! {
-    /// Runs `success` if every compare holds, otherwise `failure`, in one revision.
+    /// Runs `success` if every compare holds and `failure` otherwise. All writes share one
+    /// revision.
     pub struct Txn {
         compare: Vec<Compare>,
         success: Vec<Operation>,
@@ -174,19 +159,17 @@ plain! {
 pub struct Compare {
     /// The key, or the first key of the range.
     pub key: Blob,
-    /// Where the range ends, as in `Range`.
+    /// Exclusive end of the range, with the special values described at [`in_range`].
     #[serde(default, skip_serializing_if = "absent")]
     pub range_end: Blob,
-    /// The relation between what is stored and the operand.
+    /// The relation that must hold between the stored field (left) and the operand (right).
     pub result: CompareResult,
-    /// What is compared, with the operand.
+    /// The field to compare, and the operand.
     pub target: Target,
 }
 
-/// The relation a compare asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs)]
 pub enum CompareResult {
     Equal,
     Greater,
@@ -194,10 +177,8 @@ pub enum CompareResult {
     NotEqual,
 }
 
-/// The field that a compare uses, with its operand.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs)]
 pub enum Target {
     Version(i64),
     Create(i64),
@@ -207,7 +188,7 @@ pub enum Target {
 }
 
 plain! {
-    /// Removes revisions below `revision`.
+    /// Discards the history below `revision`.
     pub struct Compact {
         revision: i64,
         physical: bool,
@@ -215,7 +196,7 @@ plain! {
 }
 
 plain! {
-    /// Asks for a lease; id 0 lets the server choose.
+    /// With `id` 0, the server chooses the id. `ttl` is in seconds.
     pub struct LeaseGrant {
         id: i64,
         ttl: i64,
@@ -223,31 +204,28 @@ plain! {
 }
 
 plain! {
-    /// Ends a lease and removes its keys.
+    /// Revoking a lease also deletes the keys attached to it.
     pub struct LeaseRevoke {
         id: i64,
     }
 }
 
 plain! {
-    /// Renews a lease once.
     pub struct LeaseKeepAlive {
         id: i64,
     }
 }
 
 plain! {
-    /// Asks how long a lease still exists.
+    /// Asks for a lease's remaining TTL and, if `keys` is set, for its attached keys.
     pub struct LeaseTimeToLive {
         id: i64,
         keys: bool,
     }
 }
 
-/// A reply to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs)]
 pub enum Reply {
     Put(PutReply),
     Range(RangeReply),
@@ -261,14 +239,13 @@ pub enum Reply {
 }
 
 plain! {
-    /// A reply with only a header, for a compaction or a revoked lease.
+    /// A reply that has only a header, as for a compaction or a lease revoke.
     pub struct PlainReply {
         header: Header,
     }
 }
 
 plain! {
-    /// The reply to a put.
     pub struct PutReply {
         header: Header,
         prev_kv: Option<KeyValue>,
@@ -276,7 +253,6 @@ plain! {
 }
 
 plain! {
-    /// The reply to a range.
     pub struct RangeReply {
         header: Header,
         kvs: Vec<KeyValue>,
@@ -286,7 +262,6 @@ plain! {
 }
 
 plain! {
-    /// The reply to a delete range.
     pub struct DeleteRangeReply {
         header: Header,
         deleted: i64,
@@ -295,7 +270,6 @@ plain! {
 }
 
 plain! {
-    /// The reply to a txn.
     pub struct TxnReply {
         header: Header,
         succeeded: bool,
@@ -304,7 +278,6 @@ plain! {
 }
 
 plain! {
-    /// The reply to a lease grant.
     pub struct LeaseGrantReply {
         header: Header,
         id: i64,
@@ -313,7 +286,7 @@ plain! {
 }
 
 plain! {
-    /// The reply to a renewal; `ttl` 0 means that the lease is gone.
+    /// A `ttl` of 0 means that the lease doesn't exist (any more).
     pub struct LeaseKeepAliveReply {
         header: Header,
         ttl: i64,
@@ -321,7 +294,7 @@ plain! {
 }
 
 plain! {
-    /// The reply about the remaining time of a lease; `ttl` −1 means that there is no such lease.
+    /// A `ttl` of −1 means that the lease doesn't exist (any more).
     pub struct LeaseTimeToLiveReply {
         header: Header,
         ttl: i64,
@@ -330,10 +303,11 @@ plain! {
     }
 }
 
-/// The end of a range that is open upwards, on the wire and here.
+/// The `range_end` that means "no upper bound".
 pub const OPEN_END: &[u8] = b"\0";
 
-/// Returns whether `key` is in the range from `start` to `end`, by etcd's rules.
+/// Returns `true` if `key` is in `[start, end)`. As in etcd, an empty `end` selects only `start`,
+/// and [`OPEN_END`] selects every key from `start` on.
 pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         b"" => key == start,
@@ -342,14 +316,13 @@ pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     }
 }
 
-/// Returns whether two ranges can have a key in common.
+/// Returns `true` if two `(start, end)` ranges overlap.
 pub fn ranges_meet(a: (&[u8], &[u8]), b: (&[u8], &[u8])) -> bool {
-    // One range begins at or below the beginning of the other. They overlap if the other's
-    // beginning is inside it.
+    // Two ranges overlap exactly when one of them contains the start of the other.
     in_range(b.0, a.0, a.1) || in_range(a.0, b.0, b.1)
 }
 
-/// Calls `each` with every put that an operation may make.
+/// Calls `each` for every put in `operation`, including those in both branches of nested txns.
 pub(crate) fn puts<'a>(operation: &'a Operation, each: &mut dyn FnMut(&'a Put)) {
     match operation {
         Operation::Put(put) => each(put),
@@ -361,7 +334,7 @@ pub(crate) fn puts<'a>(operation: &'a Operation, each: &mut dyn FnMut(&'a Put)) 
 }
 
 impl Operation {
-    /// Whether the operation may change the store's keys.
+    /// Returns `true` if the operation may change keys. For a txn, both branches count.
     pub fn mutates(&self) -> bool {
         match self {
             Operation::Put(_) | Operation::DeleteRange(_) | Operation::LeaseRevoke(_) => true,
@@ -370,8 +343,8 @@ impl Operation {
         }
     }
 
-    /// Returns whether the operation may be served from stale local data. This holds for a
-    /// serializable range, and for a txn that has such ranges and no other operations.
+    /// Returns `true` if a member may answer from its local, possibly stale, state: for a
+    /// serializable range, or a non-empty txn that contains only serializable ranges.
     pub fn serializable(&self) -> bool {
         match self {
             Operation::Range(range) => range.serializable,
@@ -384,8 +357,8 @@ impl Operation {
         }
     }
 
-    /// Calls `each` with every range of keys (start, end) that influences the outcome or the
-    /// effect.
+    /// Calls `each(start, end)` for every key range that the operation may read, compare or write.
+    /// A lease revoke reports nothing, because its keys depend on the store's state.
     pub fn touches<'a>(&'a self, each: &mut dyn FnMut(&'a Blob, &'a [u8])) {
         match self {
             Operation::Put(put) => each(&put.key, b""),
@@ -401,7 +374,6 @@ impl Operation {
 }
 
 impl Reply {
-    /// The header of the reply.
     pub fn header(&self) -> &Header {
         match self {
             Reply::Put(reply) => &reply.header,
@@ -415,7 +387,6 @@ impl Reply {
         }
     }
 
-    /// Returns the header of the reply, so that it can be filled in.
     pub fn header_mut(&mut self) -> &mut Header {
         match self {
             Reply::Put(reply) => &mut reply.header,
@@ -429,7 +400,8 @@ impl Reply {
         }
     }
 
-    /// Returns whether the reply itself says that keys were changed.
+    /// Returns `true` if the reply proves that keys changed, and thus that the operation created
+    /// the revision in its header. Always `false` for a lease revoke, whose reply doesn't say.
     pub fn changed(&self) -> bool {
         match self {
             Reply::Put(_) => true,
@@ -439,7 +411,8 @@ impl Reply {
         }
     }
 
-    /// Calls `each` with every key in the reply.
+    /// Calls `each` for every `KeyValue` in the reply, including previous values and nested
+    /// replies.
     pub fn each_kv<'a>(&'a self, each: &mut dyn FnMut(&'a KeyValue)) {
         match self {
             Reply::Put(reply) => reply.prev_kv.iter().for_each(each),

@@ -1,10 +1,10 @@
-//! Pairs records into operations, and finds out what each operation must know.
+//! Pairs invocations with their completions, and computes each operation's *floor*.
 //!
-//! The *floor* of an operation is the greatest revision that anybody was shown before the
-//! invocation, by any reply or watch message. The store had reached that revision by then. So a
-//! write must get a revision above its floor, and a linearizable response must not be older than
-//! its floor. These two comparisons are all the rules about real time, and one pass over the
-//! records finds the floors.
+//! The floor is the highest revision that any client had seen, in a reply or a watch message,
+//! before the operation was invoked. Since the store had reached that revision by then, a write
+//! must get a revision above its floor, and a linearizable read must return a revision at or above
+//! it. These two comparisons capture all real-time constraints, and a single pass over the records
+//! is enough to compute the floors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,6 @@ use crate::history::{Record, WatchRecord, What};
 use crate::op::{Operation, Reply};
 use crate::verdict::Violation;
 
-/// How an operation ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome<'h> {
     Ok(&'h Reply),
@@ -20,24 +19,24 @@ pub(crate) enum Outcome<'h> {
     Unknown,
 }
 
-/// One operation of a client.
+/// An invocation paired with its completion.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Op<'h> {
-    /// Record of the invocation.
+    /// Index of the `invoke` record.
     pub call: usize,
-    /// The record of the response. `None` if the outcome is unknown, because the effect may come at
-    /// any later time.
+    /// Index of the `ok` or `fail` record. `None` if the outcome is unknown: an `info` record
+    /// doesn't bound when the operation may take effect.
     pub ret: Option<usize>,
     pub call_time: u64,
+    /// `u64::MAX` if the outcome is unknown.
     pub ret_time: u64,
     pub operation: &'h Operation,
     pub outcome: Outcome<'h>,
-    /// The greatest revision that anybody was shown before the invocation.
+    /// The highest revision that any client had seen before the invocation.
     pub floor: i64,
 }
 
 impl<'h> Op<'h> {
-    /// The reply, if there was one.
     pub(crate) fn reply(&self) -> Option<&'h Reply> {
         match self.outcome {
             Outcome::Ok(reply) => Some(reply),
@@ -45,24 +44,26 @@ impl<'h> Op<'h> {
         }
     }
 
-    /// Returns the records that a reader should look at.
+    /// The indexes of this operation's records, for [`Violation::evidence`].
     pub(crate) fn evidence(&self) -> Vec<usize> {
         std::iter::once(self.call).chain(self.ret).collect()
     }
 }
 
-/// An operation that may have made the revision of a gap.
-pub(crate) struct Unknown {
-    /// Its place among all operations.
+/// An operation that may have created a revision, without a reply that says which: a write with an
+/// unknown outcome, or an acknowledged lease revoke.
+pub(crate) struct UnplacedOp {
+    /// Index into [`Ops::all`].
     pub op: usize,
     pub floor: i64,
-    /// If the operation happened, then at this revision or before, as with an acknowledged revoke.
+    /// The highest revision that it can have created: the one in the reply for an acknowledged
+    /// revoke, otherwise `i64::MAX`.
     pub latest: i64,
-    /// Gaps at which somebody saw a value that only this operation writes.
+    /// Revisions at which a client saw a key and value that this operation puts.
     pub sightings: BTreeSet<i64>,
 }
 
-/// A moment at which the greatest revision shown grew.
+/// A record that raised the highest revision seen by any client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Seen {
     pub revision: i64,
@@ -75,23 +76,25 @@ pub(crate) struct Ops<'h> {
     pub all: Vec<Op<'h>>,
     /// Ascending in both revision and record.
     pub seen: Vec<Seen>,
+    /// Breaches of the recording rules, which indicate a bug in the recorder.
     pub violations: Vec<Violation>,
 }
 
 impl Ops<'_> {
-    /// Returns the first moment at which anybody was shown `revision` or a later one.
+    /// Returns the first record in which any client saw `revision` or a later one.
     pub(crate) fn first_seen(&self, revision: i64) -> Option<Seen> {
         let at = self.seen.partition_point(|seen| seen.revision < revision);
         self.seen.get(at).copied()
     }
 
-    /// Returns the greatest revision that anybody was shown.
+    /// Returns the highest revision that any client saw, or 0.
     pub(crate) fn greatest(&self) -> i64 {
         self.seen.last().map_or(0, |seen| seen.revision)
     }
 }
 
-/// Pairs invocations with their ends. Reports a history that breaks the rules for recorders.
+/// Pairs each invocation with its completion. Records that break the rules in [`crate::history`]
+/// are reported as `history` violations.
 pub(crate) fn pair(records: &[Record]) -> Ops<'_> {
     let mut ops = Ops { all: Vec::new(), seen: Vec::new(), violations: Vec::new() };
     let mut open: BTreeMap<u64, usize> = BTreeMap::new();
@@ -132,11 +135,11 @@ pub(crate) fn pair(records: &[Record]) -> Ops<'_> {
                 let op = &mut ops.all[at];
                 if let What::Ok(reply) = &record.what {
                     if !is_valid_reply(op.operation, reply) {
-                        malformed(format!("{reply:?} is no reply to {:?}", op.operation));
+                        malformed(format!("{reply:?} is not a reply to {:?}", op.operation));
                         continue;
                     }
                     op.outcome = Outcome::Ok(reply);
-                    show(&mut ops.seen, reply.header().revision, number, record.time);
+                    note_seen(&mut ops.seen, reply.header().revision, number, record.time);
                 } else if let What::Fail(error) = &record.what {
                     op.outcome = Outcome::Fail(error);
                 } else {
@@ -148,8 +151,8 @@ pub(crate) fn pair(records: &[Record]) -> Ops<'_> {
             What::Watch(watch) => {
                 let revision = match watch {
                     WatchRecord::Events { events, .. } => {
-                        // The header of a response is at least as new, but it may be wrong, which
-                        // the checker of watches finds out. The events themselves are certain.
+                        // Use the events' revisions rather than the header's, which should be at
+                        // least as high but is itself under test in watch.rs.
                         events.iter().map(|event| event.kv.mod_revision).max().unwrap_or(0)
                     }
                     WatchRecord::Progress { header, .. } | WatchRecord::Created { header, .. } => {
@@ -157,20 +160,20 @@ pub(crate) fn pair(records: &[Record]) -> Ops<'_> {
                     }
                     _ => 0,
                 };
-                show(&mut ops.seen, revision, number, record.time);
+                note_seen(&mut ops.seen, revision, number, record.time);
             }
         }
     }
     ops
 }
 
-fn show(seen: &mut Vec<Seen>, revision: i64, record: usize, time: u64) {
+fn note_seen(seen: &mut Vec<Seen>, revision: i64, record: usize, time: u64) {
     if revision > seen.last().map_or(0, |seen| seen.revision) {
         seen.push(Seen { revision, record, time });
     }
 }
 
-/// Whether the reply is of the kind the operation asks for.
+/// Returns `true` if `reply` is of the variant that belongs to `operation`.
 fn is_valid_reply(operation: &Operation, reply: &Reply) -> bool {
     matches!(
         (operation, reply),

@@ -1,13 +1,14 @@
-//! Compares the order of revisions with the order in real time.
+//! Checks that the order of revisions is consistent with real time.
 //!
-//! | checker | rule |
+//! | check | rule |
 //! |---|---|
-//! | `real-time` | a write gets a revision above everything that was shown before it was invoked |
-//! | `stale-read` | a linearizable response is not older than anything that was shown before the request |
-//! | `watch-stale` | a member creates no watch at an older revision than it had shown before the request |
-//! | `compaction` | nobody reads below an acknowledged compaction, and nobody is rejected as compacted without one |
+//! | `real-time` | a write's revision is above its floor |
+//! | `stale-read` | a linearizable read's revision is at or above its floor |
+//! | `watch-stale` | a member doesn't create a watch at a lower revision than it had already returned |
+//! | `compaction` | reads below an acknowledged compaction fail, and no read fails as compacted without one |
 //!
-//! The greatest revision that was shown before an operation is its *floor* (ops.rs).
+//! An operation's *floor* is the highest revision that any client had seen before it was invoked
+//! (see ops.rs).
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use crate::op::{Operation, Reply};
 use crate::ops::{Ops, Outcome};
 use crate::verdict::{Options, Violation};
 
-/// The rules that compare an operation's revision with what was shown before it began.
+/// Compares the revision in each reply with the operation's floor (`real-time`, `stale-read`).
 pub(crate) fn real_time(ops: &Ops<'_>, violations: &mut Vec<Violation>) {
     for op in &ops.all {
         let Some(reply) = op.reply() else { continue };
@@ -42,11 +43,11 @@ pub(crate) fn real_time(ops: &Ops<'_>, violations: &mut Vec<Violation>) {
     }
 }
 
-/// Finds watches that begin before a revision which their member has shown. Their clients would
-/// take old events for new ones. Watches are not linearizable, so the responses of other members do
-/// not count.
+/// Reports watches created at a lower revision than the same member had returned before the watch
+/// was requested, since the client would mistake old events for new ones. Watches are not
+/// linearizable, so what other members had returned doesn't count.
 pub(crate) fn stale_watches(records: &[Record], violations: &mut Vec<Violation>) {
-    // For each member, the records in which it first showed a higher revision, with this revision.
+    // For each member, `(record index, revision)` whenever its highest returned revision rose.
     let mut shown: BTreeMap<u64, Vec<(usize, i64)>> = BTreeMap::new();
     let mut requested = BTreeMap::new();
     for (number, record) in records.iter().enumerate() {
@@ -63,7 +64,7 @@ pub(crate) fn stale_watches(records: &[Record], violations: &mut Vec<Violation>)
             What::Watch(WatchRecord::Create { watch, .. }) => {
                 requested.insert(*watch, number);
             }
-            // A store without member ids does not say who has responded.
+            // Member id 0 means that the history doesn't say which member responded.
             What::Watch(WatchRecord::Created { watch, header }) if header.member != 0 => {
                 let Some(&call) = requested.get(watch) else { continue };
                 let mut shown = shown.get(&header.member).into_iter().flatten();
@@ -87,13 +88,13 @@ pub(crate) fn stale_watches(records: &[Record], violations: &mut Vec<Violation>)
     }
 }
 
-/// Returns whether the response shows keys as they were at one revision.
+/// Returns `true` if the reply depends on the state of the keys at the revision in its header.
 pub(crate) fn reads_keys(operation: &Operation) -> bool {
     matches!(operation, Operation::Range(_) | Operation::DeleteRange(_) | Operation::Txn(_))
 }
 
-/// Finds linearizable reads below a revision whose compaction was acknowledged before
-/// (`compaction`). Also finds rejections as compacted without such a compaction.
+/// Reports linearizable reads that succeed below an already acknowledged compaction, and reads that
+/// fail as compacted although no sufficiently high compaction had been requested.
 pub(crate) fn reads_below_compaction(
     ops: &Ops<'_>,
     options: &Options,

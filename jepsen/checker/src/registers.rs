@@ -1,14 +1,15 @@
-//! Judges single keys as registers, by the search in wgl.rs. This search does not look at
-//! revisions. So it also finds a store whose revisions themselves are invented.
+//! Checks that individual keys are linearizable registers, using the search in wgl.rs. This ignores
+//! revisions, so it is independent of the replay and works even if the store reports bogus ones.
 //!
-//! A key qualifies if each operation on it is a read, write, delete or compare-and-set of one
-//! value. Keys with a lease, in a range or in a larger txn are left to the order of revisions. The
-//! check may stop after some operations and is still right, because an operation that has not
-//! returned by then counts as unknown.
+//! A key qualifies if it is only ever modified by plain puts, single-key deletes and
+//! compare-and-sets on its value. Keys written with a lease, by a range delete or by any other txn
+//! are left to the replay. We check only the first `Options::register_operations` operations on a
+//! key. That is sound, because those still in flight at the cut-off are treated as having an
+//! unknown outcome.
 //!
-//! An unknown put can be left out if nobody ever saw its value and no failed compare could depend
-//! on it. If there is a valid order with it, there is also one without it. Each such put that stays
-//! doubles the search.
+//! Each put with an unknown outcome can double the search, so we drop those that can't have been
+//! observed (see `without_unseen`). If a linearization exists with such a put, one also exists
+//! without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,25 +19,23 @@ use crate::ops::{Op, Ops, Outcome};
 use crate::verdict::{Options, Verdict, Violation};
 use crate::wgl::{self, Call, Model};
 
-/// A register that holds a value or nothing.
+/// The model of a single key, which has a value or is absent.
 pub struct Register;
 
 /// An operation on a register, with its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterOp {
-    /// A read found this value.
+    /// A read that returned this value.
     Read(Option<Blob>),
-    /// A write of this value; `None` is a delete.
+    /// A put of this value. `None` is a delete with an unknown outcome.
     Write(Option<Blob>),
-    /// A delete that removed something (true) or found nothing.
+    /// An acknowledged delete, and whether the key existed.
     Removed(bool),
-    /// Wrote `to` if the value was `from`. The response, if there was one, says whether it did.
+    /// Writes `to` if the current value is `from`.
     CompareAndSet {
-        /// The value compared with.
         from: Blob,
-        /// The value written.
         to: Blob,
-        /// Whether it was written.
+        /// Whether the compare succeeded, or `None` if the outcome is unknown.
         done: Option<bool>,
     },
 }
@@ -66,36 +65,40 @@ impl Model for Register {
     }
 }
 
-/// Judges the most frequently used keys (`register`).
+/// Checks the `options.register_keys` qualifying keys with the most operations (`register`).
 pub(crate) fn check(ops: &Ops<'_>, options: &Options, verdict: &mut Verdict) {
     if options.initial.is_some() || options.register_keys == 0 {
         return;
     }
     let mut keys: BTreeMap<&Blob, Vec<usize>> = BTreeMap::new();
-    let mut unfit: Vec<(&Blob, &[u8])> = Vec::new();
+    let mut disqualified: Vec<(&Blob, &[u8])> = Vec::new();
     for (number, op) in ops.all.iter().enumerate() {
         if matches!(op.outcome, Outcome::Fail(_)) {
             continue;
         }
-        match convert(op) {
+        match classify(op) {
             Fit::Key(key) => keys.entry(key).or_default().push(number),
             Fit::Ignored => {}
-            // Reads of ranges contain more than one register, and the search does not need them.
-            Fit::No if !op.operation.mutates() => {}
-            Fit::No => op.operation.touches(&mut |start, end| unfit.push((start, end))),
+            // A read-only txn can't change a register, so it doesn't disqualify its keys.
+            Fit::Unsupported if !op.operation.mutates() => {}
+            Fit::Unsupported => {
+                op.operation.touches(&mut |start, end| disqualified.push((start, end)))
+            }
         }
     }
-    unfit.sort_unstable();
-    unfit.dedup();
-    keys.retain(|key, _| !unfit.iter().any(|(start, end)| crate::op::in_range(key, start, end)));
+    disqualified.sort_unstable();
+    disqualified.dedup();
+    keys.retain(|key, _| {
+        !disqualified.iter().any(|(start, end)| crate::op::in_range(key, start, end))
+    });
     let mut keys: Vec<_> = keys.into_iter().collect();
     keys.sort_by_key(|(key, list)| (std::cmp::Reverse(list.len()), *key));
     for (key, list) in keys.into_iter().take(options.register_keys) {
-        judge(key, &list, ops, options, verdict);
+        check_key(key, &list, ops, options, verdict);
     }
 }
 
-fn judge(key: &Blob, list: &[usize], ops: &Ops<'_>, options: &Options, verdict: &mut Verdict) {
+fn check_key(key: &Blob, list: &[usize], ops: &Ops<'_>, options: &Options, verdict: &mut Verdict) {
     let cut = match list.get(options.register_operations) {
         Some(&first_left_out) => ops.all[first_left_out].call,
         None => usize::MAX,
@@ -133,7 +136,9 @@ fn judge(key: &Blob, list: &[usize], ops: &Ops<'_>, options: &Options, verdict: 
     }
 }
 
-/// Leaves out unknown puts that nobody can have noticed.
+/// Drops the puts with an unknown outcome whose value is never read or compared with. If there is a
+/// failed compare-and-set or an acknowledged delete, we keep them all, since any of them could
+/// explain that result.
 fn without_unseen(calls: Vec<Call<RegisterOp>>) -> Vec<Call<RegisterOp>> {
     let mut seen: BTreeSet<Blob> = BTreeSet::new();
     let mut sensitive = false;
@@ -156,15 +161,16 @@ fn without_unseen(calls: Vec<Call<RegisterOp>>) -> Vec<Call<RegisterOp>> {
 }
 
 enum Fit<'h> {
-    /// An operation on this key alone.
+    /// A register operation on this key.
     Key(&'h Blob),
-    /// It does not affect any key's value, or it is a stale read.
+    /// An operation that we can omit: a read other than a linearizable get of the current value, a
+    /// compaction, or a lease request.
     Ignored,
-    /// It is too complex for a register.
-    No,
+    /// An operation that a register can't model. If it may write, it disqualifies all its keys.
+    Unsupported,
 }
 
-fn convert<'h>(op: &Op<'h>) -> Fit<'h> {
+fn classify<'h>(op: &Op<'h>) -> Fit<'h> {
     match op.operation {
         Operation::Put(put) if put.lease == 0 && !put.ignore_value && !put.ignore_lease => {
             Fit::Key(&put.key)
@@ -183,13 +189,14 @@ fn convert<'h>(op: &Op<'h>) -> Fit<'h> {
             }
             Fit::Key(&range.key)
         }
-        Operation::Txn(txn) => cas(txn).map_or(Fit::No, |(key, _, _)| Fit::Key(key)),
-        Operation::Put(_) | Operation::DeleteRange(_) => Fit::No,
+        Operation::Txn(txn) => cas(txn).map_or(Fit::Unsupported, |(key, _, _)| Fit::Key(key)),
+        Operation::Put(_) | Operation::DeleteRange(_) => Fit::Unsupported,
         _ => Fit::Ignored,
     }
 }
 
-/// A txn that compares one key's value, puts that key, and otherwise does nothing (or reads it).
+/// Returns `(key, expected value, new value)` if `txn` is a plain compare-and-set: one equality
+/// compare on a key's value, one put to that key, and an empty failure branch.
 fn cas(txn: &Txn) -> Option<(&Blob, &Blob, &Blob)> {
     let ([compare], [Operation::Put(put)]) = (&txn.compare[..], &txn.success[..]) else {
         return None;
@@ -201,7 +208,7 @@ fn cas(txn: &Txn) -> Option<(&Blob, &Blob, &Blob)> {
         .then_some((&put.key, from, &put.value))
 }
 
-/// Converts the operation to one on a register. Returns `None` if it is unknown and has no effect.
+/// Returns `None` for a read without a reply, which tells us nothing.
 fn register_op(operation: &Operation, reply: Option<&Reply>) -> Option<RegisterOp> {
     match (operation, reply) {
         (Operation::Put(put), _) => Some(RegisterOp::Write(Some(put.value.clone()))),

@@ -1,21 +1,21 @@
-//! Finds cycles between transactions, after Adya and Elle.
+//! Finds dependency cycles between transactions, following Adya's formalism and the Elle checker.
 //!
-//! The versions that transactions saw put them in an order, without any comparison of the
-//! transactions' revisions:
-//! - *ww*: one wrote a version directly after the other's version.
-//! - *wr*: one read what the other wrote.
-//! - *rw*: one overwrote what the other had read.
-//! - *rt*: one ended before the other began.
+//! We build a graph from the key versions that transactions read and wrote. There is an edge from A
+//! to B if:
+//! - *ww*: B wrote the next version of a key that A wrote.
+//! - *wr*: B read a version that A wrote.
+//! - *rw*: B wrote the next version of a key that A read.
+//! - *rt*: A returned before B was invoked.
 //!
-//! A strictly serializable history has no cycle of such edges. Tarjan's strongly connected
-//! components find the cycles. For each component, the check reports a shortest one (`serial`) with
-//! its class: G0 (only ww), G1c (ww and wr), G-single (one rw) or G2 (more). The class ends with
-//! "-realtime" if an rt edge is needed.
+//! In a strictly serializable history, this graph is acyclic. For each strongly connected
+//! component, we report one short cycle (`serial`) with its anomaly class: G0 (only ww), G1c (ww
+//! and wr), G-single (exactly one rw) or G2 (several rw). The suffix "-realtime" means that the
+//! cycle includes an rt edge.
 //!
-//! The order of a key's versions comes from etcd's mod revisions (a whole history), from lists
-//! ([`list_append`]), or from transactions that read and then write ([`registers`], with unique
-//! values). If the writer of a version is unknown, the edges lead to the next known writer. Such
-//! edges are right, but there are fewer of them.
+//! The order of a key's versions comes from `mod_revision` (when checking a full history), from the
+//! contents of lists ([`list_append`]), or from read-modify-write transactions with unique values
+//! ([`registers`]). If we don't know who wrote a version, edges skip to the next version with a
+//! known writer. That may miss a cycle, but never creates a false one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -25,26 +25,24 @@ use crate::op::{Operation, Range, Reply, Txn};
 use crate::ops::{Op, Ops};
 use crate::verdict::{Options, Verdict, Violation};
 
-/// A version of a key; 0 is the one before all writes.
+/// Identifies a version of a key. 0 is the initial state, before any write.
 pub type Version = u64;
 
 /// What a transaction read and wrote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transaction {
-    /// When it was invoked.
+    /// The logical time (such as a record index) of the invocation.
     pub call: usize,
-    /// When it returned. `None` if its outcome is unknown or it may be stale, because then it has
-    /// no rt edges.
+    /// The logical time of the return. `None` if the outcome is unknown or the read was allowed to
+    /// be stale, in which case the transaction gets no rt edges.
     pub ret: Option<usize>,
-    /// The keys that it read, with their versions, except for its own writes.
+    /// Excludes reads of the transaction's own writes.
     pub reads: Vec<(Blob, Version)>,
-    /// Keys and the versions written.
     pub writes: Vec<(Blob, Version)>,
 }
 
-/// The reason for an edge.
+/// A kind of dependency, as defined in the module docs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(missing_docs)]
 pub enum Edge {
     Ww,
     Wr,
@@ -52,16 +50,16 @@ pub enum Edge {
     Rt,
 }
 
-/// A cycle: each transaction's place, with the edge to the next (the last one's leads to the
-/// first).
+/// A dependency cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cycle {
-    /// The transactions and edges.
+    /// Each transaction's index, with the edge to the next one. The last edge leads back to the
+    /// first transaction.
     pub steps: Vec<(usize, Edge)>,
 }
 
 impl Cycle {
-    /// Adya's class of the cycle.
+    /// The name of the anomaly in Adya's classification.
     pub fn class(&self) -> &'static str {
         let has = |edge| self.steps.iter().filter(|(_, other)| *other == edge).count();
         match (has(Edge::Rw), has(Edge::Wr), has(Edge::Rt)) {
@@ -87,10 +85,11 @@ impl fmt::Display for Cycle {
     }
 }
 
-/// For each key, pairs of a version and one that comes after it.
+/// For each key and version, the versions known to follow it.
 type Successors = BTreeMap<Blob, BTreeMap<Version, BTreeSet<Version>>>;
 
-/// Finds a shortest cycle in each set of transactions that have one.
+/// Returns one short cycle per strongly connected component. `orders` lists each key's versions
+/// from oldest to newest.
 pub fn cycles(transactions: &[Transaction], orders: &BTreeMap<Blob, Vec<Version>>) -> Vec<Cycle> {
     let written: BTreeSet<(&Blob, Version)> =
         transactions.iter().flat_map(|txn| txn.writes.iter().map(|(key, v)| (key, *v))).collect();
@@ -147,8 +146,8 @@ impl Graph {
         }
     }
 
-    /// Adds the real-time edges that do not follow from others. An edge leads from each transaction
-    /// that ended before, unless another one lies completely between the two.
+    /// Adds the transitive reduction of the real-time order: an edge from A to B if A returned
+    /// before B was invoked, and no other transaction ran entirely between them.
     fn add_real_time(&mut self, transactions: &[Transaction]) {
         let mut moments: Vec<(usize, bool, usize)> = Vec::new();
         for (at, txn) in transactions.iter().enumerate() {
@@ -188,8 +187,8 @@ impl Graph {
         found
     }
 
-    /// Returns the shortest cycle through some members of a component. Prefers edges of data over
-    /// edges of time.
+    /// Runs a breadth-first search from each of the first 64 members of component `wanted`, and
+    /// returns the shortest cycle found. Ties go to the cycle with the fewest rt edges.
     fn shortest(&self, wanted: usize, component: &[usize]) -> Cycle {
         let members = (0..component.len()).filter(|&at| component[at] == wanted);
         let found = members.take(64).map(|start| {
@@ -227,7 +226,8 @@ impl Graph {
             .expect("a component has members")
     }
 
-    /// Tarjan's strongly connected components, without recursion.
+    /// Tarjan's algorithm, made iterative so that long histories can't overflow the stack. Returns
+    /// the strongly connected component of each node, and the number of components.
     fn components(&self) -> (Vec<usize>, usize) {
         const UNSEEN: usize = usize::MAX;
         let n = self.edges.len();
@@ -276,7 +276,7 @@ impl Graph {
 /// An operation of a list-append transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListOp {
-    /// Appends a value that nobody else appends to this key (not 0).
+    /// Appends a value, which must be non-zero and unique for this key.
     Append(Blob, u64),
     /// Reads the whole list.
     Read(Blob, Vec<u64>),
@@ -285,17 +285,16 @@ pub enum ListOp {
 /// A transaction on lists. If its outcome is unknown, it has no `ret`, and its reads are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListTransaction {
-    /// When it was invoked.
+    /// The logical time (such as a record index) of the invocation.
     pub call: usize,
-    /// When it returned.
+    /// The logical time of the return.
     pub ret: Option<usize>,
-    /// What it did, in order.
     pub ops: Vec<ListOp>,
 }
 
-/// Judges list-append transactions. `serial` reports cycles, `serial-order` reports lists that are
-/// not prefixes of one another or contain a value twice, and `serial-phantom` reports values that
-/// nobody appended.
+/// Checks list-append transactions. Reports dependency cycles (`serial`), reads of a list that
+/// aren't prefixes of one another or contain a duplicate (`serial-order`), and values that no
+/// transaction appended (`serial-phantom`).
 pub fn list_append(transactions: &[ListTransaction]) -> Vec<Violation> {
     let mut orders: BTreeMap<Blob, Vec<Version>> = BTreeMap::new();
     let mut appended: BTreeSet<(&Blob, u64)> = BTreeSet::new();
@@ -350,8 +349,8 @@ fn plain_list(txn: &ListTransaction) -> Transaction {
     plain
 }
 
-/// Judges transactions on registers with unique values, where a version is the value. Only
-/// transactions that read a key and then wrote it determine the order.
+/// Checks transactions on registers whose values are unique, and so can serve as versions. The
+/// version order is inferred only from transactions that read a key and also write it.
 pub fn registers(transactions: &[Transaction]) -> Vec<Violation> {
     let mut successors = Successors::new();
     for txn in transactions {
@@ -371,20 +370,21 @@ fn report(cycle: &Cycle, transactions: &[Transaction]) -> Violation {
     Violation::new("serial", cycle.to_string(), evidence)
 }
 
-/// Judges the acknowledged operations of a history. Mod revisions are the versions.
+/// Checks the acknowledged operations of a history, using `mod_revision` as the version.
 pub(crate) fn check(ops: &Ops<'_>, options: &Options, verdict: &mut Verdict) {
     let part = &ops.all[..ops.all.len().min(options.serial_operations)];
-    // A deleted key is absent, and several absent versions of a key look alike.
-    let mut mortal: BTreeSet<(&Blob, &[u8])> = BTreeSet::new();
+    // A read that finds nothing has read version 0 only if the key is never deleted. Otherwise we
+    // can't tell which absence it saw, and ignore the read.
+    let mut deletable: BTreeSet<(&Blob, &[u8])> = BTreeSet::new();
     for op in &ops.all {
-        mortal_keys(op.operation, &mut mortal);
+        collect_deletable(op.operation, &mut deletable);
     }
     let fresh = options.initial.is_none();
-    let born_absent = |key: &Blob| {
-        fresh && !mortal.iter().any(|(start, end)| crate::op::in_range(key, start, end))
+    let never_deleted = |key: &Blob| {
+        fresh && !deletable.iter().any(|(start, end)| crate::op::in_range(key, start, end))
     };
     let transactions: Vec<Transaction> =
-        part.iter().filter_map(|op| transaction(op, &born_absent)).collect();
+        part.iter().filter_map(|op| transaction(op, &never_deleted)).collect();
     let mut orders: BTreeMap<Blob, BTreeSet<Version>> = BTreeMap::new();
     for (key, version) in transactions.iter().flat_map(|txn| txn.reads.iter().chain(&txn.writes)) {
         orders.entry(key.clone()).or_default().insert(*version);
@@ -395,27 +395,27 @@ pub(crate) fn check(ops: &Ops<'_>, options: &Options, verdict: &mut Verdict) {
     verdict.violations.extend(found.iter().map(|cycle| report(cycle, &transactions)));
 }
 
-fn mortal_keys<'h>(operation: &'h Operation, mortal: &mut BTreeSet<(&'h Blob, &'h [u8])>) {
+fn collect_deletable<'h>(operation: &'h Operation, deletable: &mut BTreeSet<(&'h Blob, &'h [u8])>) {
     match operation {
         Operation::DeleteRange(delete) => {
-            mortal.insert((&delete.key, &delete.range_end));
+            deletable.insert((&delete.key, &delete.range_end));
         }
         Operation::Put(put) if put.lease != 0 => {
-            mortal.insert((&put.key, b""));
+            deletable.insert((&put.key, b""));
         }
         Operation::Txn(txn) => {
-            txn.success.iter().chain(&txn.failure).for_each(|op| mortal_keys(op, mortal));
+            txn.success.iter().chain(&txn.failure).for_each(|op| collect_deletable(op, deletable));
         }
         _ => {}
     }
 }
 
-fn transaction(op: &Op<'_>, born_absent: &dyn Fn(&Blob) -> bool) -> Option<Transaction> {
+fn transaction(op: &Op<'_>, never_deleted: &dyn Fn(&Blob) -> bool) -> Option<Transaction> {
     let reply = op.reply()?;
     let ret = op.ret.filter(|_| !op.operation.serializable());
     let mut txn = Transaction { call: op.call, ret, ..Transaction::default() };
     let own = Version::try_from(reply.header().revision).ok()?;
-    add(op.operation, reply, own, born_absent, &mut txn);
+    add(op.operation, reply, own, never_deleted, &mut txn);
     txn.reads.retain(|(_, version)| *version != own || !reply.changed());
     (!txn.reads.is_empty() || !txn.writes.is_empty()).then_some(txn)
 }
@@ -424,7 +424,7 @@ fn add(
     operation: &Operation,
     reply: &Reply,
     own: Version,
-    born_absent: &dyn Fn(&Blob) -> bool,
+    never_deleted: &dyn Fn(&Blob) -> bool,
     txn: &mut Transaction,
 ) {
     match (operation, reply) {
@@ -441,14 +441,14 @@ fn add(
                     txn.reads.push((kv.key.clone(), version));
                 }
             }
-            if reply.count == 0 && single(range) && born_absent(&range.key) {
+            if reply.count == 0 && single(range) && never_deleted(&range.key) {
                 txn.reads.push((range.key.clone(), 0));
             }
         }
         (Operation::Txn(Txn { success, failure, .. }), Reply::Txn(reply)) => {
             let branch = if reply.succeeded { success } else { failure };
             for (op, reply) in branch.iter().zip(&reply.responses) {
-                add(op, reply, own, born_absent, txn);
+                add(op, reply, own, never_deleted, txn);
             }
         }
         _ => {}

@@ -1,12 +1,11 @@
-//! All changes ever made, by revision and by key. They determine what a read at any revision must
-//! show, and what a watch must deliver.
+//! Every change ever made to a store, indexed by revision and by key. This determines what a read
+//! at any revision must return and what a watch must deliver. Compaction is not modelled here: a
+//! timeline keeps everything.
 //!
 //! Invariants:
-//! - Revisions are contiguous from `base + 1`. A revision is empty only if nobody could explain it.
-//! - `keys[k]` lists the changes of `k` in ascending order. Each change has its revision as
-//!   `mod_revision`.
-//!
-//! Left out: compaction. Nothing is ever forgotten here.
+//! - Revisions are contiguous from `base + 1`.
+//! - `keys[k]` lists the changes to `k` in ascending order, and each change's `mod_revision` is the
+//!   revision that it belongs to.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,12 +13,14 @@ use std::ops::Bound;
 use crate::blob::Blob;
 use crate::op::{Change, EventKind, KeyValue, OPEN_END};
 
-/// The changes of every revision.
+/// A log of changes, grouped into revisions. A change's *number* is its index in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timeline {
     base: i64,
+    /// `starts[i]` is the number of the first change of revision `base + 1 + i`.
     starts: Vec<u32>,
     changes: Vec<Change>,
+    /// The numbers of each key's changes.
     keys: BTreeMap<Blob, Vec<u32>>,
 }
 
@@ -29,8 +30,7 @@ impl Default for Timeline {
     }
 }
 
-/// The size of an index into the changes. A history with more than four thousand million of them
-/// does not fit into memory anyway.
+/// Narrows a change number to `u32`. A history with 2^32 changes wouldn't fit in memory anyway.
 fn index(at: usize) -> u32 {
     u32::try_from(at).expect("fewer than 2^32 changes")
 }
@@ -42,12 +42,11 @@ impl Timeline {
         Timeline { base, starts: Vec::new(), changes: Vec::new(), keys: BTreeMap::new() }
     }
 
-    /// The latest revision.
     pub fn revision(&self) -> i64 {
         self.base + i64::try_from(self.starts.len()).expect("fits")
     }
 
-    /// The revision before the first.
+    /// The revision that the store had before the first recorded change.
     pub fn base(&self) -> i64 {
         self.base
     }
@@ -66,23 +65,23 @@ impl Timeline {
         }
     }
 
-    /// The changes of one revision, in the order they were made; none for a revision that is not
-    /// there.
+    /// Returns the changes of `revision` in the order they were made, or an empty slice if the
+    /// revision is out of range.
     pub fn at(&self, revision: i64) -> &[Change] {
         &self.changes[self.span(revision)]
     }
 
-    /// The change with this number.
+    /// Panics if there is no change with this number.
     pub fn change(&self, number: u32) -> &Change {
         &self.changes[number as usize]
     }
 
-    /// Returns the change with this number, unless it was undone.
+    /// Like [`Self::change`], but returns `None` if the change has been removed by [`Self::pop`].
     pub(crate) fn existing(&self, number: u32) -> Option<&Change> {
         self.changes.get(number as usize)
     }
 
-    /// Adds the next revision.
+    /// Appends a revision that consists of `changes`.
     pub fn push(&mut self, changes: impl IntoIterator<Item = Change>) {
         self.open();
         changes.into_iter().for_each(|change| {
@@ -90,12 +89,12 @@ impl Timeline {
         });
     }
 
-    /// Begins the next revision. All following changes belong to it.
+    /// Starts a new, empty revision for [`Self::add`] to fill.
     pub(crate) fn open(&mut self) {
         self.starts.push(index(self.changes.len()));
     }
 
-    /// Undoes an open revision that is still empty. Returns whether it was empty.
+    /// Removes the latest revision if it has no changes. Returns `true` if it was removed.
     pub(crate) fn close_if_empty(&mut self) -> bool {
         let empty = self.starts.last().is_some_and(|&start| start as usize == self.changes.len());
         if empty {
@@ -117,8 +116,8 @@ impl Timeline {
         number
     }
 
-    /// Removes the latest revision. Calls `each` with every undone change, the last one first, and
-    /// with the number of the key's previous change.
+    /// Removes the latest revision. For each of its changes, newest first, calls `each` with the
+    /// change and the number of the previous change to the same key.
     pub(crate) fn pop(&mut self, mut each: impl FnMut(Change, Option<u32>)) {
         let start = self.starts.pop().expect("a revision to undo") as usize;
         while self.changes.len() > start {
@@ -143,12 +142,12 @@ impl Timeline {
         Some(self.change(list[after.checked_sub(1)?]))
     }
 
-    /// The key as a read at `revision` shows it.
+    /// Returns what a read of `key` at `revision` would return.
     pub fn get(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
         self.last_change(key, revision).and_then(alive)
     }
 
-    /// All keys of a range as a read at `revision` shows them, in order.
+    /// Returns what a read of the range at `revision` would return, in key order.
     pub fn range<'a>(
         &'a self,
         start: &'a [u8],
@@ -159,7 +158,7 @@ impl Timeline {
             .filter_map(move |(_, list)| self.last_of(list, revision).and_then(alive))
     }
 
-    /// The numbers of all changes to keys of a range from `revision` on, in order.
+    /// Returns the numbers of all changes to keys in the range at or after `revision`, ascending.
     pub fn changes_from(&self, start: &[u8], end: &[u8], revision: i64) -> Vec<u32> {
         let mut all = Vec::new();
         for (_, list) in scan(&self.keys, start, end) {
@@ -175,7 +174,7 @@ fn alive(change: &Change) -> Option<&KeyValue> {
     (change.kind == EventKind::Put).then_some(&change.kv)
 }
 
-/// Walks over the range from `start` to `end` of an ordered map, by etcd's rules.
+/// Iterates over the entries of `map` whose keys are in the range (see [`crate::op::in_range`]).
 pub(crate) fn scan<'a, V>(
     map: &'a BTreeMap<Blob, V>,
     start: &'a [u8],
@@ -184,7 +183,7 @@ pub(crate) fn scan<'a, V>(
     let upper = match end {
         b"" => Bound::Included(start),
         OPEN_END => Bound::Unbounded,
-        // If the end is below the start, the range is empty. `BTreeMap::range` would panic.
+        // `BTreeMap::range` panics on an inverted range, whereas etcd treats it as empty.
         _ if end <= start => Bound::Excluded(start),
         _ => Bound::Excluded(end),
     };

@@ -1,23 +1,22 @@
-//! The complete judgement of a history.
+//! The inputs and results of a check: options, ground truth, violations and statistics.
 
 use std::fmt;
 
 use crate::model::Etcd;
 use crate::op::{Change, KeyValue};
 
-/// A broken promise.
+/// A guarantee that the store broke.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Violation {
-    /// The name of the check that found it. Tests and mutation testing depend on it.
+    /// The name of the check that found it, such as `lost-write`. Tests and mutants match on these
+    /// names.
     pub checker: &'static str,
-    /// A description.
     pub message: String,
-    /// The numbers of the records that show it, counted from 0.
+    /// Indexes (from 0) of the history records that demonstrate it.
     pub evidence: Vec<usize>,
 }
 
 impl Violation {
-    /// A violation found by `checker`.
     pub fn new(checker: &'static str, message: impl Into<String>, evidence: Vec<usize>) -> Self {
         Violation { checker, message: message.into(), evidence }
     }
@@ -29,63 +28,60 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What really happened, if that is known. This lists the changes of each revision in ascending
-/// order, without gaps, from the first revision of the history. A simulation passes its apply log.
+/// The changes that the store really made, if they are known. The simulator takes them from its
+/// apply log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroundTruth {
-    /// Revision and its changes.
+    /// Each revision with its changes, ascending and without gaps from the start of the history.
     pub revisions: Vec<(i64, Vec<Change>)>,
 }
 
 impl GroundTruth {
-    /// Adds the next revision.
     pub fn push(&mut self, revision: i64, changes: Vec<Change>) {
         self.revisions.push((revision, changes));
     }
 }
 
-/// The state of one member after the run.
+/// The state of one member at the end of the run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FinalState {
-    /// The member.
     pub node: u64,
-    /// Its revision.
     pub revision: i64,
-    /// Its compact revision, as reported with the hash.
+    /// The compact revision that `HashKV` reported. Two hashes are comparable only if both
+    /// `revision` and `compact_revision` are equal.
     pub compact_revision: i64,
-    /// HashKV at that revision, if asked for.
+    /// The `HashKV` result at `revision`, if it was collected.
     pub hash: Option<u32>,
-    /// All its keys in order, if read.
+    /// All keys at `revision` in key order, if they were collected.
     pub kvs: Option<Vec<KeyValue>>,
 }
 
-/// What the checkers may assume, and how much work they may do.
+/// What the checks may assume, and how much work they may do.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The store before the history; a fresh one unless given.
+    /// The store's contents before the first record. `None` means a fresh store.
     pub initial: Option<Etcd>,
-    /// Whether there may be compactions that no record requests.
+    /// Set if the server may compact by itself, without a `Compact` request in the history.
     pub auto_compaction: bool,
-    /// Watches that are open at the end must have delivered everything up to this revision.
+    /// If set, watches still open at the end must have delivered all events up to this revision.
     pub watch_complete_to: Option<i64>,
-    /// The states of members after the run.
     pub final_states: Vec<FinalState>,
-    /// How much too early a lease may end, because clocks have different rates.
+    /// How early a lease may expire without being reported, to allow for clock drift.
     pub lease_slack_ns: u64,
-    /// By how much the rates of clocks may differ, in millionths. With it, leases must not end too
-    /// late either. `None` for stores in which each new leader begins a lease anew.
+    /// Enables the `lease-late` check, and gives the maximum clock drift in parts per million. Use
+    /// `None` for a store like etcd, where each new leader resets leases to their full TTL.
     pub lease_late: Option<u64>,
-    /// The number of steps to find out who made the revisions that nobody claims.
+    /// The step limit for the search that attributes unclaimed revisions to operations.
     pub search_budget: u64,
-    /// How many of the most frequently used keys are also judged without their revisions.
+    /// How many keys get the register linearizability check, busiest first. 0 disables it.
     pub register_keys: usize,
-    /// The number of operations on each such key.
+    /// The register check looks only at this many operations per key, from the start.
     pub register_operations: usize,
-    /// Steps for each such key.
+    /// The step limit for the register check, per key.
     pub register_budget: u64,
-    /// The number of operations, from the beginning, in which to search for cycles.
+    /// The cycle search looks only at this many operations, from the start.
     pub serial_operations: usize,
-    /// How many violations a check may report.
+    /// The maximum number of violations reported per check.
     pub violations_max: usize,
 }
 
@@ -108,59 +104,53 @@ impl Default for Options {
     }
 }
 
-/// How much was judged.
+/// How much of the history each check covered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Records in the history.
     pub records: usize,
-    /// Operations invoked.
     pub operations: usize,
-    /// Operations that have a response. The next fields have those that were certainly rejected,
-    /// and those with an unknown outcome.
+    /// Operations that succeeded.
     pub ok: usize,
-    /// See `ok`.
+    /// Operations that definitely had no effect.
     pub failed: usize,
-    /// See `ok`.
+    /// Operations with an unknown outcome.
     pub unknown: usize,
     /// The last revision the replay reached.
     pub revision: i64,
-    /// Revisions that no acknowledged write claims.
+    /// Revisions that no acknowledged write claims, and that the replay attributed to a lease's end
+    /// or an operation with an unknown outcome.
     pub unclaimed: usize,
-    /// How many of them have only a guess as explanation, which nothing contradicts.
+    /// Unclaimed revisions whose attribution fits the history, but isn't the only one that might.
     pub guessed: usize,
-    /// Watches judged.
     pub watches: usize,
-    /// Watch events judged.
     pub events: usize,
-    /// Leases judged.
     pub leases: usize,
-    /// Keys judged as registers, and their operations.
+    /// Keys covered by the register check.
     pub register_keys: usize,
-    /// See `register_keys`.
+    /// Operations covered by the register check, over all keys.
     pub register_operations: usize,
-    /// Transactions in the search for cycles.
+    /// Transactions covered by the cycle search.
     pub transactions: usize,
 }
 
-/// The judgement.
+/// The result of checking a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// Broken promises.
     pub violations: Vec<Violation>,
-    /// Questions that the budgets were too small for. `checker` names the check that gave up.
+    /// Possible violations that a search could neither confirm nor rule out within its budget.
     pub undecided: Vec<Violation>,
-    /// How much was judged.
     pub stats: Stats,
 }
 
 impl Verdict {
-    /// Tells whether the history passed. An undecided history does not pass, because the checks
-    /// that build on the replay, such as that of lease ends, could not run.
+    /// Returns `true` if there are no violations and nothing is undecided. An undecided history
+    /// doesn't pass, because checks that depend on the replay (such as when leases expired) were
+    /// skipped or inconclusive.
     pub fn is_ok(&self) -> bool {
         self.violations.is_empty() && self.undecided.is_empty()
     }
 
-    /// Returns whether the named check found something.
+    /// Returns `true` if the check named `checker` reported a violation.
     pub fn found(&self, checker: &str) -> bool {
         self.violations.iter().any(|violation| violation.checker == checker)
     }

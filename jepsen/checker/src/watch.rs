@@ -1,76 +1,79 @@
-//! Checks the promises of a watch against what really happened. Each promise has its own name.
+//! Checks watch responses against the timeline of changes.
 //!
-//! | checker | promise |
+//! | check | guarantee |
 //! |---|---|
-//! | `watch-ordered` | events come in the order of their revisions |
-//! | `watch-unique` | no event comes twice |
-//! | `watch-atomic` | a revision comes whole, in one response (or the fragments of one) |
-//! | `watch-reliable` | no event is missing between two events, or before the end that is demanded |
-//! | `watch-resumable` | no event is missing between the start revision and the first event |
-//! | `watch-bookmarkable` | a progress notice at R comes after everything ≤ R and before the rest |
-//! | `watch-filtered` | no event outside the key range, the filters, or before the start revision |
-//! | `watch-phantom` | no event that never happened |
-//! | `watch-value` | value, lease and mod revision are those written |
-//! | `watch-create-flag` | the version and the create revision are right, so clients recognise a new key |
-//! | `watch-prev-kv` | prev_kv is the key before the revision if it was requested, and is absent otherwise |
-//! | `watch-compaction` | the server reports a compaction exactly when it hides events, and with the right revision |
-//! | `watch-header` | a response's header is not older than its events |
-//! | `watch-canceled` | nothing comes after the end of a watch |
+//! | `watch-ordered` | events arrive in revision order, and only after the watch was created |
+//! | `watch-unique` | no event is delivered twice |
+//! | `watch-atomic` | all events of a revision arrive in one response (which may be fragmented) |
+//! | `watch-reliable` | no event is skipped between two others, or missing up to `Options::watch_complete_to` |
+//! | `watch-resumable` | no event is skipped between the start revision and the first delivered event |
+//! | `watch-bookmarkable` | a progress notification for revision R follows all events ≤ R and precedes all later ones |
+//! | `watch-filtered` | every event matches the watch's key range, filters and start revision |
+//! | `watch-phantom` | every event corresponds to a change that happened |
+//! | `watch-value` | an event's value and lease are those that were written |
+//! | `watch-create-flag` | `version` and `create_revision` are right, so clients can tell a create from an update |
+//! | `watch-prev-kv` | `prev_kv` is the key's previous state if it was requested, and absent otherwise |
+//! | `watch-compaction` | a watch is canceled as compacted only if it is behind a real compaction, and never skips compacted events silently |
+//! | `watch-header` | a response's header revision is at least that of its events |
+//! | `watch-canceled` | nothing arrives for a watch after it was canceled or its stream was closed |
 //!
-//! All these checks are in one file, because one comparison decides about them: each event is
-//! compared once with the expected one, and the differences tell which promises it breaks.
+//! All of these come from one comparison. For each watch we list the *expected* changes, those in
+//! the timeline that match its range, filters and start revision. We look up each delivered event
+//! in that list, and the kind of discrepancy determines which check fails.
 //!
-//! The *expected* events of a watch are those of its range, filters and start, in order. `next` is
-//! the one after the last received event. Revisions with only a guessed maker are never demanded
-//! (explain.rs).
+//! A change that depends on a guessed gap (see explain.rs) is never reported as missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::explain::Keys;
+use crate::explain::KeyRange;
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::{Change, Event, EventKind, Operation, in_range};
 use crate::ops::{Ops, Outcome};
 use crate::timeline::Timeline;
 use crate::verdict::{Options, Verdict, Violation};
 
-/// What watches are compared with.
-pub(crate) struct Judge<'a, 'h> {
+/// The inputs of the watch checks.
+pub(crate) struct WatchChecker<'a, 'h> {
     pub timeline: &'a Timeline,
-    /// Whether the timeline is known, or at least nothing contradicts it.
+    /// `false` if there is no ground truth and the replay was undecided. `timeline` may then be
+    /// wrong, so our findings are reported as undecided too.
     pub known: bool,
-    pub guessed: &'a BTreeMap<i64, BTreeSet<Keys>>,
+    pub guessed: &'a BTreeMap<i64, BTreeSet<KeyRange>>,
     pub ops: &'a Ops<'h>,
     pub options: &'a Options,
 }
 
 struct Watcher<'h> {
     request: &'h WatchRequest,
+    /// Index of the `Create` record.
     created_at: usize,
     created: bool,
     ended: bool,
-    /// The client has asked for the end, and has no response yet.
+    /// The client has requested a cancel, and the server hasn't confirmed it yet.
     cancel_asked: bool,
-    /// The first revision wanted. If the request said "from now on", this is known once the watch
-    /// is created.
+    /// The first revision to deliver. A requested 0 is resolved when the `Created` record arrives.
     start: i64,
-    /// The numbers of the changes that it must see, ascending.
+    /// The timeline numbers of the changes that the watch should deliver, ascending.
     expected: Vec<u32>,
+    /// For each entry of `expected`, the index of the record that delivered it.
     delivered: Vec<Option<usize>>,
+    /// The index into `expected` just past the furthest change delivered so far.
     next: usize,
+    /// The index into `expected` of the first event that arrived.
     first: Option<usize>,
     last_revision: i64,
+    /// The highest revision in any progress notification so far.
     bookmark: i64,
     in_fragments: bool,
 }
 
-/// A compaction that somebody has requested.
+/// A compaction request that succeeded or may have. `call` is the index of its `invoke` record.
 struct Compaction {
     call: usize,
     revision: i64,
 }
 
-impl<'h> Judge<'_, 'h> {
-    /// Judges all watches of a history.
+impl<'h> WatchChecker<'_, 'h> {
     pub(crate) fn check(&self, records: &'h [Record], verdict: &mut Verdict) {
         let compactions: Vec<Compaction> = self
             .ops
@@ -86,7 +89,7 @@ impl<'h> Judge<'_, 'h> {
             .collect();
         let mut watchers: BTreeMap<u64, Watcher<'h>> = BTreeMap::new();
         let mut streams: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        let mut run = Run { judge: self, compactions: &compactions, found: Vec::new(), events: 0 };
+        let mut run = Run { inputs: self, compactions: &compactions, found: Vec::new(), events: 0 };
         for (number, record) in records.iter().enumerate() {
             let What::Watch(watch) = &record.what else { continue };
             match watch {
@@ -129,11 +132,11 @@ impl<'h> Judge<'_, 'h> {
             }
         }
         for watcher in watchers.values() {
-            run.completeness(watcher);
+            run.check_complete(watcher);
         }
         verdict.stats.watches = watchers.len();
         verdict.stats.events = run.events;
-        // If the replay gave up, its timeline may rest on a wrong guess.
+        // If the replay gave up, its timeline may be based on a wrong guess.
         let list = if self.known { &mut verdict.violations } else { &mut verdict.undecided };
         list.append(&mut run.found);
     }
@@ -167,7 +170,7 @@ impl<'h> Watcher<'h> {
 }
 
 struct Run<'r, 'a, 'h> {
-    judge: &'r Judge<'a, 'h>,
+    inputs: &'r WatchChecker<'a, 'h>,
     compactions: &'r [Compaction],
     found: Vec<Violation>,
     events: usize,
@@ -186,8 +189,8 @@ impl<'h> Run<'_, '_, 'h> {
             What::Watch(WatchRecord::Canceled { compact_revision, .. }) => Some(*compact_revision),
             _ => None,
         };
-        // The client may cancel the watch while the news of a compaction is on its way. Then the
-        // server responds both with "canceled".
+        // A client's cancel request can cross with a cancellation due to compaction. The server
+        // then sends two `Canceled` responses, and the second one is not a violation.
         let completed = canceled == Some(0) && std::mem::take(&mut watcher.cancel_asked);
         if watcher.ended {
             if !completed {
@@ -210,7 +213,7 @@ impl<'h> Run<'_, '_, 'h> {
                     self.expect(watcher);
                 }
                 if *fragment && !watcher.request.fragment {
-                    self.report("watch-atomic", created, record, "an unasked fragment".into());
+                    self.report("watch-atomic", created, record, "unrequested fragment".into());
                 }
                 let newest = events.iter().map(|event| event.kv.mod_revision).max().unwrap_or(0);
                 if header.revision < newest {
@@ -241,9 +244,9 @@ impl<'h> Run<'_, '_, 'h> {
     }
 
     fn expect(&mut self, watcher: &mut Watcher<'h>) {
-        let timeline = self.judge.timeline;
+        let timeline = self.inputs.timeline;
         let WatchRequest { key, range_end, .. } = watcher.request;
-        // A watch without a key begins at the lowest key.
+        // An empty key means the smallest possible key.
         let start: &[u8] = if key.is_empty() { b"\0" } else { key };
         let mut expected = timeline.changes_from(start, range_end, watcher.start);
         expected.retain(|&number| watcher.wants(timeline.change(number).kind));
@@ -251,8 +254,8 @@ impl<'h> Run<'_, '_, 'h> {
         watcher.expected = expected;
     }
 
-    /// Judges one event. `before` is the last revision of the previous response, unless this
-    /// response continues that one.
+    /// Checks one event. `before` is the highest revision delivered by earlier responses, or `None`
+    /// if this response continues a fragment and may therefore repeat that revision.
     fn event(
         &mut self,
         watcher: &mut Watcher<'h>,
@@ -261,14 +264,14 @@ impl<'h> Run<'_, '_, 'h> {
         before: Option<i64>,
     ) {
         self.events += 1;
-        let timeline = self.judge.timeline;
+        let timeline = self.inputs.timeline;
         let created = watcher.created_at;
         let revision = event.kv.mod_revision;
         if revision > timeline.revision() {
-            // The replay ended before this event, and has reported the reason.
+            // The replay stopped before this revision, and has already reported why.
             return;
         }
-        let told = || format!("{:?} {} at r{revision}", event.kind, event.kv.key);
+        let describe = || format!("{:?} {} at r{revision}", event.kind, event.kv.key);
         let same = |change: &Change| change.kind == event.kind && change.kv.key == event.kv.key;
         let from =
             watcher.expected.partition_point(|&n| timeline.change(n).kv.mod_revision < revision);
@@ -282,22 +285,23 @@ impl<'h> Run<'_, '_, 'h> {
                 true => "watch-filtered",
                 false => "watch-phantom",
             };
-            self.report(checker, created, record, told());
+            self.report(checker, created, record, describe());
             return;
         };
         if let Some(earlier) = watcher.delivered[place] {
-            let message = format!("{} came in record {earlier} already", told());
+            let message = format!("{} came in record {earlier} already", describe());
             self.report("watch-unique", created, record, message);
             return;
         }
         watcher.delivered[place] = Some(record);
         if revision <= watcher.bookmark {
-            let message = format!("{} after a notice of r{}", told(), watcher.bookmark);
+            let message =
+                format!("{} after a progress notification of r{}", describe(), watcher.bookmark);
             self.report("watch-bookmarkable", created, record, message);
         } else if place < watcher.next
-            && !(revision == watcher.last_revision && self.judge.guessed.contains_key(&revision))
+            && !(revision == watcher.last_revision && self.inputs.guessed.contains_key(&revision))
         {
-            let message = format!("{} after an event of r{}", told(), watcher.last_revision);
+            let message = format!("{} after an event of r{}", describe(), watcher.last_revision);
             self.report("watch-ordered", created, record, message);
         } else if before == Some(revision) {
             let message = format!("r{revision} comes in two responses");
@@ -306,11 +310,17 @@ impl<'h> Run<'_, '_, 'h> {
         watcher.first = watcher.first.or(Some(place));
         watcher.next = watcher.next.max(place + 1);
         watcher.last_revision = watcher.last_revision.max(revision);
-        self.content(watcher, record, event, timeline.change(watcher.expected[place]));
+        self.check_content(watcher, record, event, timeline.change(watcher.expected[place]));
     }
 
     /// Compares an event's fields with what was written.
-    fn content(&mut self, watcher: &Watcher<'h>, record: usize, event: &Event, change: &Change) {
+    fn check_content(
+        &mut self,
+        watcher: &Watcher<'h>,
+        record: usize,
+        event: &Event,
+        change: &Change,
+    ) {
         let created = watcher.created_at;
         let (got, want) = (&event.kv, &change.kv);
         if got != want {
@@ -320,13 +330,13 @@ impl<'h> Run<'_, '_, 'h> {
         }
         let revision = want.mod_revision;
         let before = match watcher.request.prev_kv {
-            true => self.judge.timeline.get(&want.key, revision - 1),
+            true => self.inputs.timeline.get(&want.key, revision - 1),
             false => None,
         };
         if event.prev_kv.as_ref() == before {
             return;
         }
-        let forgotten = event.prev_kv.is_none() && self.hidden(record, revision - 1);
+        let forgotten = event.prev_kv.is_none() && self.may_be_compacted(record, revision - 1);
         if !forgotten {
             let message =
                 format!("{} at r{revision}: got {:?}, it was {before:?}", want.key, event.prev_kv);
@@ -334,10 +344,9 @@ impl<'h> Run<'_, '_, 'h> {
         }
     }
 
-    /// Returns whether a compaction that was requested before `record` may have hidden the state at
-    /// `revision`.
-    fn hidden(&self, record: usize, revision: i64) -> bool {
-        self.judge.options.auto_compaction || self.compacted_above(record, revision)
+    /// Returns `true` if `revision` may have been compacted away by the time of `record`.
+    fn may_be_compacted(&self, record: usize, revision: i64) -> bool {
+        self.inputs.options.auto_compaction || self.compacted_above(record, revision)
     }
 
     fn compacted_above(&self, record: usize, revision: i64) -> bool {
@@ -345,14 +354,14 @@ impl<'h> Run<'_, '_, 'h> {
         compactions.take_while(|known| known.call < record).any(|known| known.revision > revision)
     }
 
-    /// Returns whether a change certainly happened. Somebody else may have made a guessed revision.
-    /// A later range delete removes whatever exists, so it is uncertain as well. A put happens in
-    /// any case.
-    fn certain(&self, change: &Change) -> bool {
+    /// Returns `true` if `change` happened however the guessed gaps are resolved. A put is
+    /// uncertain only if its own revision is a guess. A delete is also uncertain if an earlier
+    /// guess involves its key, which then may not have existed.
+    fn is_certain(&self, change: &Change) -> bool {
         let revision = change.kv.mod_revision;
-        let mut guesses = self.judge.guessed.range(..=revision);
+        let mut guesses = self.inputs.guessed.range(..=revision);
         match change.kind {
-            EventKind::Put => !self.judge.guessed.contains_key(&revision),
+            EventKind::Put => !self.inputs.guessed.contains_key(&revision),
             EventKind::Delete => !guesses.any(|(at, keys)| {
                 *at == revision
                     || keys.iter().any(|(start, end)| in_range(&change.kv.key, start, end))
@@ -362,25 +371,32 @@ impl<'h> Run<'_, '_, 'h> {
 
     fn progress(&mut self, watcher: &mut Watcher<'h>, record: usize, revision: i64) {
         let created = watcher.created_at;
-        let timeline = self.judge.timeline;
+        let timeline = self.inputs.timeline;
         let due = watcher.expected[watcher.next..].iter().map(|&number| timeline.change(number));
         let owed = due
             .take_while(|due| due.kv.mod_revision <= revision)
-            .find(|due| self.certain(due))
+            .find(|due| self.is_certain(due))
             .map(|due| due.kv.mod_revision);
         if let Some(owed) = owed {
-            let message = format!("a notice of r{revision} before the event of r{owed}");
+            let message =
+                format!("a progress notification of r{revision} before the event of r{owed}");
             self.report("watch-bookmarkable", created, record, message);
         }
         if revision < watcher.last_revision || revision < watcher.bookmark {
             let message = format!(
-                "a notice of r{revision} behind an event of r{} or a notice of r{}",
+                "a progress notification of r{revision} after a newer event (r{}) or \
+                 notification (r{})",
                 watcher.last_revision, watcher.bookmark
             );
             self.report("watch-bookmarkable", created, record, message);
         }
         if watcher.in_fragments {
-            self.report("watch-atomic", created, record, "a notice between fragments".into());
+            self.report(
+                "watch-atomic",
+                created,
+                record,
+                "a progress notification between fragments".into(),
+            );
         }
         watcher.bookmark = watcher.bookmark.max(revision);
     }
@@ -388,7 +404,7 @@ impl<'h> Run<'_, '_, 'h> {
     fn canceled_by_compaction(&mut self, watcher: &Watcher<'h>, record: usize, compacted: i64) {
         let needs = watcher.start.max(watcher.last_revision + 1).max(watcher.bookmark + 1);
         let asked = self.compactions.iter().take_while(|known| known.call < record);
-        let real = self.judge.options.auto_compaction
+        let real = self.inputs.options.auto_compaction
             || asked.into_iter().any(|known| known.revision == compacted);
         let message = if !real {
             format!("canceled by a compaction at r{compacted}, which nobody asked for")
@@ -400,13 +416,13 @@ impl<'h> Run<'_, '_, 'h> {
         self.report("watch-compaction", watcher.created_at, record, message);
     }
 
-    /// Finds the first event that never came.
-    fn completeness(&mut self, watcher: &Watcher<'h>) {
-        let timeline = self.judge.timeline;
+    /// Reports the first expected event that was never delivered.
+    fn check_complete(&mut self, watcher: &Watcher<'h>) {
+        let timeline = self.inputs.timeline;
         let revision = |place: usize| timeline.change(watcher.expected[place]).kv.mod_revision;
-        // If a stream broke between two fragments, the next stream must deliver the rest.
+        // If the stream broke between two fragments, the rest of that revision is not owed.
         let cut = if watcher.in_fragments { watcher.last_revision } else { i64::MAX };
-        let owed_to = match self.judge.options.watch_complete_to {
+        let owed_to = match self.inputs.options.watch_complete_to {
             Some(to) if watcher.created && !watcher.ended => to,
             _ => watcher.last_revision,
         };
@@ -415,7 +431,7 @@ impl<'h> Run<'_, '_, 'h> {
             watcher.delivered[place].is_none()
                 && (place < watcher.next || at <= owed_to)
                 && at != cut
-                && self.certain(timeline.change(watcher.expected[place]))
+                && self.is_certain(timeline.change(watcher.expected[place]))
         });
         let Some(missing) = missing else { return };
         let at = revision(missing);

@@ -1,85 +1,87 @@
-//! Checks linearizability without any information about the order. This is the search of Wing and
-//! Gong with Lowe's cache, as in Porcupine.
+//! A generic linearizability checker that needs no hints about the order: the Wing–Gong search with
+//! Lowe's memoization, as used by Porcupine.
 //!
-//! All calls and returns are in one list, in the order of real time. The search walks through the
-//! list:
-//! - If the model allows a call's effect now, the call is *linearized*. It leaves the list with its
-//!   return, and the walk starts again.
-//! - At the return of an operation that is not linearized yet, the search undoes the last
-//!   linearized operation and continues after it.
-//! - The search never enters the same pair of linearized operations and state twice.
+//! All calls and returns are kept in a doubly linked list in real-time order, which we walk from
+//! the head:
+//! - At a call that the model accepts in its current state, we *linearize* the operation: we unlink
+//!   its call and its return, and restart from the head.
+//! - At a return, whose operation should have been linearized by now, we backtrack: we undo the
+//!   most recently linearized operation and continue after its call.
+//! - We cache every (set of linearized operations, state) pair, and never explore one twice.
 //!
-//! An operation with an unknown outcome has no return. It may be linearized at any time after its
-//! call, or never. The search time is exponential in the number of operations that are open at
-//! once, so the search has a budget.
+//! An operation with an unknown outcome has no return, so it may be linearized at any point after
+//! its call, or never. The search takes a step budget, because it is exponential in the number of
+//! concurrent operations.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// A sequential object.
+/// The sequential specification of an object.
 pub trait Model {
-    /// Its state.
     type State: Clone + Eq + Hash;
     /// An operation, with its result if that is known.
     type Op;
 
-    /// The initial state.
     fn init(&self) -> Self::State;
-    /// Returns the state after the operation, or `None` if its result is impossible.
+    /// Returns the state after `op`, or `None` if `op` can't have had its result in `state`.
     fn step(&self, state: &Self::State, op: &Self::Op) -> Option<Self::State>;
 }
 
-/// One operation with its times.
+/// An operation with the logical times (such as record indexes) of its call and return.
 #[derive(Clone, Debug)]
 pub struct Call<Op> {
-    /// When it was invoked.
     pub call: usize,
-    /// When it returned; none if its outcome is unknown.
+    /// `None` if the outcome is unknown.
     pub ret: Option<usize>,
-    /// What was done and returned.
     pub op: Op,
 }
 
-/// What the search found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// There is an order that explains everything.
+    /// The calls are linearizable.
     Ok,
-    /// There is no such order. The longest explained part ends at the return of this call.
+    /// The calls are not linearizable.
     Violation {
-        /// Its place in the given list.
+        /// Index of the call whose return the longest linearizable prefix couldn't get past.
         stuck: usize,
-        /// How many operations the longest part explains.
+        /// The number of operations in that prefix.
         explained: usize,
     },
-    /// The budget ended first.
+    /// The search ran out of budget.
     Undecided,
 }
 
-/// Searches for an order of the calls that the model allows, in at most `budget` steps.
+/// Searches for a linearization of `calls` that `model` accepts, in at most `budget` steps.
 pub fn search<M: Model>(model: &M, calls: &[Call<M::Op>], budget: u64) -> Outcome {
     Search::new(model, calls).run(budget)
 }
 
 const NONE: usize = usize::MAX;
 
-/// A set of linearized operations and a state. The set is stored as its words and the number of
-/// full words before them.
-type Noted<State> = (Box<[u64]>, usize, State);
+/// A search state that we have visited.
+struct Visited<State> {
+    /// The bitset of linearized operations, without leading all-ones and trailing zero words.
+    words: Box<[u64]>,
+    /// The number of leading all-ones words.
+    full_words: usize,
+    state: State,
+}
 
 struct Search<'a, M: Model> {
     model: &'a M,
     calls: &'a [Call<M::Op>],
-    /// Entry 2·i is the call of i, 2·i+1 its return; the last entry is the head of the list.
+    /// The linked list. Entry `2 * i` is the call of operation `i`, `2 * i + 1` is its return, and
+    /// the last entry is the head.
     next: Vec<usize>,
     prev: Vec<usize>,
+    /// A bitset of the linearized operations.
     done: Vec<u64>,
-    /// The combined marks (xor) of the linearized operations. One step updates them.
+    /// The XOR of [`mark`] over `done`, which can be updated incrementally (Zobrist hashing).
     done_hash: u64,
-    seen: HashMap<u64, Vec<Noted<M::State>>>,
+    seen: HashMap<u64, Vec<Visited<M::State>>>,
 }
 
-/// Returns a number that stands for the operation in the hash of a set.
+/// Returns a pseudo-random hash of operation index `i` (SplitMix64).
 fn mark(i: usize) -> u64 {
     let mut x = (i as u64).wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -119,7 +121,7 @@ impl<'a, M: Model> Search<'a, M> {
         let mut state = self.model.init();
         let mut taken: Vec<(usize, M::State)> = Vec::new();
         let mut left = self.calls.iter().filter(|call| call.ret.is_some()).count();
-        let mut best = (0, NONE);
+        let (mut explained, mut stuck) = (0, NONE);
         let mut at = self.next[head];
         while left > 0 {
             if budget == 0 {
@@ -143,13 +145,13 @@ impl<'a, M: Model> Search<'a, M> {
                 }
                 continue;
             }
-            // This is a return that nothing explains, or the end of the list before all operations
-            // have returned.
-            if best.1 == NONE || taken.len() > best.0 {
-                best = (taken.len(), i);
+            // We reached the return of an operation that isn't linearized, or the end of the list,
+            // so backtrack.
+            if stuck == NONE || taken.len() > explained {
+                (explained, stuck) = (taken.len(), i);
             }
             let Some((back, before)) = taken.pop() else {
-                return Outcome::Violation { stuck: best.1, explained: best.0 };
+                return Outcome::Violation { stuck, explained };
             };
             state = before;
             left += usize::from(self.calls[back].ret.is_some());
@@ -165,22 +167,25 @@ impl<'a, M: Model> Search<'a, M> {
         self.done_hash ^= mark(i);
     }
 
-    /// Records the pair of the present set and `state`. Returns false if it was known already.
+    /// Marks the pair of `done` and `state` as visited. Returns `false` if it already was.
     fn enter(&mut self, state: &M::State) -> bool {
         let mut hasher = DefaultHasher::new();
         state.hash(&mut hasher);
         self.done_hash.hash(&mut hasher);
-        // The full words at the beginning and the empty ones at the end are not stored, so usually
-        // one or two words remain.
+        // Operations are linearized roughly in order, so trimming the leading all-ones words and
+        // the trailing zero words usually leaves only one or two to store.
         let first = self.done.iter().take_while(|word| **word == u64::MAX).count();
         let last =
             self.done.iter().rposition(|word| *word != 0).map_or(first, |at| (at + 1).max(first));
         let words = &self.done[first..last];
         let known = self.seen.entry(hasher.finish()).or_default();
-        if known.iter().any(|(w, f, s)| *f == first && **w == *words && s == state) {
+        if known
+            .iter()
+            .any(|old| old.full_words == first && *old.words == *words && old.state == *state)
+        {
             return false;
         }
-        known.push((words.into(), first, state.clone()));
+        known.push(Visited { words: words.into(), full_words: first, state: state.clone() });
         true
     }
 
@@ -196,7 +201,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Undoes `unlink`. This must happen in the reverse order.
+    /// Undoes [`Self::unlink`]. Operations must be relinked in reverse order, because this relies
+    /// on the neighbour pointers that the unlinked entries kept.
     fn relink(&mut self, i: usize) {
         for entry in [2 * i + 1, 2 * i] {
             if self.prev[entry] != NONE {

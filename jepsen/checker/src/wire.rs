@@ -1,4 +1,5 @@
-//! Translates requests and replies between the checker's types and the generated protobuf types.
+//! Converts the checker's requests to protobuf messages, and protobuf responses to the checker's
+//! replies.
 
 use bytes::Bytes;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
@@ -18,7 +19,6 @@ fn blob(bytes: &Bytes) -> Blob {
     Blob::new(bytes)
 }
 
-/// Makes the wire's put.
 pub fn put(put: &Put) -> pb::PutRequest {
     pb::PutRequest {
         key: bytes(&put.key),
@@ -30,7 +30,6 @@ pub fn put(put: &Put) -> pb::PutRequest {
     }
 }
 
-/// Makes the wire's range.
 pub fn range(range: &Range) -> pb::RangeRequest {
     let sort_order = match range.sort_order {
         SortOrder::None => pb::range_request::SortOrder::None,
@@ -61,7 +60,6 @@ pub fn range(range: &Range) -> pb::RangeRequest {
     }
 }
 
-/// Makes the wire's delete.
 pub fn delete_range(delete: &DeleteRange) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest {
         key: bytes(&delete.key),
@@ -106,7 +104,6 @@ fn request_op(op: &Operation) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// Makes the wire's transaction.
 pub fn txn(txn: &Txn) -> pb::TxnRequest {
     pb::TxnRequest {
         compare: txn.compare.iter().map(compare).collect(),
@@ -115,7 +112,6 @@ pub fn txn(txn: &Txn) -> pb::TxnRequest {
     }
 }
 
-/// Reads a header.
 pub fn header(header: Option<&pb::ResponseHeader>) -> Header {
     header.map_or_else(Header::default, |h| Header {
         revision: h.revision,
@@ -124,7 +120,6 @@ pub fn header(header: Option<&pb::ResponseHeader>) -> Header {
     })
 }
 
-/// Reads a key with its value.
 pub fn key_value(kv: &mvccpb::KeyValue) -> KeyValue {
     KeyValue {
         key: blob(&kv.key),
@@ -136,7 +131,6 @@ pub fn key_value(kv: &mvccpb::KeyValue) -> KeyValue {
     }
 }
 
-/// Reads an event.
 pub fn event(event: &mvccpb::Event) -> Event {
     let kind = match event.r#type() {
         mvccpb::event::EventType::Put => EventKind::Put,
@@ -146,7 +140,6 @@ pub fn event(event: &mvccpb::Event) -> Event {
     Event { kind, kv, prev_kv: event.prev_kv.as_ref().map(key_value) }
 }
 
-/// Reads the reply to a put.
 pub fn put_reply(reply: &pb::PutResponse) -> Reply {
     Reply::Put(PutReply {
         header: header(reply.header.as_ref()),
@@ -154,7 +147,6 @@ pub fn put_reply(reply: &pb::PutResponse) -> Reply {
     })
 }
 
-/// Reads the reply to a range.
 pub fn range_reply(reply: &pb::RangeResponse) -> Reply {
     Reply::Range(RangeReply {
         header: header(reply.header.as_ref()),
@@ -164,7 +156,6 @@ pub fn range_reply(reply: &pb::RangeResponse) -> Reply {
     })
 }
 
-/// Reads the reply to a delete.
 pub fn delete_range_reply(reply: &pb::DeleteRangeResponse) -> Reply {
     Reply::DeleteRange(DeleteRangeReply {
         header: header(reply.header.as_ref()),
@@ -173,7 +164,6 @@ pub fn delete_range_reply(reply: &pb::DeleteRangeResponse) -> Reply {
     })
 }
 
-/// Reads the reply to a transaction.
 pub fn txn_reply(reply: &pb::TxnResponse) -> Reply {
     use pb::response_op::Response;
     let responses = reply.responses.iter().map(|op| match &op.response {
@@ -190,29 +180,24 @@ pub fn txn_reply(reply: &pb::TxnResponse) -> Reply {
     })
 }
 
-/// Reads the reply to a compaction.
 pub fn compact_reply(reply: &pb::CompactionResponse) -> Reply {
     Reply::Compact(PlainReply { header: header(reply.header.as_ref()) })
 }
 
-/// Reads the reply to a grant.
 pub fn grant_reply(reply: &pb::LeaseGrantResponse) -> Reply {
     let header = header(reply.header.as_ref());
     Reply::LeaseGrant(LeaseGrantReply { header, id: reply.id, ttl: reply.ttl })
 }
 
-/// Reads the reply to a revoke.
 pub fn revoke_reply(reply: &pb::LeaseRevokeResponse) -> Reply {
     Reply::LeaseRevoke(PlainReply { header: header(reply.header.as_ref()) })
 }
 
-/// Reads the reply to a renewal.
 pub fn keep_alive_reply(reply: &pb::LeaseKeepAliveResponse) -> Reply {
     let header = header(reply.header.as_ref());
     Reply::LeaseKeepAlive(LeaseKeepAliveReply { header, ttl: reply.ttl })
 }
 
-/// Reads the reply to a question for the remaining time.
 pub fn time_to_live_reply(reply: &pb::LeaseTimeToLiveResponse) -> Reply {
     Reply::LeaseTimeToLive(LeaseTimeToLiveReply {
         header: header(reply.header.as_ref()),

@@ -1,44 +1,45 @@
-//! Collects what was ever shown of a revision, and what watches must have shown if it happened.
+//! Direct evidence about what a revision contained: the keys and events that clients saw from it,
+//! and the watches that would have reported a change in it. `explain` uses both to rule out
+//! candidates.
 
 use std::collections::BTreeMap;
 
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::*;
 
-/// What was shown of a revision.
+/// Everything that clients saw of one revision.
 #[derive(Default)]
 pub(crate) struct Witness<'h> {
-    /// The keys that were written at it, from reads. Collected only for gaps.
+    /// Keys with this `mod_revision` in replies and final states. Collected only for gaps.
     pub reads: Vec<&'h KeyValue>,
-    /// The same, shown as prev_kv of a watch event.
-    pub before: Vec<&'h KeyValue>,
-    /// Watch events of it.
+    /// Keys with this `mod_revision` in the `prev_kv` of watch events. Collected only for gaps.
+    pub prev_kvs: Vec<&'h KeyValue>,
+    /// Watch events with this `mod_revision`.
     pub events: Vec<&'h Event>,
 }
 
 impl<'h> Witness<'h> {
-    /// Returns everything that was shown of the revision.
+    /// Iterates over all the evidence, treating a key that was read as a put.
     pub(crate) fn shown(&self) -> impl Iterator<Item = (EventKind, &'h KeyValue)> {
-        let puts = self.reads.iter().chain(&self.before).map(|kv| (EventKind::Put, *kv));
+        let puts = self.reads.iter().chain(&self.prev_kvs).map(|kv| (EventKind::Put, *kv));
         puts.chain(self.events.iter().map(|event| (event.kind, &event.kv)))
     }
 
-    /// Whether a watch said something of it.
-    pub(crate) fn soft(&self) -> bool {
-        !self.events.is_empty() || !self.before.is_empty()
+    pub(crate) fn has_watch_evidence(&self) -> bool {
+        !self.events.is_empty() || !self.prev_kvs.is_empty()
     }
 }
 
-/// The part of the history that one watch has seen.
-pub(crate) struct View<'h> {
+/// The revisions `from..=to` for which a watch should have delivered every matching change.
+pub(crate) struct WatchCoverage<'h> {
     request: &'h WatchRequest,
     from: i64,
     to: i64,
 }
 
-impl View<'_> {
-    /// Returns whether the watch must have shown this change.
-    pub(crate) fn shows(&self, change: &Change) -> bool {
+impl WatchCoverage<'_> {
+    /// Returns `true` if the watch would have delivered `change`, had it happened.
+    pub(crate) fn would_deliver(&self, change: &Change) -> bool {
         let filtered = match change.kind {
             EventKind::Put => self.request.no_put,
             EventKind::Delete => self.request.no_delete,
@@ -50,35 +51,39 @@ impl View<'_> {
     }
 }
 
-/// Collects what each watch has seen, from its start to its last event or progress notice.
-pub(crate) fn views(records: &[Record]) -> Vec<View<'_>> {
-    let mut views: BTreeMap<u64, View<'_>> = BTreeMap::new();
-    let seen = |watch: u64, to: i64, views: &mut BTreeMap<u64, View<'_>>| {
-        if let Some(view) = views.get_mut(&watch).filter(|view| view.from > 0) {
-            view.to = view.to.max(to);
+/// Returns each watch's coverage, from its start revision to its last event or progress
+/// notification. Watches that received neither are omitted.
+pub(crate) fn coverages(records: &[Record]) -> Vec<WatchCoverage<'_>> {
+    let mut coverages: BTreeMap<u64, WatchCoverage<'_>> = BTreeMap::new();
+    let seen = |watch: u64, to: i64, coverages: &mut BTreeMap<u64, WatchCoverage<'_>>| {
+        if let Some(coverage) = coverages.get_mut(&watch).filter(|coverage| coverage.from > 0) {
+            coverage.to = coverage.to.max(to);
         }
     };
     for record in records {
         let What::Watch(watch) = &record.what else { continue };
         match watch {
             WatchRecord::Create { watch, request, .. } => {
-                views.insert(*watch, View { request, from: request.start_revision, to: 0 });
+                coverages
+                    .insert(*watch, WatchCoverage { request, from: request.start_revision, to: 0 });
             }
             WatchRecord::Created { watch, header } => {
-                if let Some(view) = views.get_mut(watch).filter(|view| view.from == 0) {
-                    view.from = header.revision + 1;
+                if let Some(coverage) =
+                    coverages.get_mut(watch).filter(|coverage| coverage.from == 0)
+                {
+                    coverage.from = header.revision + 1;
                 }
             }
             WatchRecord::Events { watch, fragment, events, .. } => {
                 let to = events.last().map_or(0, |event| event.kv.mod_revision);
-                // The revision was split, and its rest is still missing.
-                seen(*watch, to - i64::from(*fragment), &mut views);
+                // After a fragment, the last revision may be incomplete, so it isn't covered yet.
+                seen(*watch, to - i64::from(*fragment), &mut coverages);
             }
             WatchRecord::Progress { watch: Some(watch), header, .. } => {
-                seen(*watch, header.revision, &mut views);
+                seen(*watch, header.revision, &mut coverages);
             }
             _ => {}
         }
     }
-    views.into_values().filter(|view| view.to > 0).collect()
+    coverages.into_values().filter(|coverage| coverage.to > 0).collect()
 }

@@ -1,16 +1,17 @@
-//! A sequential etcd. It does one operation at a time, and responds to each one as etcd would.
+//! A sequential reference model of etcd, which executes one operation at a time.
 //!
-//! `Etcd::default()` is a fresh store at revision 1. [`Etcd::step`] applies one operation and
-//! returns the reply or the rejection, and `==` compares two states. The model is slow where etcd
-//! is fast, because it walks a range to count its keys. It forgets nothing, so any revision can be
-//! read and undone.
+//! `Etcd::default()` is a fresh store at revision 1, and [`Etcd::step`] applies an operation and
+//! returns the reply or error that etcd would. The model favours simplicity over speed (it scans a
+//! range to count its keys, for example). It keeps compacted history too, so that the checker can
+//! inspect or roll back to any revision.
 //!
 //! Invariants:
-//! * `live[k]` is the number of the last change of `k`, and that is a put;
-//! * `attached[l]` has exactly the live keys whose lease is `l`;
-//! * a step adds one revision to the timeline if it changed anything, else none.
+//! - `live[k]` is the number of the latest change to `k` in the timeline, and that change is a put.
+//! - `attached[l]` is exactly the set of live keys whose lease is `l`.
+//! - A step adds one revision to the timeline if it changes any key, and none otherwise.
 //!
-//! Left out: auth, quotas, members and clocks. A lease ends only when somebody revokes it.
+//! Auth, quotas, membership and time are not modelled. In particular, a lease never expires by
+//! itself: the caller has to revoke it or call [`Etcd::end_lease`].
 
 mod rejection;
 mod validate;
@@ -24,16 +25,18 @@ use crate::blob::Blob;
 use crate::op::*;
 use crate::timeline::{Timeline, scan};
 
-/// Largest time to live that a lease may ask for, in seconds.
+/// The largest TTL that etcd grants, in seconds.
 pub const TTL_MAX: i64 = 9_000_000_000;
 
-/// The state of a sequential etcd.
+/// The state of the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Etcd {
     timeline: Timeline,
     live: BTreeMap<Blob, u32>,
     attached: BTreeMap<i64, BTreeSet<Blob>>,
+    /// The granted TTL in seconds, by lease id.
     leases: BTreeMap<i64, i64>,
+    /// If `false`, puts and revokes accept lease ids that were never granted.
     leases_known: bool,
     compacted: i64,
     ttl_min: i64,
@@ -54,18 +57,17 @@ impl Default for Etcd {
 }
 
 impl Etcd {
-    /// Creates a fresh store that accepts any lease. Replays by revision need this, because grants
-    /// have no revision of their own.
+    /// Creates a fresh store that treats every lease id as valid. A replay in revision order needs
+    /// this: grants don't create a revision, so it can't tell where they belong.
     pub fn with_any_lease() -> Self {
         Etcd { leases_known: false, ..Etcd::default() }
     }
 
-    /// Accepts any lease from now on.
+    /// Treats every lease id as valid from now on, like [`Self::with_any_lease`].
     pub(crate) fn trust_leases(&mut self) {
         self.leases_known = false;
     }
 
-    /// The store's revision.
     pub fn revision(&self) -> i64 {
         self.timeline.revision()
     }
@@ -75,17 +77,16 @@ impl Etcd {
         self.compacted
     }
 
-    /// All changes so far.
     pub fn timeline(&self) -> &Timeline {
         &self.timeline
     }
 
-    /// Returns the present state of a key.
+    /// Returns the current state of `key`.
     pub fn get(&self, key: &[u8]) -> Option<&KeyValue> {
         self.live.get(key).map(|&number| &self.timeline.change(number).kv)
     }
 
-    /// Returns all present keys, in order.
+    /// Returns all live keys, in key order.
     pub fn all(&self) -> impl Iterator<Item = &KeyValue> {
         self.live.values().map(|&number| &self.timeline.change(number).kv)
     }
@@ -95,17 +96,18 @@ impl Etcd {
         self.attached.get(&lease).into_iter().flatten()
     }
 
-    /// The leases that have keys, in order.
+    /// The ids of the leases that have at least one key attached, ascending.
     pub fn leases_with_keys(&self) -> impl Iterator<Item = i64> + '_ {
         self.attached.keys().copied()
     }
 
-    /// The leases granted and not revoked, with their time to live.
+    /// Returns `(id, granted TTL)` for each lease that was granted and hasn't ended.
     pub fn leases(&self) -> impl Iterator<Item = (i64, i64)> + '_ {
         self.leases.iter().map(|(&id, &ttl)| (id, ttl))
     }
 
-    /// Applies one operation. A rejected one changes nothing. Headers contain only the revision.
+    /// Applies one operation. A rejected operation changes nothing. Reply headers have only
+    /// `revision` set.
     pub fn step(&mut self, op: &Operation) -> Result<Reply, Rejection> {
         validate(op)?;
         Ok(match op {
@@ -122,7 +124,8 @@ impl Etcd {
                 self.admit_txn(txn, &path)?;
                 let before = self.revision();
                 let mut reply = self.in_one_revision(|store| store.apply_txn(txn, &path));
-                // An inner header is present but empty. The outer one has the store's revision.
+                // As in etcd, only the outermost txn's header gets a revision. Those of nested txns
+                // stay empty.
                 let now = if reply.changed() { self.revision() } else { before };
                 reply.header_mut().revision = now;
                 reply
@@ -181,8 +184,8 @@ impl Etcd {
         })
     }
 
-    /// Ends a lease, as a revoke or an expiry does: removes its keys, in order, in one revision.
-    /// Returns whether it had any keys.
+    /// Revokes or expires a lease, deleting its keys in key order in a single revision. Returns
+    /// `true` if it had keys, that is, if a revision was created.
     pub fn end_lease(&mut self, lease: i64) -> bool {
         self.leases.remove(&lease);
         let keys: Vec<Blob> = self.attached(lease).cloned().collect();
@@ -191,13 +194,14 @@ impl Etcd {
         !self.timeline.close_if_empty()
     }
 
-    /// Makes a revision with exactly these changes.
+    /// Appends a revision with exactly these changes, without any validation.
     pub fn force(&mut self, changes: &[Change]) {
         self.timeline.open();
         changes.iter().for_each(|change| self.record(change.clone()));
     }
 
-    /// Undoes every revision after `revision`, but no grants and compactions.
+    /// Rolls the keys back to `revision`. The lease table and the compact revision are not rolled
+    /// back.
     pub fn undo_to(&mut self, revision: i64) {
         while self.revision() > revision {
             let Etcd { timeline, live, attached, .. } = self;
@@ -207,7 +211,8 @@ impl Etcd {
                 if change.kind == EventKind::Put {
                     detach(attached, &change.kv);
                 }
-                // An earlier change in the same revision must go as well, and follows next.
+                // If the previous change is in the same revision, it has been popped too and
+                // `existing` returns `None`. A later iteration then restores the key.
                 match before.and_then(|n| Some((n, timeline.existing(n)?))) {
                     Some((number, old)) if old.kind == EventKind::Put => {
                         attach(attached, &old.kv);
@@ -232,8 +237,8 @@ impl Etcd {
         reply
     }
 
-    /// Returns the revision that reads and empty deletes inside an open revision report. This is
-    /// the new revision only after the first change.
+    /// The revision that a read or a no-op delete reports while a revision is open: the previous
+    /// revision until the first change has been made, and the new one from then on.
     fn revision_inside(&self) -> i64 {
         let open = self.revision();
         if self.timeline.at(open).is_empty() { open - 1 } else { open }
@@ -249,7 +254,8 @@ impl Etcd {
         }
     }
 
-    /// Rejects impossible operations before anything is written.
+    /// The checks that depend on the store's state. They run before anything is written, so that a
+    /// rejected txn has no partial effect.
     fn admit(&self, op: &Operation, now: i64) -> Result<(), Rejection> {
         match op {
             Operation::Put(put) => {
@@ -379,28 +385,28 @@ impl Etcd {
         }
     }
 
-    /// Returns the reply to a range at a readable revision.
+    /// Executes `range` at revision `at`, which the caller has checked to be readable.
     fn range(&self, range: &Range, at: i64) -> RangeReply {
-        let (mut kvs, count, over) = self.select(range, at);
+        let Selection { mut kvs, count, truncated } = self.select(range, at);
         let limit = usize::try_from(range.limit).unwrap_or(0);
-        let more = limit > 0 && (kvs.len() > limit || over);
+        let more = limit > 0 && (kvs.len() > limit || truncated);
         if limit > 0 {
             kvs.truncate(limit);
         }
         RangeReply { header: self.header(), kvs, more: more && !range.count_only, count }
     }
 
-    /// Returns everything that a range selects, filtered and sorted but without its limit; the
-    /// count; and whether keys were left out before sorting. With the order NONE and a target, etcd
-    /// applies the limit first, in key order.
-    pub(crate) fn select(&self, range: &Range, at: i64) -> (Vec<KeyValue>, i64, bool) {
+    /// Filters and sorts the keys of `range` at revision `at`. The caller applies the limit,
+    /// although for an unsorted range we stop collecting after `limit + 1` keys.
+    pub(crate) fn select(&self, range: &Range, at: i64) -> Selection {
         let found: Box<dyn Iterator<Item = &KeyValue>> = if at == self.revision() {
             self.scan_live(&range.key, &range.range_end)
         } else {
             Box::new(self.timeline.range(&range.key, &range.range_end, at))
         };
         if range.count_only {
-            return (Vec::new(), i64::try_from(found.count()).expect("fits"), false);
+            let count = i64::try_from(found.count()).expect("fits");
+            return Selection { kvs: Vec::new(), count, truncated: false };
         }
         let bounded = |value: i64, min: i64, max: i64| {
             (min == 0 || value >= min) && (max == 0 || value <= max)
@@ -410,7 +416,7 @@ impl Etcd {
             Ok(limit) if limit > 0 && range.sort_order == SortOrder::None && by_key => limit + 1,
             _ => usize::MAX,
         };
-        let (mut kvs, mut count, mut over) = (Vec::new(), 0, false);
+        let (mut kvs, mut count, mut truncated) = (Vec::new(), 0, false);
         for kv in found {
             count += 1;
             if bounded(kv.mod_revision, range.min_mod_revision, range.max_mod_revision)
@@ -419,14 +425,14 @@ impl Etcd {
                 if kvs.len() < limit {
                     kvs.push(kv.clone());
                 } else {
-                    over = true;
+                    truncated = true;
                 }
             }
         }
         if range.sort_target != SortTarget::Key || range.sort_order == SortOrder::Descend {
             kvs.sort_by(|a, b| match range.sort_order {
-                SortOrder::Descend => sort_key(range.sort_target, b, a),
-                _ => sort_key(range.sort_target, a, b),
+                SortOrder::Descend => cmp_by_target(range.sort_target, b, a),
+                _ => cmp_by_target(range.sort_target, a, b),
             });
         }
         if range.keys_only {
@@ -434,10 +440,11 @@ impl Etcd {
                 kv.value = Blob::default();
             }
         }
-        (kvs, count, over)
+        Selection { kvs, count, truncated }
     }
 
-    /// Evaluates all compares, nested ones too, on the state before the txn.
+    /// Chooses the branches of `txn` and of the txns nested in it. As in etcd, all compares see the
+    /// state from before the outermost txn.
     fn decide(&self, txn: &Txn) -> Path {
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
         let branch = if succeeded { &txn.success } else { &txn.failure };
@@ -454,7 +461,7 @@ impl Etcd {
     fn holds(&self, compare: &Compare) -> bool {
         let mut found = self.scan_live(&compare.key, &compare.range_end).peekable();
         if found.peek().is_none() {
-            // A missing key has no value to compare. Its numbers are 0.
+            // On a missing key, a value compare always fails, and numeric fields count as 0.
             return !matches!(compare.target, Target::Value(_))
                 && relation(compare, &KeyValue::default());
         }
@@ -477,7 +484,16 @@ fn detach(attached: &mut BTreeMap<i64, BTreeSet<Blob>>, kv: &KeyValue) {
     }
 }
 
-/// The branch that each nested txn takes.
+/// The result of [`Etcd::select`].
+pub(crate) struct Selection {
+    pub kvs: Vec<KeyValue>,
+    /// The number of keys in the range, before filters and limit.
+    count: i64,
+    /// More keys passed the filters than `kvs` holds.
+    truncated: bool,
+}
+
+/// The branch that a txn takes, and those taken by the txns nested in that branch.
 struct Path {
     succeeded: bool,
     nested: Vec<Path>,
@@ -489,8 +505,8 @@ impl Path {
     }
 }
 
-/// Compares two keys by a sort target.
-pub(crate) fn sort_key(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
+/// Orders two keys by the field that `target` names, ascending.
+pub(crate) fn cmp_by_target(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
     match target {
         SortTarget::Key => a.key.cmp(&b.key),
         SortTarget::Version => a.version.cmp(&b.version),

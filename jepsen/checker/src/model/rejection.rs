@@ -2,9 +2,8 @@
 
 use std::fmt;
 
-/// Why a request was rejected; displayed as etcd's own message.
+/// Why a request was rejected. `Display` prints etcd's error message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub enum Rejection {
     EmptyKey,
     KeyNotFound,
@@ -17,7 +16,7 @@ pub enum Rejection {
     LeaseNotFound,
     LeaseExists,
     TtlTooLarge,
-    /// The operation is not allowed inside a txn.
+    /// A txn contains something other than a put, range, delete range or txn.
     NotInTxn,
 }
 

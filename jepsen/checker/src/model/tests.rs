@@ -1,4 +1,4 @@
-//! Tests the sequential model against etcd's rules, one rule in each test.
+//! Tests that the model follows etcd's semantics.
 
 use super::validate::TXN_OPERATIONS_MAX;
 use super::*;
@@ -168,8 +168,8 @@ fn a_branch_may_not_write_a_key_twice() {
     let either =
         Txn { success: vec![put("k", "3")], failure: vec![put("k", "4")], ..Txn::default() };
     assert!(txn(vec![Operation::Txn(either)]).is_ok());
-    // etcd takes the open end literally. So it accepts this txn, and both operations happen in
-    // order.
+    // etcd's duplicate check doesn't treat "\0" as an open end, so it accepts this txn and applies
+    // both operations in order.
     assert!(txn(vec![delete("k", "\0"), put("k", "2")]).is_ok());
     assert_eq!(s.get(b"k").unwrap().version, 1);
     let many = vec![delete("x", ""); TXN_OPERATIONS_MAX + 1];

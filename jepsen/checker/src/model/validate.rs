@@ -1,5 +1,5 @@
-//! The requests that etcd rejects without looking at its state: missing keys, contradictory flags,
-//! and txns that are too large or write a key twice.
+//! The validation that etcd does without looking at the store: it rejects empty keys, contradictory
+//! flags, and txns that are too large or write a key twice.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,9 @@ use super::rejection::Rejection;
 use crate::blob::Blob;
 use crate::op::*;
 
-/// Largest number of operations (or compares) at one level of a txn.
+/// etcd's default `--max-txn-ops`. A nested txn may use only what its parents leave of it.
 pub(crate) const TXN_OPERATIONS_MAX: usize = 128;
-/// Rejects requests that are wrong in every state.
+/// Rejects requests that are invalid whatever the store contains.
 pub(crate) fn validate(op: &Operation) -> Result<(), Rejection> {
     match op {
         Operation::Txn(txn) => {
@@ -55,9 +55,9 @@ fn validate_txn(txn: &Txn, room: usize) -> Result<(), Rejection> {
 
 type Deletes<'a> = Vec<(&'a Blob, &'a Blob)>;
 
-/// Returns the keys that a branch puts and the ranges that it deletes. Rejects a key that is
-/// written twice. Like etcd, this takes the end of an open range literally, so such a delete
-/// conflicts with nothing.
+/// Returns the keys that a branch puts and the ranges that it deletes, or `DuplicateKey` if a put
+/// overlaps another put or a delete. Like etcd, we compare with `OPEN_END` as if it were an
+/// ordinary key, so an open-ended delete conflicts with nothing.
 fn writes(branch: &[Operation]) -> Result<(BTreeSet<&Blob>, Deletes<'_>), Rejection> {
     let hit = |deletes: &Deletes<'_>, key: &Blob| {
         deletes.iter().any(|(start, end)| match end.is_empty() {

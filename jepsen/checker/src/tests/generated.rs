@@ -1,4 +1,4 @@
-//! The checkers accept correct histories, whatever the seed.
+//! Tests that the checker accepts randomly generated valid histories.
 
 use crate::checks::{check, check_with_truth};
 use crate::generate::{Plan, generate};
@@ -38,8 +38,8 @@ fn right_histories_with_many_unknown_outcomes_pass() {
         assert!(verdict.violations.is_empty(), "{plan:?}\n{verdict}");
     }
     assert!(unclaimed > 1_200, "the histories had gaps to explain: {unclaimed}");
-    // Half of all operations have an unknown outcome here, so a small budget is not enough for some
-    // histories.
+    // About half of the operations have an unknown outcome here (30 % of requests and 30 % of
+    // replies are lost), so a few histories exceed the small search budget.
     assert!(undecided <= 6, "{undecided} of 120 histories stay undecided");
 }
 

@@ -1,5 +1,5 @@
-//! Small histories that tests build step by step. Each step is correct, and a test then damages
-//! one.
+//! Builds small histories for tests. The builder takes its replies from the model, so a history is
+//! valid until the test edits it.
 
 use crate::blob::Blob;
 use crate::checks::{check, check_with_truth};
@@ -8,7 +8,6 @@ use crate::model::Etcd;
 use crate::op::*;
 use crate::verdict::{GroundTruth, Options, Verdict};
 
-/// A history under construction.
 pub(crate) struct HistoryBuilder {
     pub records: Vec<Record>,
     pub store: Etcd,
@@ -16,7 +15,6 @@ pub(crate) struct HistoryBuilder {
     time: u64,
 }
 
-/// A second, in the history's nanoseconds.
 pub(crate) const SECOND: u64 = 1_000_000_000;
 
 impl HistoryBuilder {
@@ -25,26 +23,26 @@ impl HistoryBuilder {
         HistoryBuilder { records: Vec::new(), store: Etcd::default(), options, time: 1 }
     }
 
-    /// Lets time pass.
     pub(crate) fn wait(&mut self, time: u64) {
         self.time += time;
     }
 
-    /// Adds a record and returns its number.
+    /// Appends a record and returns its index.
     pub(crate) fn add(&mut self, process: u64, what: What) -> usize {
         self.time += 1000;
         self.records.push(Record { time: self.time, process, node: 1, what });
         self.records.len() - 1
     }
 
-    /// Invokes an operation, applies it and responds to it. Returns the number of the response.
+    /// Applies `operation` to the model, and records its invocation and reply. Returns the index of
+    /// the reply.
     pub(crate) fn run(&mut self, process: u64, operation: Operation) -> usize {
         let reply = self.store.step(&operation).expect("a history is valid until it is mutated");
         self.add(process, What::Invoke(operation));
         self.add(process, What::Ok(reply))
     }
 
-    /// Invokes an operation that never gets a response. It is applied now or never.
+    /// Records an operation with an unknown outcome, and applies it to the model if `applied`.
     pub(crate) fn lose(&mut self, process: u64, operation: Operation, applied: bool) {
         if applied {
             self.store.step(&operation).expect("a history is valid until it is mutated");
@@ -61,7 +59,7 @@ impl HistoryBuilder {
         self.run(process, get(key))
     }
 
-    /// Changes a response.
+    /// Edits the reply in the record with index `record`.
     pub(crate) fn edit(&mut self, record: usize, edit: impl FnOnce(&mut Reply)) {
         match &mut self.records[record].what {
             What::Ok(reply) => edit(reply),
@@ -69,7 +67,7 @@ impl HistoryBuilder {
         }
     }
 
-    /// Changes the response to a range.
+    /// Like [`Self::edit`], for the reply to a range.
     pub(crate) fn edit_range(&mut self, record: usize, edit: impl FnOnce(&mut RangeReply)) {
         self.edit(record, |reply| match reply {
             Reply::Range(reply) => edit(reply),
@@ -77,7 +75,7 @@ impl HistoryBuilder {
         });
     }
 
-    /// Opens a watch on its own stream. Returns the number of the record that confirms it.
+    /// Opens a watch on a stream of its own. Returns the index of the `Created` record.
     pub(crate) fn watch(&mut self, watch: u64, request: WatchRequest) -> usize {
         self.add(99, What::Watch(WatchRecord::Create { stream: watch, watch, request }));
         let header = self.header(self.store.revision());
@@ -88,7 +86,7 @@ impl HistoryBuilder {
         Header { revision, member: 1, term: 1 }
     }
 
-    /// All events of some revisions, with prev_kv.
+    /// Returns the events of all changes in `revisions`, with `prev_kv` set.
     pub(crate) fn events_of(&self, revisions: std::ops::RangeInclusive<i64>) -> Vec<Event> {
         let timeline = self.store.timeline();
         let changes = revisions.flat_map(|at| timeline.at(at).iter().map(move |c| (at, c)));
@@ -118,7 +116,7 @@ impl HistoryBuilder {
         self.add(99, What::Watch(WatchRecord::Canceled { watch, header, compact_revision, reason }))
     }
 
-    /// Returns what really happened.
+    /// Returns the model's changes as the ground truth.
     pub(crate) fn truth(&self) -> GroundTruth {
         let timeline = self.store.timeline();
         let revisions = (2..=timeline.revision()).map(|at| (at, timeline.at(at).to_vec()));
@@ -129,23 +127,23 @@ impl HistoryBuilder {
         check(&self.records, &self.options)
     }
 
-    /// The checkers must accept the history, with and without ground truth.
+    /// Asserts that the history passes, both with and without the ground truth.
     #[track_caller]
-    pub(crate) fn assert_right(&self) {
+    pub(crate) fn assert_valid(&self) {
         let verdict = self.verdict();
         assert!(verdict.is_ok(), "{verdict}");
         let verdict = check_with_truth(&self.records, &self.options, Some(&self.truth()));
         assert!(verdict.is_ok(), "with ground truth: {verdict}");
     }
 
-    /// The named check must reject the history.
+    /// Asserts that `checker` reports a violation. Other checks may report some too.
     #[track_caller]
     pub(crate) fn assert_found(&self, checker: &str) {
         let verdict = self.verdict();
         assert!(verdict.found(checker), "`{checker}` found nothing\n{verdict}");
     }
 
-    /// The named check must reject the history, and no other check may.
+    /// Asserts that `checker` reports a violation, and that no other check does.
     #[track_caller]
     pub(crate) fn assert_only(&self, checker: &str) {
         let verdict = self.verdict();
@@ -175,8 +173,8 @@ pub(crate) fn delete(key: &str, range_end: &str) -> Operation {
     Operation::DeleteRange(DeleteRange { key, range_end, prev_kv: true })
 }
 
-/// If the key has this value, then `success`, else `failure`.
-pub(crate) fn when(
+/// A txn that runs `success` if `key` has `value`, and `failure` otherwise.
+pub(crate) fn txn_if(
     key: &str,
     value: &str,
     success: Vec<Operation>,
@@ -191,7 +189,7 @@ pub(crate) fn when(
     Operation::Txn(Txn { compare: vec![compare], success, failure })
 }
 
-pub(crate) fn both(success: Vec<Operation>) -> Operation {
+pub(crate) fn txn_of(success: Vec<Operation>) -> Operation {
     Operation::Txn(Txn { success, ..Txn::default() })
 }
 

@@ -1,8 +1,8 @@
-//! Damages correct histories at random. Whatever the seed, the right check must reject the damaged
-//! one.
+//! Corrupts generated histories at random, and tests that the expected check rejects each one.
 //!
-//! Each test looks for a place where its kind of damage is possible, and does the damage once. All
-//! outcomes in these histories are known, so nothing can explain the damage.
+//! A mutation picks one suitable record and corrupts it, or returns `false` if the history has
+//! none. These histories contain no unknown outcomes, which could otherwise make a corrupted
+//! history valid again.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::verdict::Options;
 
 struct Mutation {
     name: &'static str,
-    /// One of these checks must find it.
+    /// At least one of these checks must report a violation.
     checkers: &'static [&'static str],
     mutate: fn(&mut Generated, &mut Random) -> bool,
 }
@@ -58,7 +58,8 @@ const MUTATIONS: &[Mutation] = &[
     },
     Mutation {
         name: "a write nobody asked for",
-        // If a write kept the old value, the history looks as if that value had been written twice.
+        // If the removed write used `ignore_value`, it looks as if the earlier put had been applied
+        // twice.
         checkers: &["gap", "duplicate-apply"],
         mutate: forgotten_write,
     },
@@ -142,7 +143,7 @@ fn mutated_histories_are_rejected_by_the_right_checker() {
     }
 }
 
-/// Picks one of the records for which `wanted` holds.
+/// Returns the index of a random record for which `wanted` holds.
 fn pick(
     records: &[Record],
     random: &mut Random,
@@ -154,7 +155,7 @@ fn pick(
     (many > 0).then(|| places[usize::try_from(random.below(many)).unwrap()])
 }
 
-/// The operation that a record responds to.
+/// Returns the request that the reply at index `at` answers.
 fn asked(records: &[Record], at: usize) -> &Operation {
     let process = records[at].process;
     let invoke = records[..at].iter().rev().find_map(|record| match &record.what {
@@ -171,7 +172,7 @@ fn range_reply(records: &mut [Record], at: usize) -> &mut RangeReply {
     }
 }
 
-/// A range that shows all its keys as they are.
+/// Returns `true` for a non-empty range reply that has values, no limit, and is sorted by key.
 fn plain_range(records: &[Record], at: usize, what: &What) -> bool {
     let What::Ok(Reply::Range(reply)) = what else { return false };
     let Operation::Range(range) = asked(records, at) else { return false };
@@ -279,7 +280,7 @@ fn reused_revision(run: &mut Generated, random: &mut Random) -> bool {
 }
 
 fn forgotten_write(run: &mut Generated, random: &mut Random) -> bool {
-    // Nobody else was shown the last write, so nobody can tell who made it.
+    // Remove both records of a write, which leaves its revision without any possible author.
     let Some(at) = pick(&run.records, random, |_, what| is_write(what)) else { return false };
     let process = run.records[at].process;
     let invoke = (0..at).rev().find(|&other| {
@@ -313,7 +314,7 @@ fn stale_read(run: &mut Generated, random: &mut Random) -> bool {
         matches!(what, What::Ok(Reply::Range(_))) && !asked(records, at).serializable()
     };
     let Some(at) = pick(&run.records, random, linearizable) else { return false };
-    // The same request and response again, at the end.
+    // Repeat the request at the end of the history, with the old reply.
     let (question, mut response) = (asked(&run.records, at).clone(), run.records[at].clone());
     if *revision(&mut run.records, at) >= run.revision {
         return false;
@@ -322,7 +323,7 @@ fn stale_read(run: &mut Generated, random: &mut Random) -> bool {
     response.process = 1000;
     run.records.push(Record { what: What::Invoke(question), ..response.clone() });
     run.records.push(response);
-    // By then, everybody had seen newer data.
+    // The repeated read is provably stale only if some reply has shown the final revision.
     run.records.iter().any(|record| match &record.what {
         What::Ok(reply) => reply.header().revision == run.revision,
         _ => false,
@@ -382,7 +383,7 @@ fn edit_event(run: &mut Generated, random: &mut Random, edit: fn(&mut Event)) ->
 }
 
 fn ignored_filter(run: &mut Generated, random: &mut Random) -> bool {
-    // This watch had asked for less than it received.
+    // Change the watch's request to another key, so that an event it received no longer matches.
     let Some(at) = pick(&run.records, random, |_, what| is_events(what, 1)) else { return false };
     let key = events(&mut run.records, at)[0].kv.key.clone();
     let asked = request(&run.records, at).clone();

@@ -1,4 +1,4 @@
-//! Histories with one known mistake each, and the check that must report it.
+//! Hand-written histories that each contain one known error, and the check that must report it.
 
 use crate::checks::check_with_truth;
 use crate::history::What;
@@ -16,7 +16,7 @@ fn lost_acknowledged_write_is_found_by_the_next_read() {
     s.put(1, "a", "1");
     s.put(1, "a", "2");
     let read = s.get(2, "a");
-    s.assert_right();
+    s.assert_valid();
     let old = stale_kv(&s, "a", 2);
     s.edit_range(read, |reply| reply.kvs = vec![old]);
     s.assert_found("lost-write");
@@ -41,7 +41,7 @@ fn lost_delete_is_found_by_a_read_of_what_is_gone() {
     s.put(1, "a", "1");
     s.run(1, delete("a", ""));
     let read = s.get(2, "a");
-    s.assert_right();
+    s.assert_valid();
     let old = stale_kv(&s, "a", 2);
     s.edit_range(read, |reply| {
         reply.kvs = vec![old];
@@ -72,7 +72,7 @@ fn stale_linearizable_read_is_found() {
     s.put(1, "a", "1");
     let read = s.get(2, "a");
     s.put(1, "a", "2");
-    s.assert_right();
+    s.assert_valid();
     // The same response, but requested after the second put was acknowledged.
     let (invoke, response) = (s.records[read - 1].clone(), s.records[read].clone());
     s.add(2, invoke.what);
@@ -81,8 +81,8 @@ fn stale_linearizable_read_is_found() {
 }
 
 impl HistoryBuilder {
-    /// The named check must reject the history. Other checks may do so only if they judge the same
-    /// fact. another side do.
+    /// Like `assert_only`, but also allows `register` and `serial`, which detect many of the same
+    /// errors independently.
     #[track_caller]
     fn assert_only_with_registers(&self, checker: &str) {
         let verdict = self.verdict();
@@ -107,7 +107,7 @@ fn serializable_read_may_be_stale_but_must_equal_some_state() {
         reply.kvs = vec![at_two];
         reply.header.revision = 2;
     });
-    s.assert_right();
+    s.assert_valid();
     s.edit_range(read, |reply| reply.header.revision = 3);
     s.assert_only("serializable-state");
 }
@@ -182,7 +182,7 @@ fn one_unknown_write_applied_twice_is_found() {
     let mut s = HistoryBuilder::new();
     s.lose(1, put("a", "1"), true);
     s.get(2, "a");
-    s.assert_right();
+    s.assert_valid();
     s.put(2, "b", "2");
     s.store.step(&put("a", "1")).unwrap();
     s.get(2, "a");
@@ -204,8 +204,8 @@ fn unknown_write_that_never_happened_leaves_no_gap() {
     s.lose(1, put("a", "1"), false);
     s.put(2, "a", "2");
     s.get(2, "a");
-    s.assert_right();
-    // But it cannot explain a gap that existed before its invocation.
+    s.assert_valid();
+    // An unknown write can't explain a gap that clients saw before it was invoked.
     let mut s = HistoryBuilder::new();
     s.store.step(&put("a", "1")).unwrap();
     s.put(2, "b", "2");
@@ -221,7 +221,7 @@ fn unknown_write_is_found_out_by_what_reads_show() {
     s.lose(3, put("c", "never"), false);
     s.put(4, "d", "1");
     s.run(4, Operation::Range(everything()));
-    s.assert_right();
+    s.assert_valid();
     let verdict = s.verdict();
     assert_eq!((verdict.stats.unclaimed, verdict.stats.guessed), (1, 0));
 }
@@ -229,22 +229,24 @@ fn unknown_write_is_found_out_by_what_reads_show() {
 #[test]
 fn wrong_guess_about_a_gap_is_taken_back() {
     let mut s = HistoryBuilder::new();
-    // Nobody ever sees the written value, only that the other values were not written.
+    // No read returns the value that was written. Reads only show that the other two puts didn't
+    // happen.
     s.lose(1, put("a", "overwritten"), true);
     s.lose(2, put("b", "never"), false);
     s.lose(3, put("c", "never"), false);
     s.put(4, "a", "1");
     s.get(4, "b");
     s.get(4, "c");
-    s.assert_right();
+    s.assert_valid();
     let read = s.get(4, "a");
     assert_eq!(s.store.get(b"a").unwrap().version, 2);
-    s.assert_right();
+    s.assert_valid();
     s.edit_range(read, |reply| reply.kvs[0].version = 1);
     s.assert_found("key-metadata");
 }
 
-/// A seed of the simulator found this: only the final state showed which of two leases had ended.
+/// Regression test for a simulator run in which only the final state showed which of two leases had
+/// expired.
 #[test]
 fn a_lease_that_must_still_live_is_not_blamed_for_a_gap() {
     let mut s = HistoryBuilder::new();
@@ -256,24 +258,24 @@ fn a_lease_that_must_still_live_is_not_blamed_for_a_gap() {
     s.store.end_lease(7);
     s.put(1, "young", "2");
     s.put(1, "other", "1");
-    s.assert_right();
+    s.assert_valid();
     let kvs = ["other", "young"].map(|key| s.store.get(key.as_bytes()).unwrap().clone());
     assert_eq!(kvs[1].version, 2);
     let state = FinalState { node: 1, revision: s.store.revision(), ..FinalState::default() };
     s.options.final_states = vec![FinalState { kvs: Some(kvs.to_vec()), ..state }];
-    s.assert_right();
+    s.assert_valid();
 }
 
-/// Both leases are due. Only the final state shows which of them has ended.
+/// Both leases are past their TTL, and only the final state shows which one expired.
 #[test]
 fn a_lease_whose_key_is_there_in_the_end_is_not_blamed_for_a_gap() {
-    // Tests both orders, because either lease may be tried first.
+    // Try both assignments of ids, since the ids decide which lease the replay tries first.
     for (kept, gone) in [(5, 7), (7, 5)] {
-        told_by_the_end_alone(kept, gone);
+        check_expiry_known_only_from_final_state(kept, gone);
     }
 }
 
-fn told_by_the_end_alone(kept: i64, gone: i64) {
+fn check_expiry_known_only_from_final_state(kept: i64, gone: i64) {
     let mut s = HistoryBuilder::new();
     s.run(1, grant(kept, 2));
     s.run(1, grant(gone, 2));
@@ -283,11 +285,11 @@ fn told_by_the_end_alone(kept: i64, gone: i64) {
     s.store.end_lease(gone);
     s.put(1, "kept", "2");
     s.put(1, "other", "1");
-    s.assert_right();
+    s.assert_valid();
     let kvs = ["kept", "other"].map(|key| s.store.get(key.as_bytes()).unwrap().clone());
     let state = FinalState { node: 1, revision: s.store.revision(), ..FinalState::default() };
     s.options.final_states = vec![FinalState { kvs: Some(kvs.to_vec()), ..state }];
-    s.assert_right();
+    s.assert_valid();
 }
 
 #[test]
@@ -297,7 +299,7 @@ fn wrong_prev_kv_is_found() {
     s.put(1, "a", "2");
     let put = Put { key: "a".into(), value: "3".into(), prev_kv: true, ..Put::default() };
     let third = s.run(1, Operation::Put(put));
-    s.assert_right();
+    s.assert_valid();
     let old = stale_kv(&s, "a", 2);
     s.edit(third, |reply| {
         let Reply::Put(reply) = reply else { panic!() };
@@ -341,7 +343,7 @@ fn wrong_count_and_wrong_more_are_found() {
         let mut s = HistoryBuilder::new();
         ["a", "b", "c"].iter().for_each(|key| _ = s.put(1, key, "1"));
         let read = s.run(2, Operation::Range(Range { limit: 2, ..everything() }));
-        s.assert_right();
+        s.assert_valid();
         s.edit_range(read, edit);
         s.assert_only("count");
     }
@@ -359,7 +361,7 @@ fn wrong_order_of_keys_is_found() {
     let mut s = HistoryBuilder::new();
     ["a", "b", "c"].iter().for_each(|key| _ = s.put(1, key, "1"));
     let read = s.run(2, Operation::Range(by_mod));
-    s.assert_right();
+    s.assert_valid();
     s.edit_range(read, |reply| reply.kvs.swap(0, 2));
     s.assert_only("order");
 }
@@ -372,7 +374,7 @@ fn keys_with_equal_sort_values_may_come_in_any_order() {
     ["a", "b", "c"].iter().for_each(|key| _ = s.put(1, key, "1"));
     let read = s.run(2, Operation::Range(by_version));
     s.edit_range(read, |reply| reply.kvs.swap(0, 2));
-    s.assert_right();
+    s.assert_valid();
 }
 
 #[test]
@@ -380,9 +382,9 @@ fn txn_applied_in_part_is_found() {
     let mut s = HistoryBuilder::new();
     s.put(1, "a", "0");
     s.put(1, "b", "0");
-    s.run(1, both(vec![put("a", "1"), put("b", "1")]));
+    s.run(1, txn_of(vec![put("a", "1"), put("b", "1")]));
     let read = s.run(2, Operation::Range(everything()));
-    s.assert_right();
+    s.assert_valid();
     let old = stale_kv(&s, "b", 3);
     s.edit_range(read, |reply| reply.kvs[1] = old);
     s.assert_found("txn-atomic");
@@ -392,8 +394,8 @@ fn txn_applied_in_part_is_found() {
 fn txn_on_the_wrong_branch_is_found() {
     let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
-    let txn = s.run(2, when("a", "1", vec![put("b", "yes")], vec![put("b", "no")]));
-    s.assert_right();
+    let txn = s.run(2, txn_if("a", "1", vec![put("b", "yes")], vec![put("b", "no")]));
+    s.assert_valid();
     s.edit(txn, |reply| {
         let Reply::Txn(reply) = reply else { panic!() };
         reply.succeeded = false;
@@ -405,8 +407,8 @@ fn txn_on_the_wrong_branch_is_found() {
 fn wrong_replies_inside_a_txn_are_found() {
     let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
-    let txn = s.run(2, both(vec![put("b", "1"), get("b"), get("a")]));
-    s.assert_right();
+    let txn = s.run(2, txn_of(vec![put("b", "1"), get("b"), get("a")]));
+    s.assert_valid();
     let clean = s.records.clone();
     s.edit(txn, |reply| {
         let Reply::Txn(reply) = reply else { panic!() };
@@ -435,7 +437,7 @@ fn wrong_delete_count_is_found() {
     s.put(1, "a", "1");
     s.put(1, "b", "1");
     let gone = s.run(1, delete("a", "z"));
-    s.assert_right();
+    s.assert_valid();
     s.edit(gone, |reply| {
         let Reply::DeleteRange(reply) = reply else { panic!() };
         reply.deleted = 1;
@@ -471,7 +473,7 @@ fn read_below_an_acknowledged_compaction_is_found() {
     let old = Operation::Range(Range { key: "a".into(), revision: 2, ..Range::default() });
     s.run(1, old.clone());
     s.run(1, compact(4));
-    s.assert_right();
+    s.assert_valid();
     let response = s.records[s.records.len() - 3].what.clone();
     s.add(1, What::Invoke(old.clone()));
     s.add(1, response);
@@ -488,9 +490,9 @@ fn write_skew_is_found_as_a_cycle() {
     let mut s = HistoryBuilder::new();
     s.put(1, "x", "0");
     s.put(1, "y", "0");
-    s.run(2, both(vec![get("x"), get("y"), put("x", "1")]));
-    let second = s.run(3, both(vec![get("x"), get("y"), put("y", "1")]));
-    s.assert_right();
+    s.run(2, txn_of(vec![get("x"), get("y"), put("x", "1")]));
+    let second = s.run(3, txn_of(vec![get("x"), get("y"), put("y", "1")]));
+    s.assert_valid();
     let old = stale_kv(&s, "x", 2);
     s.edit(second, |reply| {
         let Reply::Txn(reply) = reply else { panic!() };
@@ -518,7 +520,7 @@ fn final_state_without_an_acknowledged_write_is_found() {
     };
     s.options.final_states =
         vec![state(kvs.clone(), 3, 7), FinalState { node: 2, ..state(kvs.clone(), 3, 7) }];
-    s.assert_right();
+    s.assert_valid();
     s.options.final_states = vec![state(kvs[..1].to_vec(), 3, 7)];
     s.assert_only("final-state");
     s.options.final_states = vec![state(kvs[..1].to_vec(), 2, 7)];
@@ -542,7 +544,7 @@ fn acknowledged_write_missing_in_the_ground_truth_is_found() {
 
 #[test]
 fn lease_that_expires_early_is_found() {
-    let tell = |early: bool| {
+    let history = |early: bool| {
         let mut s = HistoryBuilder::new();
         s.run(1, grant(7, 5));
         s.run(1, leased("a", "1", 7));
@@ -553,13 +555,13 @@ fn lease_that_expires_early_is_found() {
         s.get(2, "a");
         s
     };
-    tell(false).assert_right();
-    tell(true).assert_only("lease-early");
+    history(false).assert_valid();
+    history(true).assert_only("lease-early");
 }
 
-/// A put without a response may have moved the key to a lease that was due. Here, the replay finds
-/// this at once. Only seed 60002950 of the simulator's corpus shows the case where the replay first
-/// tries another explanation.
+/// A put with an unknown outcome may have moved the key to a lease that was about to expire. Here
+/// the replay's first guess is right. The case where it first tries another attribution is covered
+/// only by seed 60002950 in the simulator's corpus.
 #[test]
 fn a_lease_is_not_blamed_for_a_key_that_may_have_left_it() {
     let mut s = HistoryBuilder::new();
@@ -573,7 +575,7 @@ fn a_lease_is_not_blamed_for_a_key_that_may_have_left_it() {
     s.store.end_lease(7);
     s.get(3, "key");
     s.get(3, "other");
-    s.assert_right();
+    s.assert_valid();
 }
 
 #[test]
@@ -581,7 +583,7 @@ fn lease_that_a_renewal_or_a_ttl_response_calls_gone_early_is_found() {
     for operation in
         [keep_alive(7), Operation::LeaseTimeToLive(LeaseTimeToLive { id: 7, keys: false })]
     {
-        let tell = |wait| {
+        let history = |wait| {
             let mut s = HistoryBuilder::new();
             s.run(1, grant(7, 5));
             s.wait(wait);
@@ -589,8 +591,8 @@ fn lease_that_a_renewal_or_a_ttl_response_calls_gone_early_is_found() {
             s.run(1, operation.clone());
             s
         };
-        tell(6 * SECOND).assert_right();
-        tell(4 * SECOND).assert_only("lease-early");
+        history(6 * SECOND).assert_valid();
+        history(4 * SECOND).assert_only("lease-early");
     }
 }
 
@@ -602,7 +604,7 @@ fn renewal_after_an_acknowledged_revoke_is_found() {
     let renewed = s.run(1, keep_alive(7));
     s.run(1, revoke(7));
     s.run(1, keep_alive(7));
-    s.assert_right();
+    s.assert_valid();
     let response = s.records[renewed].what.clone();
     *s.records.last_mut().map(|record| &mut record.what).unwrap() = response;
     s.assert_only("lease-renew-after-end");
@@ -613,7 +615,7 @@ fn key_attached_to_a_revoked_lease_is_found() {
     let mut s = HistoryBuilder::new();
     s.run(1, grant(7, 5));
     s.run(1, revoke(7));
-    s.assert_right();
+    s.assert_valid();
     s.store = {
         let mut store = crate::model::Etcd::with_any_lease();
         store.undo_to(1);
@@ -630,7 +632,7 @@ fn implausible_ttl_responses_are_found() {
         let mut s = HistoryBuilder::new();
         s.run(1, grant(7, 5));
         let response = s.run(1, ask.clone());
-        s.assert_right();
+        s.assert_valid();
         s.edit(response, |reply| {
             let Reply::LeaseTimeToLive(reply) = reply else { panic!() };
             (reply.ttl, reply.granted_ttl) = (ttl, granted);
@@ -653,7 +655,7 @@ fn lease_whose_keys_go_in_two_revisions_is_found() {
     let events = s.events_of(2..=5);
     s.deliver(1, events);
     s.assert_found("lease-atomic");
-    // The same with the log as ground truth.
+    // The ground truth leads to the same diagnosis.
     assert!(check_with_truth(&s.records, &s.options, Some(&s.truth())).found("lease-atomic"));
     torn.end_lease(7);
     assert_eq!(torn.revision(), 4);

@@ -1,17 +1,17 @@
-//! Watches that break one promise each, and the check that must report it.
+//! Hand-written histories that each break one watch guarantee, and the check that must report it.
 
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::*;
 use crate::tests::history_builder::*;
 
-/// Six revisions: puts of a and b, one txn of both (r5), a delete of a (r6), and a put of it anew
-/// (r7).
-fn told() -> HistoryBuilder {
+/// A history with six writes: puts of `a` (r2), `b` (r3) and `a` (r4), a txn that puts both (r5), a
+/// delete of `a` (r6), and a put that recreates it (r7).
+fn six_writes() -> HistoryBuilder {
     let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "b", "1");
     s.put(1, "a", "2");
-    s.run(1, both(vec![put("a", "3"), put("b", "3")]));
+    s.run(1, txn_of(vec![put("a", "3"), put("b", "3")]));
     s.run(1, delete("a", ""));
     s.put(1, "a", "4");
     s.options.watch_complete_to = Some(7);
@@ -19,7 +19,7 @@ fn told() -> HistoryBuilder {
 }
 
 fn watched(request: WatchRequest) -> HistoryBuilder {
-    let mut s = told();
+    let mut s = six_writes();
     s.watch(1, request);
     s
 }
@@ -37,12 +37,13 @@ fn right_watches_are_accepted() {
     let all = s.events_of(2..=7);
     s.deliver(1, all);
     s.progress(1, 7);
-    s.assert_right();
+    s.assert_valid();
     assert_eq!(s.verdict().stats.events, 7);
 }
 
-/// Three writes have no response. Only the event of one revision shows which of them was first,
-/// because two could have made it. It is not enough to go back to that revision alone.
+/// Three puts have an unknown outcome, and only the `prev_kv` of the event at r6 reveals their
+/// order. r6 is itself a gap with two candidates (the revoke and an expiry), and switching between
+/// those isn't enough: the replay must check the event again and backtrack further.
 #[test]
 fn a_gap_that_is_explained_otherwise_still_has_to_fit_its_events() {
     let mut s = HistoryBuilder::new();
@@ -60,13 +61,13 @@ fn a_gap_that_is_explained_otherwise_still_has_to_fit_its_events() {
     let all = s.events_of(6..=6);
     assert_eq!(all[0].prev_kv.as_ref().map(|kv| (kv.create_revision, kv.version)), Some((3, 3)));
     s.deliver(1, all);
-    s.assert_right();
+    s.assert_valid();
 }
 
 #[test]
 fn a_watch_may_begin_in_the_past_only_at_another_member() {
     let begun_at = |member| {
-        let mut s = told();
+        let mut s = six_writes();
         let read = s.get(1, "a");
         s.edit_range(read, |reply| reply.header.member = 1);
         let created = s.watch(1, WatchRequest { start_revision: 0, ..watch_all() });
@@ -77,7 +78,7 @@ fn a_watch_may_begin_in_the_past_only_at_another_member() {
         s
     };
     begun_at(1).assert_only("watch-stale");
-    begun_at(2).assert_right();
+    begun_at(2).assert_valid();
 }
 
 #[test]
@@ -104,7 +105,7 @@ fn missed_tail_is_found_where_the_end_is_demanded() {
     s.deliver(1, all);
     s.assert_only("watch-reliable");
     s.options.watch_complete_to = None;
-    s.assert_right();
+    s.assert_valid();
 }
 
 #[test]
@@ -137,7 +138,7 @@ fn events_out_of_order_are_found() {
 
 #[test]
 fn events_before_created_are_found() {
-    let mut s = told();
+    let mut s = six_writes();
     let request = watch_all();
     s.add(99, What::Watch(WatchRecord::Create { stream: 1, watch: 1, request }));
     let all = s.events_of(2..=7);
@@ -154,7 +155,8 @@ fn revision_split_over_two_responses_is_found() {
     let first = s.deliver(1, all);
     s.deliver(1, rest);
     s.assert_only("watch-atomic");
-    // As fragments of one response the two are right, if the client has allowed fragments.
+    // Sending the two as fragments of one response is valid, but only if the watch allows
+    // fragments.
     let What::Watch(WatchRecord::Events { fragment, .. }) = &mut s.records[first].what else {
         panic!()
     };
@@ -164,7 +166,7 @@ fn revision_split_over_two_responses_is_found() {
         panic!()
     };
     request.fragment = true;
-    s.assert_right();
+    s.assert_valid();
 }
 
 #[test]
@@ -204,7 +206,7 @@ fn filtered_events_are_found_when_delivered() {
             s.events_of(2..=7).iter().filter(wanted).cloned().collect()
         };
         *events(&mut s.records[response]) = kept;
-        s.assert_right();
+        s.assert_valid();
     }
 }
 
@@ -214,7 +216,7 @@ fn event_before_the_start_revision_is_found() {
     let all = s.events_of(3..=7);
     s.deliver(1, all);
     s.assert_only("watch-filtered");
-    // "From now on" begins after the revision in the server's confirmation.
+    // With start revision 0, the watch starts after the revision in the `Created` header.
     let mut s = watched(WatchRequest { start_revision: 0, ..watch_all() });
     let all = s.events_of(7..=7);
     s.deliver(1, all);
@@ -230,7 +232,7 @@ fn event_before_a_future_start_revision_is_found() {
     let response = s.deliver(1, wrong);
     s.assert_only("watch-filtered");
     events(&mut s.records[response]).remove(0);
-    s.assert_right();
+    s.assert_valid();
 }
 
 #[test]
@@ -267,7 +269,7 @@ fn wrong_create_flag_is_found() {
 #[test]
 fn wrong_prev_kv_is_found() {
     let edits: [fn(&mut Vec<Event>); 3] = [
-        // The three cases: prev_kv is absent, has another revision, or is present for a new key.
+        // `prev_kv` is missing, is from the wrong revision, or is set for a newly created key.
         |all| all[2].prev_kv = None,
         |all| all[3].prev_kv = all[2].prev_kv.clone(),
         |all| all[6].prev_kv = all[5].prev_kv.clone(),
@@ -287,13 +289,13 @@ fn wrong_prev_kv_is_found() {
 
 #[test]
 fn prev_kv_may_be_absent_once_compacted() {
-    let mut s = told();
+    let mut s = six_writes();
     s.run(1, compact(5));
     s.watch(1, WatchRequest { start_revision: 5, ..watch_all() });
     let mut all = s.events_of(5..=7);
     (all[0].prev_kv, all[1].prev_kv) = (None, None);
     let response = s.deliver(1, all);
-    s.assert_right();
+    s.assert_valid();
     events(&mut s.records[response])[2].prev_kv = None;
     s.assert_only("watch-prev-kv");
 }
@@ -312,7 +314,7 @@ fn bookmark_too_early_is_found() {
 
 #[test]
 fn bookmark_of_a_whole_stream_covers_each_of_its_watches() {
-    let mut s = told();
+    let mut s = six_writes();
     for watch in [1, 2] {
         s.add(99, What::Watch(WatchRecord::Create { stream: 1, watch, request: watch_all() }));
         let header = s.header(7);
@@ -328,7 +330,7 @@ fn bookmark_of_a_whole_stream_covers_each_of_its_watches() {
     let time = s.records[notice].time;
     s.records[last].time = time;
     s.records.swap(notice, last);
-    s.assert_right();
+    s.assert_valid();
 }
 
 #[test]
@@ -342,7 +344,7 @@ fn bookmark_behind_an_event_is_found() {
 
 #[test]
 fn compaction_silently_skipped_is_found() {
-    let mut s = told();
+    let mut s = six_writes();
     s.run(1, compact(5));
     s.watch(1, watch_all());
     let late = s.events_of(5..=7);
@@ -352,17 +354,17 @@ fn compaction_silently_skipped_is_found() {
 
 #[test]
 fn compaction_cancels_with_the_right_revision_only_and_only_who_is_behind() {
-    let tell = |start_revision, compact_revision| {
-        let mut s = told();
+    let history = |start_revision, compact_revision| {
+        let mut s = six_writes();
         s.run(1, compact(5));
         s.watch(1, WatchRequest { start_revision, ..watch_all() });
         s.cancel(1, compact_revision);
         s
     };
-    tell(2, 5).assert_right();
-    tell(2, 4).assert_only("watch-compaction");
-    tell(5, 5).assert_only("watch-compaction");
-    // A watch that has received everything misses nothing, whatever is compacted later.
+    history(2, 5).assert_valid();
+    history(2, 4).assert_only("watch-compaction");
+    history(5, 5).assert_only("watch-compaction");
+    // A watch that has caught up must not be canceled by a later compaction.
     let mut s = watched(watch_all());
     let all = s.events_of(2..=7);
     s.deliver(1, all);
@@ -377,12 +379,12 @@ fn compaction_cancel_that_nobody_asked_for_is_found() {
     s.cancel(1, 5);
     s.assert_only("watch-compaction");
     s.options.auto_compaction = true;
-    s.assert_right();
+    s.assert_valid();
 }
 
 #[test]
 fn message_after_the_end_is_found() {
-    let mut s = told();
+    let mut s = six_writes();
     s.run(1, compact(5));
     s.watch(1, watch_all());
     s.cancel(1, 5);
@@ -393,7 +395,7 @@ fn message_after_the_end_is_found() {
 
 #[test]
 fn progress_after_the_end_is_found() {
-    let mut s = told();
+    let mut s = six_writes();
     s.run(1, compact(5));
     s.watch(1, watch_all());
     s.cancel(1, 5);
@@ -401,16 +403,16 @@ fn progress_after_the_end_is_found() {
     s.assert_only("watch-canceled");
 }
 
-/// The client cancels the watch while the news of a compaction is on its way.
+/// The client's cancel request crosses with the server's cancellation due to compaction.
 #[test]
 fn cancel_that_crosses_a_compaction_gets_one_response() {
-    let mut s = told();
+    let mut s = six_writes();
     s.run(1, compact(5));
     s.watch(1, watch_all());
     s.add(99, What::Watch(WatchRecord::CancelRequested { watch: 1 }));
     s.cancel(1, 5);
     s.cancel(1, 0);
-    s.assert_right();
+    s.assert_valid();
     s.cancel(1, 0);
     s.assert_only("watch-canceled");
 }
@@ -437,7 +439,7 @@ fn events_of_unknown_writes_are_judged_too() {
     let all = s.events_of(2..=3);
     let response = s.deliver(1, all);
     s.options.watch_complete_to = Some(3);
-    s.assert_right();
+    s.assert_valid();
     assert_eq!(s.verdict().stats.guessed, 0);
     let twin = events(&mut s.records[response])[0].clone();
     s.deliver(1, vec![twin]);
