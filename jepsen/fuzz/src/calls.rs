@@ -1,8 +1,8 @@
-//! Well-formed calls to a running member, with a random message. The fuzzer would rarely get past
-//! the framing and gzip by itself.
+//! Fuzzes a running member with well-framed gRPC and JSON calls that carry an arbitrary message.
+//! Mutating raw connection bytes, as [`ports`] does, rarely gets past HTTP/2 framing and gzip.
 //!
-//! The first byte of an input chooses the method. The second one says how to blow the rest up, so
-//! that a short input can stand for a long request.
+//! The first byte of an input selects the method. The second (see [`shape`]) says how to expand the
+//! rest, so that a short input can produce a large request.
 
 use std::io::Write;
 
@@ -13,15 +13,16 @@ use prost::Message;
 use crate::member::{self, Port};
 use crate::{gateway, peers, ports, requests};
 
-/// The most bytes of messages on one connection. More would exceed the first window of HTTP/2.
+/// HTTP/2's initial flow-control window. We never wait for a `WINDOW_UPDATE`, so all messages on a
+/// connection must fit in it.
 const WINDOW: usize = 65_535;
-/// The most bytes that a message has before it is compressed. This is just within the member's
-/// default limit.
+/// The maximum size of a message before compression, just under the member's default limit.
 const MESSAGE_BYTES_MAX: usize = 2_000_000;
-/// The most bytes in the repeated part of a JSON body.
+/// The maximum size of the repeated part of a JSON body, after expansion.
 const JSON_BYTES_MAX: usize = 256 << 10;
 
-/// The services and their methods. The first four methods have the order of [`requests::corpus`].
+/// Each service with its space-separated methods. The first four methods must stay in the order of
+/// [`requests::corpus`], whose first byte we reuse as the method number.
 const SERVICES: &[(&str, &str)] = &[
     ("etcdserverpb.KV", "Put Range DeleteRange Txn RangeStream Compact"),
     ("etcdserverpb.Watch", "Watch"),
@@ -50,21 +51,21 @@ fn methods() -> Vec<(&'static str, &'static str)> {
         .collect()
 }
 
-/// The bits of an input's second byte.
+/// The bit fields of an input's second byte.
 mod shape {
-    /// The message is repeated four to the power of this many times. Protobuf merges the copies, so
-    /// lists grow.
+    /// With `n` in these bits, the message is repeated 4^n times. Protobuf merges concatenated
+    /// messages, so their repeated fields grow.
     pub(super) const COPIES: u8 = 0x0f;
     pub(super) const GZIP: u8 = 0x10;
-    /// Each copy is a message of its own on the stream.
+    /// Send each copy as a separate gRPC message instead of concatenating them.
     pub(super) const APART: u8 = 0x20;
-    /// The client leaves the stream open.
+    /// Don't send `END_STREAM`.
     pub(super) const OPEN: u8 = 0x40;
-    /// The client repeats the call on as many streams as the window allows, up to 32.
+    /// Repeat the call on as many streams as fit in the window, up to 32.
     pub(super) const STREAMS: u8 = 0x80;
 }
 
-/// Returns gRPC calls of clients and peers. Some of them once cost far more than their size.
+/// Seed inputs for [`grpc`], including calls that used to cost far more than their size.
 pub(crate) fn grpc_corpus() -> Vec<Vec<u8>> {
     let methods = methods();
     let call = |method: &str, shape: u8, message: Vec<u8>| {
@@ -102,7 +103,7 @@ pub(crate) fn grpc_corpus() -> Vec<Vec<u8>> {
     calls
 }
 
-/// Makes a gRPC call.
+/// Expands `input` to a gRPC call, and sends it to the client or peer port.
 pub(crate) fn grpc(input: &[u8]) -> Result<(), String> {
     let [method, shape, message @ ..] = input else { return Ok(()) };
     let methods = methods();
@@ -135,7 +136,7 @@ pub(crate) fn grpc(input: &[u8]) -> Result<(), String> {
     member::send(if service == PEER { Port::Peer } else { Port::Client }, &bytes)
 }
 
-/// Returns requests to the JSON gateway.
+/// Seed inputs for [`json`].
 pub(crate) fn json_corpus() -> Vec<Vec<u8>> {
     let blown_up = [
         ("kv/txn", 7, r#"{"compare":[|{},|{}]}"#),
@@ -152,7 +153,8 @@ pub(crate) fn json_corpus() -> Vec<Vec<u8>> {
     inputs
 }
 
-/// Posts a body to the JSON gateway. The part between the first two bars is repeated.
+/// Posts a body to the JSON gateway. A body of the form `a|b|c` is sent as `a`, many copies of `b`,
+/// and `c`.
 pub(crate) fn json(input: &[u8]) -> Result<(), String> {
     let [path, shape, body @ ..] = input else { return Ok(()) };
     let body = match body.splitn(3, |byte| *byte == b'|').collect::<Vec<_>>()[..] {

@@ -1,4 +1,5 @@
-//! Certificates: the operator's files, and the chains that clients present.
+//! Fuzzes the TLS files that an operator configures, and the certificate chains that clients
+//! present.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -18,7 +19,7 @@ const ALICE: &[u8] = include_bytes!("corpus/alice.pem");
 const DEEP: &[u8] = include_bytes!("corpus/deep.pem");
 const MIDDLE: &[u8] = include_bytes!("corpus/middle.pem");
 
-/// Certificates that clients may use: each leaf, with the ones above it.
+/// Valid client chains: a leaf, followed by its intermediates.
 const CHAINS: [&[&[u8]]; 6] = [
     &[ALICE],
     &[DEEP, MIDDLE],
@@ -32,8 +33,8 @@ fn der(pem: &[u8]) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem).expect("a certificate")
 }
 
-/// Writes the files of a server and loads them. The revocation list may be empty. Otherwise, the
-/// server reads it again for each client.
+/// Writes a server's TLS files to `directory` and loads them. An empty `revoked` means no CRL. With
+/// a CRL, `directory` must outlive the result, which rereads the file for every client.
 fn load(directory: &Path, [certificate, key, authority, revoked]: [&[u8]; 4]) -> Option<ServerTls> {
     let write = |name: &str, content: &[u8]| {
         let path = directory.join(name);
@@ -53,13 +54,14 @@ fn load(directory: &Path, [certificate, key, authority, revoked]: [&[u8]; 4]) ->
     ServerTls::load(options, PLATFORM.clone()).ok()
 }
 
-/// Returns the files of a server. The first byte of an input says which file it is.
+/// Seed inputs for [`read_file`]. The first byte selects the file to replace: certificate, key, CA
+/// or CRL.
 pub(crate) fn files() -> Vec<Vec<u8>> {
     let files = [(0, ALICE), (1, KEY), (2, AUTHORITY), (2, OLD_AUTHORITY), (3, REVOKED)];
     files.map(|(which, content): (u8, &[u8])| [&[which][..], content].concat()).into()
 }
 
-/// Loads a server with one file changed, and checks a client with it.
+/// Loads the TLS configuration with one file replaced by the input, and verifies a client with it.
 pub(crate) fn read_file(input: &[u8]) -> Result<(), String> {
     thread_local! {
         static DIRECTORY: tempfile::TempDir = tempfile::tempdir().expect("a directory");
@@ -69,13 +71,14 @@ pub(crate) fn read_file(input: &[u8]) -> Result<(), String> {
     files[usize::from(*which) % files.len()] = content;
     let server = DIRECTORY.with(|directory| load(directory.path(), files));
     if let Some(server) = server {
-        // The client may be rejected, because its CA may be another one now.
+        // Either result is fine, since the input may have replaced the client's CA.
         let _ = server.judge(&[der(ALICE)]);
     }
     Ok(())
 }
 
-/// Returns the chains of clients. The length of each certificate stands before it, in two bytes.
+/// Seed inputs for [`read_chain`]: DER certificates, each prefixed with its length as a big-endian
+/// `u16`.
 pub(crate) fn chains() -> Vec<Vec<u8>> {
     let encode = |chain: &[&[u8]]| {
         let each = chain.iter().flat_map(|pem| {
@@ -88,7 +91,7 @@ pub(crate) fn chains() -> Vec<Vec<u8>> {
     CHAINS.iter().map(|chain| encode(chain)).collect()
 }
 
-/// Checks a chain. No changed certificate may be accepted.
+/// Verifies a client's chain. Fails if it is accepted with a leaf that isn't one of [`CHAINS`].
 pub(crate) fn read_chain(input: &[u8]) -> Result<(), String> {
     static SERVER: LazyLock<ServerTls> = LazyLock::new(|| {
         let directory = tempfile::tempdir().expect("a directory");

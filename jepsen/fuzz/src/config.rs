@@ -1,12 +1,12 @@
-//! Command lines, the environment, the configuration file, and URLs.
+//! Fuzzes the parsers for flags, environment variables, the configuration file and URLs.
 
 use std::collections::BTreeMap;
 use std::io::{Seek, SeekFrom, Write};
 
 use mainstay_config::{self as config, Config, LogFormat, LogLine, Url};
 
-/// Returns command lines and environments. Each line is an argument, and the lines after an empty
-/// one are variables.
+/// Seed inputs for [`read_flags`]: one argument per line, then optionally a blank line and one
+/// environment variable per line.
 pub(crate) fn flags() -> Vec<Vec<u8>> {
     let lines = [
         "--name=m1\n--data-dir\n/d\n--listen-client-urls=http://0.0.0.0:2379,https://[::1]:1\n\
@@ -36,11 +36,11 @@ pub(crate) fn flags() -> Vec<Vec<u8>> {
     lines.map(|text| text.as_bytes().to_vec()).into()
 }
 
-/// Reads a command line and an environment.
+/// Parses the input as a command line and an environment.
 pub(crate) fn read_flags(input: &[u8]) -> Result<(), String> {
     let text = String::from_utf8_lossy(input);
     let (flags, variables) = text.split_once("\n\n").unwrap_or((&text, ""));
-    // Such a flag would read files of this machine.
+    // Don't let the fuzzer open arbitrary files through `--config-file` or `ETCD_CONFIG_FILE`.
     if text.to_lowercase().replace('_', "-").contains("config-file") {
         return Ok(());
     }
@@ -52,21 +52,21 @@ pub(crate) fn read_flags(input: &[u8]) -> Result<(), String> {
 fn parse(args: &Vec<String>, env: &BTreeMap<String, String>) -> Result<(), String> {
     match config::parse(args, env) {
         Ok(parsed) => {
-            follow(parsed.config);
+            run_startup_steps(parsed.config);
             check_log(&parsed.log)
         }
         Err(exit) => {
             let (stdout, stderr) = exit.render("now");
             if exit.code != 0 && stdout.is_empty() && stderr.is_empty() {
-                return Err(format!("it ends with code {} and no word", exit.code));
+                return Err(format!("it exits with code {} without a message", exit.code));
             }
             check_log(&exit.log)
         }
     }
 }
 
-/// Takes the steps of a start that only depend on the configuration.
-fn follow(mut config: Config) {
+/// Runs the startup steps that depend only on the configuration, with made-up DNS results.
+fn run_startup_steps(mut config: Config) {
     for host in ["10.0.0.1", "fe80::1"] {
         if config.needs_default_host() {
             config.use_default_host(host);
@@ -74,11 +74,11 @@ fn follow(mut config: Config) {
     }
     let addresses = config.addresses_to_resolve().into_iter();
     let resolved = addresses.map(|address| (address, Ok("10.0.0.1:1".to_owned()))).collect();
-    // The flags may contradict each other, and then the server does not start.
+    // Contradictory flags give an error here, which is fine. We only look for panics.
     let _ = config.check_bootstrap(&resolved);
 }
 
-/// Each line must be one JSON object, because tools read the log.
+/// Checks that each entry renders as a single line of valid JSON, which log collectors rely on.
 fn check_log(lines: &[LogLine]) -> Result<(), String> {
     for line in lines {
         let text = line.render(LogFormat::Json, "now");
@@ -90,7 +90,6 @@ fn check_log(lines: &[LogLine]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns configuration files.
 pub(crate) fn files() -> Vec<Vec<u8>> {
     let texts = [
         "name: m1\ndata-dir: '/d'\nlisten-client-urls: \
@@ -111,7 +110,6 @@ pub(crate) fn files() -> Vec<Vec<u8>> {
     texts.map(|text| text.as_bytes().to_vec()).into()
 }
 
-/// Reads a configuration file.
 pub(crate) fn read_file(input: &[u8]) -> Result<(), String> {
     thread_local! {
         static FILE: tempfile::NamedTempFile = tempfile::NamedTempFile::new().expect("a file");
@@ -125,7 +123,6 @@ pub(crate) fn read_file(input: &[u8]) -> Result<(), String> {
     parse(&vec!["mainstay".to_owned(), "--config-file".to_owned(), path], &BTreeMap::new())
 }
 
-/// Returns URLs.
 pub(crate) fn urls() -> Vec<Vec<u8>> {
     let texts = [
         "http://localhost:2379",
@@ -139,8 +136,8 @@ pub(crate) fn urls() -> Vec<Vec<u8>> {
     texts.map(|text| text.as_bytes().to_vec()).into()
 }
 
-/// Reads a URL. Its string form must lead to the same URL, because the membership stores URLs as
-/// strings.
+/// Parses a URL, and checks that its string form parses to the same URL. This matters because the
+/// membership stores URLs as strings.
 pub(crate) fn read_url(input: &[u8]) -> Result<(), String> {
     let Ok(url) = Url::parse(&String::from_utf8_lossy(input)) else { return Ok(()) };
     let again = Url::parse(url.as_str())

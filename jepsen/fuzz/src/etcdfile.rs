@@ -1,18 +1,18 @@
-//! Damages files of etcd, and reads them with the readers of `mainstayutl`.
+//! Corrupts etcd's database and WAL files, and feeds them to the readers that `mainstayutl` uses.
 //!
-//! The input of a case is only the seed of the damage. A case takes a sound file, flips bits, cuts
-//! the file, swaps or copies parts of it, or writes huge numbers into it. Some cases then correct
-//! the checksums, as somebody would who wants to harm the reader.
+//! The fuzzer's input only seeds a random number generator. Each case starts from a valid file and
+//! flips bits, overwrites fields with boundary values, copies, swaps or zeroes pages, or truncates
+//! or extends the file. Some cases then recompute the checksums, as an attacker would.
 //!
 //! # What a reader must do
-//! - It ends, and it does not panic.
-//! - It reads a few times the length of the file at most, and never asks for more memory than the
-//!   file has bytes.
-//! - It returns an error or the right result. For a log, an earlier state of the log is right too,
-//!   because a log that was cut between two records looks like one.
+//! - Terminate without panicking.
+//! - Read no more than [`PASSES_MAX`] times the file's length in total, and never use a read buffer
+//!   larger than the file (both with an allowance of [`BUFFER_BYTES`]).
+//! - Return either an error or the correct result. For a WAL, an earlier state is also correct,
+//!   because a WAL truncated at a record boundary is indistinguishable from one.
 //!
-//! A database has no checksums. So each damaged place may change one row without a notice. Backups
-//! end with a hash, which must reveal every change.
+//! bbolt's data pages have no checksums, so each corruption may silently change one row. A backup
+//! ends with a hash, however, which must detect any change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,17 +28,17 @@ use prost::encoding::{decode_varint, encode_varint};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Returns inputs, which are only seeds.
+/// Seed inputs for both targets. Any bytes will do, since they only seed the generator.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
     (0..16u64).map(|seed| seed.to_le_bytes().to_vec()).collect()
 }
 
-/// Damages a database or a backup and reads it. The input decides about the damage.
+/// Reads a database or backup with the corruption that `input` selects.
 pub(crate) fn read_database(input: &[u8]) -> Result<(), String> {
     database(&mut random(input)).map(drop)
 }
 
-/// Damages a log and reads it. The input decides about the damage.
+/// Reads a WAL with the corruption that `input` selects.
 pub(crate) fn read_log(input: &[u8]) -> Result<(), String> {
     log(&mut random(input)).map(drop)
 }
@@ -51,23 +51,24 @@ fn random(input: &[u8]) -> StdRng {
     StdRng::from_seed(seed)
 }
 
-/// A file in memory that cannot be read for ever.
+/// A read-only in-memory file that tracks how it is read. Reads fail once they exceed
+/// [`PASSES_MAX`], which stops a reader that would loop forever.
 #[derive(Clone)]
-struct Memory {
+struct MemoryFile {
     bytes: Arc<Vec<u8>>,
-    /// The number of bytes that were read.
+    /// The total bytes read, plus one per call so that empty reads count too.
     read: Arc<AtomicU64>,
-    /// The longest buffer.
+    /// The size of the largest buffer passed to `read_at`.
     longest: Arc<AtomicU64>,
 }
 
-/// The number of bytes that the readers may ask for at a time, even if the file is shorter.
+/// The buffer size that a reader may always use, even if the file is smaller.
 const BUFFER_BYTES: u64 = 1 << 20;
 
-/// How often the readers of one case may read the file.
+/// How many times the readers may read the whole file in one case.
 const PASSES_MAX: u64 = 200;
 
-impl Memory {
+impl MemoryFile {
     fn new(bytes: Vec<u8>) -> Self {
         Self { bytes: Arc::new(bytes), read: Arc::default(), longest: Arc::default() }
     }
@@ -77,7 +78,7 @@ impl Memory {
         let longest = self.longest.load(Ordering::Relaxed);
         if read > PASSES_MAX * (len + BUFFER_BYTES) {
             return Err(format!(
-                "the reader does not end: it has read {read} bytes of a file with {len}"
+                "the reader does not terminate: it has read {read} bytes of a file with {len}"
             ));
         }
         if longest > len.max(BUFFER_BYTES) {
@@ -91,7 +92,7 @@ fn rejected<T>() -> io::Result<T> {
     Err(io::ErrorKind::PermissionDenied.into())
 }
 
-impl DiskFile for Memory {
+impl DiskFile for MemoryFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         self.longest.fetch_max(buf.len() as u64, Ordering::Relaxed);
         let rest = usize::try_from(offset).ok().and_then(|at| self.bytes.get(at..));
@@ -123,9 +124,9 @@ impl DiskFile for Memory {
     }
 }
 
-/// A directory in memory that cannot be changed.
+/// A read-only in-memory directory.
 #[derive(Clone)]
-struct Directory(Arc<BTreeMap<String, Memory>>);
+struct Directory(Arc<BTreeMap<String, MemoryFile>>);
 
 impl Disk for Directory {
     fn share(&self) -> Arc<dyn Disk> {
@@ -183,8 +184,8 @@ impl Disk for Directory {
     }
 }
 
-/// Numbers that programs often treat wrongly.
-const NUMBERS: [u64; 12] = [
+/// Boundary values that tend to expose overflows and missing range checks.
+const BOUNDARY_VALUES: [u64; 12] = [
     0,
     1,
     2,
@@ -199,13 +200,13 @@ const NUMBERS: [u64; 12] = [
     0xffff_ffff_ffff_ffff,
 ];
 
-/// Damages a file at a few places, and returns their number. `important` draws a position that
-/// matters.
+/// Applies up to four random corruptions to `bytes`, and returns an upper bound on their number.
+/// `pick_offset(random, len)` chooses where to corrupt, so that callers can aim at headers.
 fn damage(
     bytes: &mut Vec<u8>,
     random: &mut StdRng,
     page: usize,
-    important: fn(&mut StdRng, usize) -> usize,
+    pick_offset: fn(&mut StdRng, usize) -> usize,
 ) -> usize {
     let places = random.random_range(1..=4);
     for _ in 0..places {
@@ -213,12 +214,12 @@ fn damage(
         if len < 2 * page {
             break;
         }
-        let at = important(random, len).min(len - 9);
+        let at = pick_offset(random, len).min(len - 9);
         let pages = len / page;
         match random.random_range(0..100) {
             0..45 => bytes[at] ^= 1 << random.random_range(0..8),
             45..75 => {
-                let number = NUMBERS[random.random_range(0..NUMBERS.len())];
+                let number = BOUNDARY_VALUES[random.random_range(0..BOUNDARY_VALUES.len())];
                 let width = [1, 2, 4, 8][random.random_range(0..4)];
                 bytes[at..at + width].copy_from_slice(&number.to_le_bytes()[..width]);
             }
@@ -241,7 +242,7 @@ fn damage(
     places
 }
 
-/// A key, its value, and the offset of the value.
+/// A key, its value, and the value's offset in the file.
 type Row = (Vec<u8>, Vec<u8>, u64);
 
 /// Reads all rows of all buckets in one walk.
@@ -261,47 +262,48 @@ fn rows(image: &Image) -> Result<Vec<Row>, String> {
     Ok(rows)
 }
 
-/// A sound database, and its rows.
-struct Sound {
+/// An uncorrupted database, and its rows.
+struct ValidDatabase {
     bytes: Vec<u8>,
     rows: BTreeSet<(Vec<u8>, Vec<u8>)>,
-    /// Whether it has no pages from earlier transactions. A wrong pointer could lead to such a
-    /// page.
+    /// Set if the file has no stale pages from earlier transactions. Only then do we compare rows,
+    /// because a corrupt pointer to a stale page yields old rows that no reader could detect.
     is_packed: bool,
 }
 
 const PAGE_BYTES: usize = 4096;
 
-/// The backups of two etcds, and a database with the same rows and many more, without unused pages.
-fn databases() -> &'static [Sound] {
-    static SOUND: OnceLock<Vec<Sound>> = OnceLock::new();
-    SOUND.get_or_init(|| {
+/// Returns backups from etcd 3.4 and 3.7, and a larger, packed database derived from the latter.
+fn databases() -> &'static [ValidDatabase] {
+    static VALID: OnceLock<Vec<ValidDatabase>> = OnceLock::new();
+    VALID.get_or_init(|| {
         let backups = [
             &include_bytes!("../../../src/store/src/etcdfile/fixtures/etcd-3.4.db")[..],
             &include_bytes!("../../../src/store/src/etcdfile/fixtures/etcd-3.7.db")[..],
         ];
         let packed = pack(backups[1]);
         let files = backups.into_iter().map(|backup| (backup.to_vec(), false));
-        let sound = |(bytes, is_packed): (Vec<u8>, bool)| {
-            let image =
-                Image::open(Box::new(Memory::new(bytes.clone())), "sound").expect("it is sound");
-            let rows = rows(&image).expect("it is sound").into_iter();
+        let valid = |(bytes, is_packed): (Vec<u8>, bool)| {
+            let image = Image::open(Box::new(MemoryFile::new(bytes.clone())), "sound")
+                .expect("the fixture is valid");
+            let rows = rows(&image).expect("the fixture is valid").into_iter();
             let rows = rows.map(|(key, value, _)| (key, value)).collect();
-            Sound { bytes, rows, is_packed }
+            ValidDatabase { bytes, rows, is_packed }
         };
-        files.chain([(packed, true)]).map(sound).collect()
+        files.chain([(packed, true)]).map(valid).collect()
     })
 }
 
-/// Writes the rows of a backup to a new database, with a large bucket beside them.
+/// Copies the rows of `backup` to a new database without stale pages, and adds a large bucket.
 fn pack(backup: &[u8]) -> Vec<u8> {
-    let image = Image::open(Box::new(Memory::new(backup.to_vec())), "sound").expect("it is sound");
+    let image = Image::open(Box::new(MemoryFile::new(backup.to_vec())), "sound")
+        .expect("the fixture is valid");
     let write = |mut writer: Writer| {
-        let (mut walk, mut bytes) = (image.walk().expect("it is sound"), Vec::new());
+        let (mut walk, mut bytes) = (image.walk().expect("the fixture is valid"), Vec::new());
         for name in walk.names() {
             writer.bucket(&name);
-            for row in walk.bucket(&name).expect("it is sound") {
-                let (key, value, _) = row.expect("it is sound");
+            for row in walk.bucket(&name).expect("the fixture is valid") {
+                let (key, value, _) = row.expect("the fixture is valid");
                 writer.row(&key, &value);
             }
         }
@@ -319,15 +321,15 @@ fn pack(backup: &[u8]) -> Vec<u8> {
     write(Writer::write(layout)).1
 }
 
-/// Draws a position in a database: mostly in the header of a page or in the table after it.
+/// Picks an offset in a database, biased towards a page's header and the element table after it.
 fn in_header(random: &mut StdRng, len: usize) -> usize {
     let page = random.random_range(0..len.div_ceil(PAGE_BYTES)) * PAGE_BYTES;
     let most = [16, 80, 700, PAGE_BYTES][random.random_range(0..4)];
     page + random.random_range(0..most)
 }
 
-/// Corrects the checksums of the meta pages, as an attacker would.
-fn correct_metas(bytes: &mut [u8]) {
+/// Recomputes the FNV-1a checksums of bbolt's two meta pages, as an attacker would.
+fn fix_meta_checksums(bytes: &mut [u8]) {
     for page in bytes.chunks_exact_mut(PAGE_BYTES).take(2) {
         let step =
             |sum: u64, byte: &u8| (sum ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
@@ -336,55 +338,59 @@ fn correct_metas(bytes: &mut [u8]) {
     }
 }
 
-/// Returns whether the reader rejected the file.
+/// Runs one case on a database. Returns `Ok(true)` if the reader rejected the file, `Ok(false)` if
+/// it accepted it, and `Err` if it misbehaved.
 fn database(random: &mut StdRng) -> Result<bool, String> {
-    let sound = &databases()[random.random_range(0..databases().len())];
-    let mut bytes = sound.bytes.clone();
+    let valid = &databases()[random.random_range(0..databases().len())];
+    let mut bytes = valid.bytes.clone();
     let places = damage(&mut bytes, random, PAGE_BYTES, in_header);
     let is_forged = random.random_range(0..4) == 0;
     if is_forged {
-        correct_metas(&mut bytes);
+        fix_meta_checksums(&mut bytes);
     }
-    let file = Memory::new(bytes.clone());
+    let file = MemoryFile::new(bytes.clone());
     let read = Image::open(Box::new(file.clone()), "damaged").map_err(|error| error.to_string());
     let read = read.and_then(|image| {
-        if image.has_hash() && image.check_hash().is_ok() && bytes != sound.bytes {
+        if image.has_hash() && image.check_hash().is_ok() && bytes != valid.bytes {
             panic!("the hash does not reveal the damage");
         }
-        // The results do not matter, but the calls have to return.
+        // We only care that these calls return without panicking.
         let _ = (MetaBucket::read(&image), status(&image), hash_kv(&image, 0));
         rows(&image)
     });
     file.check()?;
     let Ok(found) = read else { return Ok(true) };
-    if is_forged || !sound.is_packed {
+    if is_forged || !valid.is_packed {
         return Ok(false);
     }
-    if found.len() != sound.rows.len() {
-        return Err(format!("{} rows are there instead of {}", found.len(), sound.rows.len()));
+    if found.len() != valid.rows.len() {
+        return Err(format!("{} rows are there instead of {}", found.len(), valid.rows.len()));
     }
-    let is_damaged = |from: usize, to: usize| bytes.get(from..to) != sound.bytes.get(from..to);
+    let is_damaged = |from: usize, to: usize| bytes.get(from..to) != valid.bytes.get(from..to);
     let wrong = found.into_iter().filter(|(key, value, at)| {
         let at = usize::try_from(*at).expect("the file is short");
-        !sound.rows.contains(&(key.clone(), value.clone()))
+        !valid.rows.contains(&(key.clone(), value.clone()))
             && !is_damaged(at - key.len(), at + value.len())
     });
     match wrong.count() {
-        wrong if wrong > places => Err(format!("{wrong} rows are wrong after {places} damages")),
+        wrong if wrong > places => {
+            Err(format!("{wrong} rows are wrong after {places} corruptions"))
+        }
         _ => Ok(false),
     }
 }
 
-/// A record of a log: its type and its data.
+/// A WAL record's type and payload.
 type WalRecord = (u64, Option<Vec<u8>>);
 
+/// etcd's record type for a CRC record. (2 is an entry, and 3 is a hard state.)
 const CHECKSUM: u64 = 4;
 
 fn varint(bytes: &mut &[u8]) -> u64 {
-    decode_varint(bytes).expect("the log is sound")
+    decode_varint(bytes).expect("the fixture is valid")
 }
 
-/// Splits a sound segment into its records.
+/// Splits an uncorrupted WAL segment into its records.
 fn records(mut bytes: &[u8]) -> Vec<WalRecord> {
     let mut records = Vec::new();
     while bytes.len() >= 8 {
@@ -413,7 +419,8 @@ fn records(mut bytes: &[u8]) -> Vec<WalRecord> {
     records
 }
 
-/// Joins records to a segment with correct checksums. Returns the end of each record too.
+/// Encodes `records` as a WAL segment, continuing the rolling CRC in `checksum`. Also returns the
+/// end offset of each record.
 fn segment(records: &[WalRecord], checksum: &mut u32) -> (Vec<u8>, Vec<usize>) {
     let (mut bytes, mut ends) = (Vec::new(), Vec::new());
     for (kind, data) in records {
@@ -439,35 +446,36 @@ fn segment(records: &[WalRecord], checksum: &mut u32) -> (Vec<u8>, Vec<usize>) {
     (bytes, ends)
 }
 
-/// A sound log of two segments, and what reading returns after a cut between two records.
-struct SoundLog {
+/// An uncorrupted WAL with two segments.
+struct ValidLog {
     segments: [Vec<u8>; 2],
     records: [Vec<WalRecord>; 2],
+    /// The results of reading it with the second segment truncated at each record boundary.
     states: Vec<EtcdWal>,
 }
 
 const NAMES: [&str; 2] =
     ["0000000000000000-0000000000000000.wal", "0000000000000001-000000000000000c.wal"];
 
-/// The part of the log before this index is not needed.
+/// The index from which the reader is asked to recover the log.
 const AFTER: Index = Index(3);
 
-fn read_segments(segments: [Vec<u8>; 2]) -> (Result<EtcdWal, String>, Vec<Memory>) {
-    let files: Vec<Memory> = segments.into_iter().map(Memory::new).collect();
+fn read_segments(segments: [Vec<u8>; 2]) -> (Result<EtcdWal, String>, Vec<MemoryFile>) {
+    let files: Vec<MemoryFile> = segments.into_iter().map(MemoryFile::new).collect();
     let named = NAMES.map(str::to_owned).into_iter().zip(files.iter().cloned());
     let disk = Directory(Arc::new(named.collect()));
     let read = EtcdWal::read(&disk, Path::new("wal"), AFTER).map_err(|error| error.to_string());
     (read, files)
 }
 
-fn logs() -> &'static SoundLog {
-    static SOUND: OnceLock<SoundLog> = OnceLock::new();
-    SOUND.get_or_init(|| {
+fn logs() -> &'static ValidLog {
+    static VALID: OnceLock<ValidLog> = OnceLock::new();
+    VALID.get_or_init(|| {
         let mut first = records(
             include_bytes!("../../../src/store/src/etcdfile/fixtures/etcd-3.7.wal").as_slice(),
         );
         let metadata = first[1].clone();
-        // The second segment begins before entry 12.
+        // Split the fixture so that the second segment starts with entry 12, as `NAMES` says.
         let is_entry = |record: &WalRecord| record.0 == 2;
         let entries = first.iter().enumerate().filter(|(_, record)| is_entry(record));
         let split = entries.map(|(place, _)| place).nth(11).expect("the log has 18 entries");
@@ -480,8 +488,8 @@ fn logs() -> &'static SoundLog {
         let (two, ends) = segment(&second, &mut checksum);
         let cut = |end: &usize| read_segments([one.clone(), two[..*end].to_vec()]).0;
         let states: Vec<EtcdWal> = ends.iter().filter_map(|end| cut(end).ok()).collect();
-        assert!(states.len() > 5, "the log is sound");
-        SoundLog { segments: [one, two], records: [first, second], states }
+        assert!(states.len() > 5, "the fixture is valid");
+        ValidLog { segments: [one, two], records: [first, second], states }
     })
 }
 
@@ -489,28 +497,28 @@ fn anywhere(random: &mut StdRng, len: usize) -> usize {
     random.random_range(0..len)
 }
 
-/// Returns whether the reader rejected the log.
+/// Runs one case on a WAL. The result has the same meaning as for [`database`].
 fn log(random: &mut StdRng) -> Result<bool, String> {
-    let sound = logs();
+    let valid = logs();
     if random.random_range(0..3) == 0 {
-        return forged_log(random, sound);
+        return forged_log(random, valid);
     }
-    let mut segments = sound.segments.clone();
+    let mut segments = valid.segments.clone();
     let place = random.random_range(0..2);
     damage(&mut segments[place], random, 64, anywhere);
     let (read, files) = read_segments(segments);
-    files.iter().try_for_each(Memory::check)?;
+    files.iter().try_for_each(MemoryFile::check)?;
     match read {
         Err(_) => Ok(true),
-        Ok(found) if sound.states.contains(&found) => Ok(false),
+        Ok(found) if valid.states.contains(&found) => Ok(false),
         Ok(found) => Err(format!("a damaged log was read as {found:?}")),
     }
 }
 
-/// Damages the content of a record and corrects all checksums. The reader cannot know the truth
-/// then, but it must end.
-fn forged_log(random: &mut StdRng, sound: &SoundLog) -> Result<bool, String> {
-    let mut records = sound.records.clone();
+/// Removes, duplicates or corrupts records, and then recomputes all checksums. The reader can't
+/// always detect this, so we accept any result as long as it terminates within its limits.
+fn forged_log(random: &mut StdRng, valid: &ValidLog) -> Result<bool, String> {
+    let mut records = valid.records.clone();
     for _ in 0..random.random_range(1..4) {
         let segment = &mut records[random.random_range(0..2)];
         let place = random.random_range(0..segment.len());
@@ -522,7 +530,10 @@ fn forged_log(random: &mut StdRng, sound: &SoundLog) -> Result<bool, String> {
                 let Some(data) = &mut segment[place].1 else { continue };
                 let at = random.random_range(0..=data.len());
                 let mut number = Vec::new();
-                encode_varint(NUMBERS[random.random_range(0..NUMBERS.len())], &mut number);
+                encode_varint(
+                    BOUNDARY_VALUES[random.random_range(0..BOUNDARY_VALUES.len())],
+                    &mut number,
+                );
                 let end = (at + random.random_range(0..3)).min(data.len());
                 data.splice(at..end, number);
             }
@@ -534,9 +545,9 @@ fn forged_log(random: &mut StdRng, sound: &SoundLog) -> Result<bool, String> {
     let mut checksum = 0;
     let segments = records.map(|records| segment(&records, &mut checksum).0);
     let (read, files) = read_segments(segments);
-    files.iter().try_for_each(Memory::check)?;
+    files.iter().try_for_each(MemoryFile::check)?;
     if let Ok(wal) = &read {
-        // These also work with the numbers in the log.
+        // These methods compute with numbers from the WAL, so they must not panic either.
         let _ = (wal.barrier(AFTER), wal.position_at(Index(u64::MAX)));
         let _ = wal.members.at(Index(u64::MAX), |_| true);
     }
@@ -551,10 +562,10 @@ mod tests {
     fn damaged_files_of_etcd_give_an_error_or_the_right_result() {
         let readers: [(fn(&mut StdRng) -> Result<bool, String>, u64); 2] =
             [(database, 1_500), (log, 6_000)];
-        for (judge, cases) in readers {
+        for (run_case, cases) in readers {
             let mut rejected = 0;
             for case in 0..cases {
-                match judge(&mut random(&case.to_le_bytes())) {
+                match run_case(&mut random(&case.to_le_bytes())) {
                     Ok(is_rejected) => rejected += u64::from(is_rejected),
                     Err(wrong) => panic!("case {case}: {wrong}"),
                 }

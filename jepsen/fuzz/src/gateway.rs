@@ -1,19 +1,20 @@
-//! The bodies of the JSON gateway. The first byte of an input chooses the path, and the second one
-//! the length of the pieces in which the body arrives.
+//! Fuzzes the JSON gateway's request parser. The first byte of an input selects the path, the
+//! second is the size of the chunks in which the body arrives (0 for a single chunk), and the rest
+//! is the body.
 //!
-//! A message that the gateway has read must be the same after another round through JSON.
+//! Every message that the gateway accepts must survive a round trip through JSON unchanged.
 
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 use mainstay_server::Translator;
 
-/// The longest text of a message with etcd's default limit.
+/// The maximum size of a message's JSON text under etcd's default request limit.
 const TEXT_BYTES_MAX: usize = 4 << 20;
 
 static TRANSLATOR: LazyLock<Translator> = LazyLock::new(|| Translator::new(TEXT_BYTES_MAX));
 
-/// Returns a body for most paths.
+/// Seed inputs for [`read`], covering the main kinds of request.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let bodies = [
         (
@@ -54,19 +55,19 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
     bodies.map(|(path, body)| [&[number(path), 0], body.as_bytes()].concat()).into()
 }
 
-/// Returns the byte that stands for a path.
+/// Returns the input byte that selects `path`.
 pub(crate) fn number(path: &str) -> u8 {
     let place = TRANSLATOR.paths().position(|known| known == path).expect("a path");
     u8::try_from(place).expect("few paths")
 }
 
-/// Returns the path that a byte stands for.
+/// Returns the path that the input byte `number` selects.
 pub(crate) fn path(number: u8) -> &'static str {
     let paths: Vec<&str> = TRANSLATOR.paths().collect();
     paths[usize::from(number) % paths.len()]
 }
 
-/// Reads a body.
+/// Parses a body, and checks the round trip of each message in it.
 pub(crate) fn read(input: &[u8]) -> Result<(), String> {
     let [path, piece, body @ ..] = input else { return Ok(()) };
     let path = self::path(*path);
@@ -79,7 +80,7 @@ pub(crate) fn read(input: &[u8]) -> Result<(), String> {
         let again = TRANSLATOR.read(path, vec![json.into()]);
         let again = again.map_err(|error| format!("it rejects its own JSON: {error}: {text}"))?;
         if again != [message] {
-            return Err(format!("another round changes the message: {text}"));
+            return Err(format!("a JSON round trip changes the message: {text}"));
         }
     }
     Ok(())

@@ -1,19 +1,20 @@
-//! Fuzzes the decoders in [`TARGETS`], and the ports of a running member.
+//! Fuzzes the decoders in [`TARGETS`] and the ports of a running member ([`MEMBER_TARGETS`]).
 //!
-//! Each target has a few valid inputs. libFuzzer changes them, guided by the code that they reach.
-//! An input fails if one of these things happens:
-//! - The code panics, or the process dies.
-//! - The input costs much more CPU time or memory than its length explains. For a running member,
-//!   [`member`] has the rules.
-//! - The target finds that the meaning has changed, for example after another round through the
-//!   encoder.
+//! Each target has a seed corpus, which libFuzzer mutates under coverage guidance. An input fails
+//! if:
+//! - the code panics or the process crashes;
+//! - it takes far more CPU time or memory than its length justifies (see [`member`] for the limits
+//!   that apply to a running member); or
+//! - the target's own check fails, typically that a decoded value survives an encode/decode round
+//!   trip.
 //!
-//! `scripts/long/fuzz` builds this program with the feature `libfuzzer`, which needs a C++
-//! compiler. Without the feature, the program replays files: `jepsen-fuzz TARGET FILE…`. The tests
-//! run the valid inputs, damaged copies of them, and past failures.
+//! `scripts/long/fuzz` builds this program with the `libfuzzer` feature, which needs a C++
+//! compiler. Without that feature, the program only replays saved inputs:
+//! `jepsen-fuzz TARGET FILE…`. The unit tests run each seed corpus, bit-flipped copies of it, and
+//! inputs that failed in the past.
 //!
-//! A new decoder needs one function for its valid inputs, one that reads an input, and a row in
-//! [`TARGETS`].
+//! To fuzz a new decoder, write one function that returns its seed inputs and one that runs an
+//! input, and add them to [`TARGETS`].
 
 #![cfg_attr(feature = "libfuzzer", no_main)]
 
@@ -33,25 +34,26 @@ mod tokens;
 
 use std::time::Duration;
 
-/// The most CPU time that the calling thread may take for one input.
+/// The CPU time that a decoder may spend on one input.
 const TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The most memory that the calling thread may need for one input: a fixed part, and a part for
-/// each byte.
-const MEMORY_MAX: (usize, usize) = (32 << 20, 256);
+/// A decoder's peak heap usage may be this much, plus [`MEMORY_PER_INPUT_BYTE`] for each input
+/// byte.
+const MEMORY_BASE: usize = 32 << 20;
+const MEMORY_PER_INPUT_BYTE: usize = 256;
 
-/// A decoder or a port.
+/// Something to fuzz: a decoder, or a port of a running member.
 struct Target {
-    /// The name on the command line.
     name: &'static str,
-    /// Returns valid inputs.
+    /// Returns the seed inputs.
     #[cfg_attr(not(any(test, feature = "libfuzzer")), expect(dead_code))]
     corpus: fn() -> Vec<Vec<u8>>,
-    /// Reads an input. The error says what is wrong with the decoder. A rejected input is no error.
+    /// Runs one input. `Err` describes a bug in the code under test; cleanly rejecting an invalid
+    /// input is `Ok`.
     read: fn(&[u8]) -> Result<(), String>,
 }
 
-/// The decoders.
+/// The targets that call a decoder directly, on the current thread.
 #[rustfmt::skip]
 const TARGETS: &[Target] = &[
     Target { name: "gateway", corpus: gateway::corpus, read: gateway::read },
@@ -83,7 +85,8 @@ const MEMBER_TARGETS: &[Target] = &[
 ];
 
 impl Target {
-    /// Finds a target. If there is none, prints the names of all targets and exits.
+    /// Looks up a target. For an unknown name, prints all names and exits with status 2, which is
+    /// how `scripts/long/fuzz` gets the list.
     fn named(name: &str) -> &'static Self {
         TARGETS.iter().chain(MEMBER_TARGETS).find(|target| target.name == name).unwrap_or_else(
             || {
@@ -93,8 +96,9 @@ impl Target {
         )
     }
 
-    /// Runs an input. The error says what is wrong.
-    fn judge(&self, input: &[u8]) -> Result<(), String> {
+    /// Runs one input, and enforces the time and memory limits for decoders. Member targets measure
+    /// their own cost, in [`member`].
+    fn check(&self, input: &[u8]) -> Result<(), String> {
         if MEMBER_TARGETS.iter().any(|target| target.name == self.name) {
             return (self.read)(input);
         }
@@ -105,17 +109,18 @@ impl Target {
         if took > TIME_MAX {
             return Err(format!("it takes {took:?}"));
         }
-        if held > MEMORY_MAX.0 + MEMORY_MAX.1 * input.len() {
+        if held > MEMORY_BASE + MEMORY_PER_INPUT_BYTE * input.len() {
             return Err(format!("it needs {held} bytes of memory for {} bytes", input.len()));
         }
         Ok(())
     }
 }
 
-/// Reads the CPU clock of this thread or process. Other programs on the machine do not change it.
+/// Reads a thread or process CPU clock. Unlike wall time, it doesn't count time spent waiting for a
+/// busy machine.
 fn cpu_time(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the kernel writes one value to this place.
+    // SAFETY: `time` is a valid `timespec`, and `clock_gettime` writes nothing else.
     #[allow(unsafe_code)]
     let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
     assert_eq!(result, 0, "every thread has this clock");
@@ -123,8 +128,8 @@ fn cpu_time(clock: libc::clockid_t) -> Duration {
     Duration::new(seconds.unwrap_or(0), nanos.unwrap_or(0))
 }
 
-/// libFuzzer has the `main` function and reads the command line. So the target's name is in the
-/// variable `FUZZ_TARGET`.
+/// libFuzzer provides `main` and owns the command line, so the target's name comes from the
+/// environment variable `FUZZ_TARGET`.
 #[cfg(feature = "libfuzzer")]
 mod libfuzzer {
     use std::sync::LazyLock;
@@ -134,7 +139,7 @@ mod libfuzzer {
     static TARGET: LazyLock<&Target> =
         LazyLock::new(|| Target::named(&std::env::var("FUZZ_TARGET").unwrap_or_default()));
 
-    /// Writes the valid inputs to the directory in `FUZZ_SEEDS`.
+    /// Writes the seed corpus to the directory named by `FUZZ_SEEDS`, if that is set.
     fn write_seeds() {
         let seeds = (TARGET.corpus)();
         let Some(directory) = std::env::var_os("FUZZ_SEEDS") else { return };
@@ -145,7 +150,7 @@ mod libfuzzer {
     }
 
     libfuzzer_sys::fuzz_target!(init: write_seeds(), |input: &[u8]| {
-        if let Err(why) = TARGET.judge(input) {
+        if let Err(why) = TARGET.check(input) {
             panic!("{}: {why}", TARGET.name);
         }
     });
@@ -157,7 +162,7 @@ fn main() -> std::process::ExitCode {
     let target = Target::named(&arguments.next().unwrap_or_default());
     abort_on_panic();
     let replay = |path: String| {
-        let verdict = target.judge(&std::fs::read(&path)?);
+        let verdict = target.check(&std::fs::read(&path)?);
         println!("{path}: {}", verdict.as_ref().err().map_or("handled well", |why| why));
         anyhow::Ok(verdict.is_ok())
     };
@@ -166,8 +171,8 @@ fn main() -> std::process::ExitCode {
     harness::exit_code(passed)
 }
 
-/// Makes a panic in any thread end the process, as libFuzzer does. Otherwise, nobody would notice
-/// one in a task of the member.
+/// Aborts the process on a panic in any thread, as libFuzzer does. Otherwise, Tokio would catch a
+/// panic in one of the member's tasks, and the input would pass.
 #[cfg(not(feature = "libfuzzer"))]
 fn abort_on_panic() {
     let print = std::panic::take_hook();

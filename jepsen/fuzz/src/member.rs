@@ -1,8 +1,9 @@
-//! A member in this process, and the oracle for amplification: no input may cost much more than its
-//! size explains, unless the member charges that to its memory budget.
+//! Runs a member inside the fuzzer's process, and checks it for amplification: an input must not
+//! cost much more than its size justifies, unless the member charges that cost to its memory
+//! budget.
 //!
-//! The oracle limits the growth of the heap, the number of allocations and the CPU time. It
-//! measures all other threads of the process, so nothing else may run in it.
+//! We limit heap growth, the number of allocations and CPU time. These are measured across the
+//! process, so nothing else (such as another test) may run in it at the same time.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -18,18 +19,18 @@ use tokio::sync::oneshot;
 
 use crate::{cpu_time, memory};
 
-/// A member is replaced after this many inputs, because some inputs change it for good. They turn
-/// authentication on, for example.
+/// We replace the member after this many inputs, because some inputs change it permanently, for
+/// example by enabling authentication.
 const INPUTS_MAX: usize = 500;
-/// The time between two checks whether the member still works on an input.
+/// The interval at which [`until_idle`] checks whether the member is still busy.
 const POLL: Duration = Duration::from_millis(1);
-/// How long the member may work on an input, or take for the next request. Other programs may need
-/// the CPU meanwhile.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// The most bytes that are read from a connection. Some requests have an endless response.
+/// The wall-clock timeout for socket I/O and for the member to become idle. It is generous because
+/// the machine may be loaded.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// We stop reading a response after this many bytes, since some streams never end.
 const READ_MAX: usize = 1 << 20;
 
-/// A port of the member.
+/// The discriminant is an index into `Member::ports`.
 #[derive(Clone, Copy)]
 pub(crate) enum Port {
     Client,
@@ -39,12 +40,13 @@ pub(crate) enum Port {
 
 static MEMBER: Mutex<Option<Member>> = Mutex::new(None);
 
-/// Sends bytes on a new connection. The error says what is wrong with the member.
+/// Sends `bytes` on a new connection. Fails if that costs the member too much, or if it stops
+/// serving afterwards.
 pub(crate) fn send(port: Port, bytes: &[u8]) -> Result<(), String> {
     let mut slot = MEMBER.lock().unwrap_or_else(PoisonError::into_inner);
     let mut verdict = Ok(());
-    // The cost may come from what earlier inputs have stored. So an input fails only if it also
-    // fails twice on a new member.
+    // A high cost may be due to data stored by earlier inputs, so we only report an input that also
+    // fails twice on a fresh member.
     for attempt in 0..3 {
         if attempt == 1 || slot.as_ref().is_some_and(|member| member.inputs >= INPUTS_MAX) {
             slot.take().into_iter().for_each(Member::stop);
@@ -57,7 +59,8 @@ pub(crate) fn send(port: Port, bytes: &[u8]) -> Result<(), String> {
     verdict
 }
 
-/// Returns the id of the member's cluster. It is the same for each new member.
+/// Returns the cluster id, starting a member if necessary. Every member that we start has the same
+/// one.
 pub(crate) fn cluster_id() -> u64 {
     MEMBER
         .lock()
@@ -66,13 +69,14 @@ pub(crate) fn cluster_id() -> u64 {
         .cluster_id
 }
 
-/// Ends the member, if one runs.
+/// Stops the member, if one is running.
 #[cfg(not(feature = "libfuzzer"))]
 pub(crate) fn stop() {
     MEMBER.lock().unwrap_or_else(PoisonError::into_inner).take().into_iter().for_each(Member::stop);
 }
 
-/// What one connection has cost the member, and what may explain that.
+/// What one connection cost the member (`heap_growth`, `allocations`, `cpu`), and what may justify
+/// that: the bytes transferred and the charges to the memory budget.
 #[derive(Clone, Copy, Debug, Default)]
 struct Cost {
     sent: usize,
@@ -87,7 +91,7 @@ impl Cost {
     fn check(self) -> Result<(), String> {
         let Demand { peak, charged } = self.demand;
         let bytes = self.sent + self.received;
-        // The CPU time is that of an instrumented debug build.
+        // The CPU allowance is sized for a debug build with coverage instrumentation.
         let nanos = 500_000_000 + 10_000 * self.sent + 200 * (self.received + charged);
         let excess = if self.heap_growth > (1 << 20) + 8 * self.sent + peak {
             "memory"
@@ -120,7 +124,8 @@ impl Member {
             [0, 1, 2].map(|place| format!("http://127.0.0.1:{}", ports[place]));
         let mut args = vec!["mainstay".to_owned()];
         args.extend(client_flags(&directory.path().join("data").display().to_string(), &client));
-        // The advertised URL decides the ids, which the inputs of peers contain.
+        // The member and cluster ids derive from the advertised peer URL. Keep it fixed, because
+        // saved inputs for the peer port contain the cluster id.
         args.extend(flags(&[
             ("listen-peer-urls", &peer),
             ("listen-metrics-urls", &metrics),
@@ -138,14 +143,15 @@ impl Member {
                 let server =
                     mainstay_server::start(config, runtime).await.expect("the member starts");
                 ready.send(server.local().budget().clone()).expect("the caller waits");
-                // The end of the sender is the end of the member, too.
+                // Dropping the sender also stops the member.
                 let _ = stopped.await;
                 server.stop().await;
             });
             served.expect("the system starts a runtime");
         });
         let budget = is_ready.recv().expect("the member serves");
-        // A large value under the key `k` lets a small request ask for a large response.
+        // Store a 150 kB value under the key `k`, so that a small request can ask for a large
+        // response.
         let put = format!(r#"{{"key":"aw==","value":"{}"}}"#, "dnZ2".repeat(50_000));
         let response =
             request(ports[0], "POST /v3/kv/put", &put).expect("the member accepts a put");
@@ -157,13 +163,13 @@ impl Member {
     }
 
     fn stop(self) {
-        // The member may have ended by itself.
+        // Sending fails if the member's thread has already exited.
         let _ = self.stop.send(());
         let _ = self.thread.join();
     }
 
-    /// Sends bytes, and waits until the member is idle again. Fails if it does not serve
-    /// afterwards.
+    /// Sends `bytes`, waits until the member is idle again, and returns the cost. Fails if the port
+    /// doesn't answer a simple HTTP probe afterwards.
     fn measure(&mut self, port: Port, bytes: &[u8]) -> Result<Cost, String> {
         let probe = if matches!(port, Port::Metrics) { "GET /livez" } else { "GET /version" };
         let port = self.ports[port as usize];
@@ -176,8 +182,8 @@ impl Member {
         memory::begin_process();
         let (cpu, allocations) = (others(), memory::allocations_of_others());
         let mut received = 0;
-        // The member may close the connection at any moment.
-        let _ = converse(port, bytes, &mut received);
+        // I/O errors are expected: the member may close the connection at any point.
+        let _ = send_and_drain(port, bytes, &mut received);
         until_idle(|| false);
         let cost = Cost {
             sent: bytes.len(),
@@ -194,12 +200,12 @@ impl Member {
     }
 }
 
-/// Sends bytes, and reads the response until the member is idle.
-fn converse(port: u16, bytes: &[u8], received: &mut usize) -> io::Result<()> {
+/// Sends `bytes` and drains the response until the member is idle, adding its length to `received`.
+fn send_and_drain(port: u16, bytes: &[u8], received: &mut usize) -> io::Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_nodelay(true)?;
-    stream.set_write_timeout(Some(PATIENCE))?;
-    // The first pieces arrive alone, so the member sees incomplete headers.
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    // Write in two halves, so that the member is likely to see an incomplete request first.
     let (first, rest) = bytes.split_at(bytes.len() / 2);
     stream.write_all(first)?;
     stream.write_all(rest)?;
@@ -216,8 +222,8 @@ fn converse(port: u16, bytes: &[u8], received: &mut usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until twice in a row `step` has made no progress and all other threads sleep. Unlike a
-/// fixed time, that does not depend on the load of the machine.
+/// Polls until, twice in a row, `step` returns `false` (no progress) and all other threads are
+/// asleep, or until [`TIMEOUT`]. Unlike a fixed delay, this works however loaded the machine is.
 fn until_idle(mut step: impl FnMut() -> bool) {
     let (began, mut idle) = (Instant::now(), 0);
     loop {
@@ -226,21 +232,21 @@ fn until_idle(mut step: impl FnMut() -> bool) {
         let states =
             threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
         let awake = states.filter(|state| state.contains(") R ") || state.contains(") D ")).count();
-        // Threads that wake each other may all seem to sleep, because they are not looked at
-        // together.
+        // We read the threads' states one at a time, so threads that keep waking each other may all
+        // appear asleep. Their allocations give them away.
         let has_allocated = memory::allocations_of_others() != allocations;
         idle = if step() || awake > 1 || has_allocated { 0 } else { idle + 1 };
-        if idle == 2 || began.elapsed() > PATIENCE {
+        if idle == 2 || began.elapsed() > TIMEOUT {
             return;
         }
         std::thread::sleep(POLL);
     }
 }
 
-/// Sends a valid request of HTTP/1, and returns the whole response.
+/// Sends a valid HTTP/1.1 request, and returns the raw response including its headers.
 fn request(port: u16, line: &str, body: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(&crate::ports::http1(line, "Connection: close\r\n", body.as_bytes()))?;
     io::read_to_string(stream)
 }

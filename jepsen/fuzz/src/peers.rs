@@ -1,5 +1,5 @@
-//! The messages between members, and the parts of snapshots. Both must read back from what the
-//! reader writes itself.
+//! Fuzzes the decoders for Raft messages and snapshot chunks. Whatever they accept must survive an
+//! encode/decode round trip unchanged.
 
 use mainstay_proto::{internal as wire, raftpb};
 use mainstay_raft::{Envelope, Message as RaftMessage, SnapshotMeta};
@@ -21,7 +21,7 @@ fn envelope(kind: Kind) -> wire::RaftEnvelope {
     wire::RaftEnvelope { from: 1, to: 2, term: 3, kind: Some(kind) }
 }
 
-/// Returns one message of most kinds.
+/// Seed inputs for [`read_message`], covering the main kinds of Raft message.
 pub(crate) fn messages() -> Vec<Vec<u8>> {
     let change = raftpb::ConfChange {
         r#type: Some(0),
@@ -68,7 +68,7 @@ pub(crate) fn messages() -> Vec<Vec<u8>> {
     kinds.into_iter().map(|kind| envelope(kind).encode_to_vec()).collect()
 }
 
-/// Reads a message.
+/// Decodes a Raft message and checks its round trip.
 pub(crate) fn read_message(input: &[u8]) -> Result<(), String> {
     let Ok(read) = wire::RaftEnvelope::decode(input) else { return Ok(()) };
     let Ok(message) = messages::decode(read) else { return Ok(()) };
@@ -79,7 +79,7 @@ pub(crate) fn read_message(input: &[u8]) -> Result<(), String> {
     }
 }
 
-/// Returns one part of each kind.
+/// Seed inputs for [`read_part`]: one snapshot chunk of each kind.
 pub(crate) fn parts() -> Vec<Vec<u8>> {
     let message = wire::InstallSnapshot { position: position(8, 2), conf_state: conf_state() };
     let header = wire::SnapshotHeader {
@@ -103,11 +103,12 @@ pub(crate) fn parts() -> Vec<Vec<u8>> {
     parts.map(|part| wire::SnapshotChunk { part: Some(part) }.encode_to_vec()).into()
 }
 
-/// Reads a part of a snapshot.
+/// Decodes a snapshot chunk and checks its round trip.
 pub(crate) fn read_part(input: &[u8]) -> Result<(), String> {
     let Ok(read) = wire::SnapshotChunk::decode(input) else { return Ok(()) };
     let Ok((part, envelope)) = chunks::decode_chunk(read) else { return Ok(()) };
-    // Only a header contains a message. The others need any message here.
+    // `encode_chunk` always takes an envelope, but only a header chunk contains one. For the other
+    // kinds, a placeholder will do.
     let any = || {
         let meta =
             SnapshotMeta { position: LogPosition::default(), conf_state: Default::default() };

@@ -1,7 +1,7 @@
-//! The ports of a running member. An input contains all bytes that a client sends on one
-//! connection: HTTP/1, WebSocket, and HTTP/2 with gRPC.
+//! Fuzzes the ports of a running member with raw bytes. An input is everything that a client sends
+//! on one connection. The seeds cover HTTP/1.1, WebSocket, and gRPC over HTTP/2.
 //!
-//! [`member`] judges what an input costs.
+//! [`member`] measures what each input costs.
 
 use harness::frame;
 use mainstay_proto::{etcdserverpb as pb, internal as wire};
@@ -9,29 +9,27 @@ use prost::Message;
 
 use crate::member::{self, Port};
 
-/// Sends an input to the port for clients.
 pub(crate) fn read_as_client(input: &[u8]) -> Result<(), String> {
     member::send(Port::Client, input)
 }
 
-/// Sends an input to the port for peers.
 pub(crate) fn read_as_peer(input: &[u8]) -> Result<(), String> {
     member::send(Port::Peer, input)
 }
 
-/// Sends an input to the port for metrics.
 pub(crate) fn read_as_scraper(input: &[u8]) -> Result<(), String> {
     member::send(Port::Metrics, input)
 }
 
-/// Returns a request of HTTP/1.
+/// Encodes an HTTP/1.1 request. `head` is the method and path, and each line of `headers` must end
+/// with CRLF.
 pub(crate) fn http1(head: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     let head =
         format!("{head} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {}\r\n\r\n", body.len());
     [head.as_bytes(), body].concat()
 }
 
-/// Returns a WebSocket connection with one text frame, whose mask is zero.
+/// Encodes a WebSocket handshake, one text frame (with an all-zero mask) and a close frame.
 fn websocket(text: &str) -> Vec<u8> {
     let head = "GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: \
                 websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Protocol: Bearer, \
@@ -42,7 +40,7 @@ fn websocket(text: &str) -> Vec<u8> {
     [head.as_bytes(), &frame, &close].concat()
 }
 
-/// Returns the beginning of an HTTP/2 connection, with windows of 1 MB for responses.
+/// Encodes the HTTP/2 connection preface, and opens flow-control windows of 1 MiB for responses.
 pub(crate) fn preface() -> Vec<u8> {
     let mut bytes = frame::PREFACE.to_vec();
     frame::write(&mut bytes, frame::SETTINGS, 0, 0, &[0, 4, 0, 16, 0, 0]);
@@ -50,7 +48,7 @@ pub(crate) fn preface() -> Vec<u8> {
     bytes
 }
 
-/// Returns an HTTP/2 connection with one gRPC call for each message.
+/// Encodes an HTTP/2 connection with one gRPC call per `(path, message)`.
 fn grpc(calls: &[(&str, Vec<u8>)]) -> Vec<u8> {
     let mut bytes = preface();
     for (stream, (path, message)) in (1..).step_by(2).zip(calls) {
@@ -77,11 +75,11 @@ fn grpc(calls: &[(&str, Vec<u8>)]) -> Vec<u8> {
     bytes
 }
 
-/// Returns an HTTP/2 connection with many requests that have only headers. HPACK lets one byte
-/// stand for a remembered header.
+/// Encodes an HPACK bomb: 500 requests that have only headers, in which a single byte refers to a
+/// large header in the dynamic table.
 fn repeated_headers() -> Vec<u8> {
     let mut bytes = preface();
-    // The header `x` has 3,000 bytes, and gets index 62.
+    // Adds the header `x`, with a 3,000-byte value, to the dynamic table at index 62 (`\xbe`).
     let first = [b"\x83\x86\x84\x40\x01x\x7f\xb9\x16", &[b'v'; 3000][..]].concat();
     frame::write(&mut bytes, frame::HEADERS, frame::END_HEADERS, 1, &first);
     for stream in (3..).step_by(2).take(500) {
@@ -96,7 +94,7 @@ fn repeated_headers() -> Vec<u8> {
     bytes
 }
 
-/// Returns the connections of clients.
+/// Seed inputs for the client port.
 pub(crate) fn for_clients() -> Vec<Vec<u8>> {
     let create = pb::WatchCreateRequest {
         key: "k".into(),
@@ -152,14 +150,14 @@ pub(crate) fn for_clients() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Returns the connections of scrapers and probes.
+/// Seed inputs for the metrics port.
 pub(crate) fn for_scrapers() -> Vec<Vec<u8>> {
     let get = |path: &str| http1(&format!("GET {path}"), "", b"");
     vec![get("/metrics"), get("/health"), get("/readyz?verbose").repeat(20), repeated_headers()]
 }
 
-/// Returns the connections of peers. They know the cluster's id, because the member tells it to
-/// everybody.
+/// Seed inputs for the peer port. They use the real cluster id, which an attacker can get from any
+/// response header.
 pub(crate) fn for_peers() -> Vec<Vec<u8>> {
     let cluster_id = member::cluster_id();
     let hello = wire::PeerHello {

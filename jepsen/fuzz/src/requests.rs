@@ -1,7 +1,7 @@
-//! The messages of clients, and the entries that they become.
+//! Fuzzes the conversion of client requests to commands, and the decoder for log entries.
 //!
-//! A member stores a request in the log of all members. So each command that comes from a request
-//! must read back from its stored form.
+//! Every member applies a command by decoding it from the Raft log, so any command that a request
+//! can produce must survive an encode/decode round trip unchanged.
 
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
@@ -61,7 +61,7 @@ fn txn() -> pb::TxnRequest {
     }
 }
 
-/// Returns requests. The first byte of an input says which kind it is.
+/// Seed inputs for [`read`]. The first byte selects the type: put, range, delete range or txn.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let requests = [
         put("a").encode_to_vec(),
@@ -72,13 +72,13 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
     (0_u8..).zip(requests).map(|(kind, request)| [vec![kind], request].concat()).collect()
 }
 
-/// Converts a request into a command, and reads the command back from its stored form.
+/// Converts a request to a command, and checks the command's round trip.
 pub(crate) fn read(input: &[u8]) -> Result<(), String> {
     let Some((kind, request)) = input.split_first() else { return Ok(()) };
     let op = match kind % 4 {
         0 => pb::PutRequest::decode(request).ok().and_then(|it| convert::put(it).ok()).map(Op::Put),
         1 => {
-            // A read does not become an entry.
+            // Reads don't go through the log, so there is no round trip to check.
             drop(pb::RangeRequest::decode(request).ok().map(convert::range));
             None
         }
@@ -97,16 +97,16 @@ pub(crate) fn read(input: &[u8]) -> Result<(), String> {
         auth_revision: 3,
         ..Command::unmarked(RequestId::anonymous(1), op)
     };
-    survives(&command)
+    check_round_trip(&command)
 }
 
-fn survives(command: &Command) -> Result<(), String> {
+fn check_round_trip(command: &Command) -> Result<(), String> {
     let again =
         Command::decode(&command.encode()).map_err(|error| format!("{error}: {command:?}"))?;
     if again == *command { Ok(()) } else { Err(format!("{command:?} becomes {again:?}")) }
 }
 
-/// Returns entries of the log, as clients and members cause them.
+/// Seed inputs for [`read_entry`]: log entries with and without Mainstay's extension field.
 pub(crate) fn entries() -> Vec<Vec<u8>> {
     let request = |kind: fn(&mut pb::InternalRaftRequest)| {
         let header = pb::RequestHeader {
@@ -144,7 +144,8 @@ pub(crate) fn entries() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Reads an entry. Other members send them, and disks return them.
+/// Decodes a log entry, as received from a peer or read from disk, and checks its round trip.
 pub(crate) fn read_entry(input: &[u8]) -> Result<(), String> {
-    Command::decode(&Bytes::copy_from_slice(input)).map_or(Ok(()), |command| survives(&command))
+    Command::decode(&Bytes::copy_from_slice(input))
+        .map_or(Ok(()), |command| check_round_trip(&command))
 }

@@ -5,19 +5,21 @@ use rand::{RngExt, SeedableRng};
 
 use super::{MEMBER_TARGETS, TARGETS, Target, member};
 
-/// Inputs that once failed.
-const FOUND: &[(&str, &[u8])] = &[
-    // The entry had another id after it was written again.
+/// Inputs that failed in the past, each with the name of its target.
+const REGRESSIONS: &[(&str, &[u8])] = &[
+    // The entry's request id changed in a round trip.
     ("entries", b"\x22\x03\x0a\x01a\xe2\x09\x08\x0a\x06\x28\x05\x10\x03\x18\x09"),
-    // The key was accepted, and then no user could authenticate.
+    // This key was accepted, but no user could authenticate with the tokens that it signed.
     ("token-keys", include_bytes!("../../../src/store/src/auth/fixtures/rsa-damaged.pem")),
 ];
 
-/// Runs the valid inputs of a target, its past failures, and this many copies with a flipped bit.
+/// Runs a target's seed corpus, its past failures, and `damaged` seeds with one bit flipped.
 fn run(target: &Target, damaged: usize) {
     let (corpus, mut random) = ((target.corpus)(), StdRng::seed_from_u64(7));
-    let found =
-        FOUND.iter().filter(|(name, _)| *name == target.name).map(|(_, input)| input.to_vec());
+    let regressions = REGRESSIONS
+        .iter()
+        .filter(|(name, _)| *name == target.name)
+        .map(|(_, input)| input.to_vec());
     let damaged =
         corpus.iter().filter(|input| !input.is_empty()).cycle().take(damaged).cloned().map(
             |mut input| {
@@ -26,8 +28,8 @@ fn run(target: &Target, damaged: usize) {
                 input
             },
         );
-    for input in corpus.iter().cloned().chain(found).chain(damaged) {
-        assert_eq!(target.judge(&input), Ok(()), "{}: {}", target.name, input.escape_ascii());
+    for input in corpus.iter().cloned().chain(regressions).chain(damaged) {
+        assert_eq!(target.check(&input), Ok(()), "{}: {}", target.name, input.escape_ascii());
     }
 }
 
@@ -40,7 +42,7 @@ fn every_decoder_handles_valid_and_damaged_inputs() {
 
 #[test]
 fn a_member_does_not_amplify_valid_and_damaged_inputs() {
-    // The oracle measures the whole process, so this test starts itself again, without the others.
+    // The cost is measured for the whole process, so rerun this test alone in a child process.
     if std::env::var_os("FUZZ_ALONE").is_none() {
         let name = "tests::a_member_does_not_amplify_valid_and_damaged_inputs";
         let mut alone = std::process::Command::new(std::env::current_exe().expect("a program"));
@@ -68,8 +70,8 @@ fn a_wrong_result_and_too_much_memory_are_noticed() {
         if input == b"wrong" { Err("wrong".to_owned()) } else { Ok(()) }
     }
     let target = Target { name: "test", corpus: Vec::new, read };
-    assert_eq!(target.judge(b"fine"), Ok(()));
-    assert_eq!(target.judge(b"wrong"), Err("wrong".to_owned()));
-    let memory = target.judge(b"much").expect_err("too much memory");
+    assert_eq!(target.check(b"fine"), Ok(()));
+    assert_eq!(target.check(b"wrong"), Err("wrong".to_owned()));
+    let memory = target.check(b"much").expect_err("too much memory");
     assert!(memory.contains("bytes of memory"), "{memory}");
 }

@@ -1,4 +1,4 @@
-//! Tokens, and the keys that sign them.
+//! Fuzzes the parsers for auth tokens and for JWT signing keys.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -16,7 +16,7 @@ const P521_PUBLIC: &[u8] = include_bytes!("../../../src/store/src/auth/fixtures/
 const P256: &[u8] = include_bytes!("corpus/alice.key");
 const P256_PUBLIC: &[u8] = include_bytes!("corpus/alice.pem");
 
-/// The time at which the tokens are signed and read.
+/// The fixed time (since the Unix epoch) at which tokens are signed and verified.
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 const TTL: Duration = Duration::from_secs(300);
 
@@ -31,14 +31,14 @@ fn jwt(method: &str, public: Option<&[u8]>, private: Option<&[u8]>) -> Option<Jw
     Jwt::new(method, public, private, TTL, PLATFORM.cryptography()).ok()
 }
 
-/// One signer for each kind of method.
+/// A signer for each of the HMAC, RSA, RSA-PSS and ECDSA families.
 static SIGNERS: LazyLock<Vec<Jwt>> = LazyLock::new(|| {
     let kinds =
         [("HS256", RSA_PUBLIC), ("RS256", RSA), ("PS384", RSA), ("ES256", P256), ("ES512", P521)];
     kinds.map(|(method, key)| jwt(method, None, Some(key)).expect("the key fits")).into()
 });
 
-/// The users of the valid tokens.
+/// Every token that [`SIGNERS`] have issued, with the identity that it stands for.
 static VALID: LazyLock<BTreeMap<String, Identity>> = LazyLock::new(|| {
     let users = (1..).zip(["root", "a\"b\\", ""]);
     let users = users.map(|(revision, user)| Identity { user: user.to_owned(), revision });
@@ -48,13 +48,14 @@ static VALID: LazyLock<BTreeMap<String, Identity>> = LazyLock::new(|| {
     signed.collect()
 });
 
-/// Returns valid tokens of all kinds.
+/// Seed inputs for [`read`]: the valid JWTs, and two simple tokens.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let simple = ["abcdefghijklmnop.17", "x.18446744073709551615"].map(str::to_owned);
     VALID.keys().cloned().chain(simple).map(String::into_bytes).collect()
 }
 
-/// Reads a token. No changed token may be accepted.
+/// Parses the input as a simple token and as a JWT. Fails if the simple token's index is misread,
+/// or if a forged or expired JWT is accepted.
 pub(crate) fn read(input: &[u8]) -> Result<(), String> {
     if let Some(index) = token_index(input) {
         let digits = String::from_utf8_lossy(input).rsplit('.').next().map(str::parse::<u64>);
@@ -70,22 +71,23 @@ pub(crate) fn read(input: &[u8]) -> Result<(), String> {
             return Err(format!("a forged token authenticates {who:?}"));
         }
         if jwt.verify(text, NOW + TTL).is_some() {
-            return Err("a token is accepted after its end".to_owned());
+            return Err("an expired token is accepted".to_owned());
         }
     }
     Ok(())
 }
 
-/// Returns the files of keys.
+/// Seed inputs for [`read_key`]: private and public keys in PEM format.
 pub(crate) fn keys() -> Vec<Vec<u8>> {
     [RSA, RSA_PUBLIC, P521, P521_PUBLIC, P256, P256_PUBLIC].map(<[u8]>::to_vec).into()
 }
 
-/// Reads a key. If it is accepted, it must sign tokens that it accepts itself.
+/// Loads the input as a key for several signing methods. If it is accepted as a private key, the
+/// tokens that it signs must verify.
 pub(crate) fn read_key(input: &[u8]) -> Result<(), String> {
     let who = Identity { user: "root".to_owned(), revision: 3 };
     for method in ["HS384", "RS256", "PS512", "ES256", "ES384", "ES512", "EdDSA"] {
-        // Without a private key, nothing is signed, but reading the key must end well.
+        // A public key can't sign, so we only check that loading it doesn't panic.
         drop(jwt(method, Some(input), None));
         let Some(jwt) = jwt(method, None, Some(input)) else { continue };
         let token =
