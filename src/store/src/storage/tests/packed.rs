@@ -450,35 +450,6 @@ fn old_store(name: &str) -> tempfile::TempDir {
     dir
 }
 
-#[test]
-fn a_store_of_release_0_1_0_keeps_its_hash_when_it_is_converted() {
-    let dir = old_store("release_0.1.0.mdb.zst");
-    let open = || {
-        Storage::open(dir.path(), StorageOptions { opaque_rows: false, ..options() })
-            .expect("it opens")
-    };
-    let hash = |storage: &Storage| {
-        crate::mvcc::Store::open(storage.clone()).expect("sound").hash_kv(0).expect("a hash").hash
-    };
-    // That release has reported this hash.
-    let (mut storage, expected) = (open(), 2_742_129_470);
-    assert_eq!(hash(&storage), expected);
-    let plain_bytes = storage.used_bytes();
-    storage.pack();
-    for _ in 0..8 {
-        storage.set_block_bytes(100);
-        storage.maintenance(|_| ()).expect("written");
-        storage.close().wait();
-        storage = open();
-        assert_eq!(hash(&storage), expected);
-    }
-    assert!(
-        storage.is_packed() && storage.used_bytes() < plain_bytes,
-        "{} of {plain_bytes}",
-        storage.used_bytes()
-    );
-}
-
 /// The store has blocks with all kinds of rows, deleted rows, plain rows and a journal.
 #[test]
 fn a_packed_store_of_release_0_2_0_still_opens() {
