@@ -49,7 +49,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use mainstay_runtime::files::Files;
-use mainstay_store::storage::{Storage, StorageOptions, generations};
+use mainstay_storage::{Storage, StorageOptions, generations};
 
 #[derive(Parser)]
 #[command(name = "jepsen", about = "Tests Mainstay from outside")]

@@ -20,9 +20,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use mainstay_etcdfile::rows::MetaBucket;
+use mainstay_etcdfile::{EtcdWal, Image, Writer, hash_kv, status};
 use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
-use mainstay_store::etcdfile::rows::MetaBucket;
-use mainstay_store::etcdfile::{EtcdWal, Image, Writer, hash_kv, status};
 use mainstay_types::Index;
 use prost::encoding::{decode_varint, encode_varint};
 use rand::rngs::StdRng;
@@ -247,7 +247,7 @@ type Row = (Vec<u8>, Vec<u8>, u64);
 
 /// Reads all rows of all buckets in one walk.
 fn rows(image: &Image) -> Result<Vec<Row>, String> {
-    let text = |error: mainstay_store::etcdfile::FileError| error.to_string();
+    let text = |error: mainstay_etcdfile::FileError| error.to_string();
     let mut walk = image.walk().map_err(text)?;
     let mut rows = Vec::new();
     for name in walk.names() {
@@ -278,8 +278,8 @@ fn databases() -> &'static [ValidDatabase] {
     static VALID: OnceLock<Vec<ValidDatabase>> = OnceLock::new();
     VALID.get_or_init(|| {
         let backups = [
-            &include_bytes!("../../../src/store/src/etcdfile/fixtures/etcd-3.4.db")[..],
-            &include_bytes!("../../../src/store/src/etcdfile/fixtures/etcd-3.7.db")[..],
+            &include_bytes!("../../../src/etcdfile/src/fixtures/etcd-3.4.db")[..],
+            &include_bytes!("../../../src/etcdfile/src/fixtures/etcd-3.7.db")[..],
         ];
         let packed = pack(backups[1]);
         let files = backups.into_iter().map(|backup| (backup.to_vec(), false));
@@ -471,9 +471,8 @@ fn read_segments(segments: [Vec<u8>; 2]) -> (Result<EtcdWal, String>, Vec<Memory
 fn logs() -> &'static ValidLog {
     static VALID: OnceLock<ValidLog> = OnceLock::new();
     VALID.get_or_init(|| {
-        let mut first = records(
-            include_bytes!("../../../src/store/src/etcdfile/fixtures/etcd-3.7.wal").as_slice(),
-        );
+        let mut first =
+            records(include_bytes!("../../../src/etcdfile/src/fixtures/etcd-3.7.wal").as_slice());
         let metadata = first[1].clone();
         // Split the fixture so that the second segment starts with entry 12, as `NAMES` says.
         let is_entry = |record: &WalRecord| record.0 == 2;

@@ -19,8 +19,8 @@ use mainstay_runtime::{Disk, Memory};
 use mainstay_store::datadir::import::{self, ImportError, Options};
 use mainstay_store::datadir::takeover::{self, Progress};
 use mainstay_store::datadir::{self, DataDirPaths};
-use mainstay_store::wal::Wal;
 use mainstay_types::FormatLevel;
+use mainstay_wal::Wal;
 
 use super::member::{LOG, LogContent, RecoveryResult, close, image};
 use super::{Effort, Machine, Row, Trial, run_trial};

@@ -6,17 +6,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, Range, RequestId};
 use mainstay_raft::{Entry, HardState, Payload};
 use mainstay_runtime::Lock;
 use mainstay_runtime::files::Files;
+use mainstay_storage::{Storage, StorageOptions};
 use mainstay_store::cluster::{Change, Member as ClusterMember};
 use mainstay_store::codec::records;
-use mainstay_store::command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, Range, RequestId};
 use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
-use mainstay_store::storage::{Storage, StorageOptions};
-use mainstay_store::wal::{self, Mark, Wal, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{ClusterId, FormatLevel, Index, LeaseId, LogPosition, NodeId, Term};
+use mainstay_wal::{self as wal, Mark, Wal, WalBatch, WalOptions, WalRecord};
 
 use crate::runtime::disk::{HostDisk, SimDisk};
 

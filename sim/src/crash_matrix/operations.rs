@@ -5,13 +5,13 @@ use std::path::Path;
 
 use mainstay_raft::{Entry, HardState};
 use mainstay_runtime::Disk;
+use mainstay_storage::{Copied, Storage, StorageOptions, generations};
 use mainstay_store::datadir::log_folder;
 use mainstay_store::machine::snapshot::{Receiver, Sender};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::CompactionProgress;
-use mainstay_store::storage::{Copied, Storage, StorageOptions, generations};
-use mainstay_store::wal::Suffix;
 use mainstay_types::{FormatLevel, Index, NodeId, Term};
+use mainstay_wal::Suffix;
 
 use super::member::{Act, INITIAL_MEMBERS, LOG, Stage, close, convert, stringify_error};
 

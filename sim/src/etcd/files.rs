@@ -6,8 +6,8 @@ use std::io;
 use std::path::Path;
 
 use checker::op::EventKind;
+use mainstay_etcdfile::Writer;
 use mainstay_proto::{etcdserverpb as pb, leasepb, mvccpb, raftpb, snappb, walpb};
-use mainstay_store::etcdfile::Writer;
 use prost::Message;
 
 use super::raft::{Entry, HardState, Record, upto};

@@ -37,7 +37,7 @@ use checker::op::{
 use mainstay_raft::Payload;
 use mainstay_store::cluster::Member;
 use mainstay_store::machine::bootstrap_entries;
-use mainstay_store::wal::Recovered;
+use mainstay_wal::Recovered;
 
 pub use self::files::files_of_etcd;
 use self::raft::{Entry, Group, HardState, Record, len, upto};

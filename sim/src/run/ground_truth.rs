@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use checker::blob::Blob;
 use checker::op::{Change, EventKind, KeyValue};
 use checker::verdict::GroundTruth;
-use mainstay_store::command::Event;
+use mainstay_command::Event;
 use mainstay_store::machine::Changes;
 use mainstay_types::Revision;
 

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use mainstay_command::{Fence, FenceChange};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_store::command::{Fence, FenceChange};
 
 use super::{Act, Held, Scene, calm, must, play};
 use crate::run::Options;

@@ -14,7 +14,7 @@ use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::files::Files;
 use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::wal::{Wal, WalOptions};
+use mainstay_wal::{Wal, WalOptions};
 use pb::alarm_request::AlarmAction;
 
 use super::{Act, Held, Scene, calm, must, play};

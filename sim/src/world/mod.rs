@@ -595,7 +595,7 @@ fn open_stores(root: &Path) -> usize {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 dirs.push(entry.path());
             } else if entry.file_name() == "data.mdb" {
-                let closing = mainstay_store::storage::closing(&dir);
+                let closing = mainstay_storage::closing(&dir);
                 open += usize::from(closing.is_some_and(|closing| !closing.is_closed()));
             }
         }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use mainstay_client::Client;
+use mainstay_etcdfile::{self as etcdfile, Image, rows};
 use mainstay_proto::authpb::{Permission, Role, User};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::leasepb::Lease;
 use mainstay_runtime::Worker;
-use mainstay_store::etcdfile::{self, Image, rows};
 use prost::Message;
 
 use crate::cluster::{self, CALL_LIMIT};

@@ -8,7 +8,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("cli", "manuals utl ctl"),
     ("net", "listener grpc channel silence http1_client options caller http2 tls"),
     ("server", "start http api maintenance frontend driver transport common"),
-    ("store", "datadir codec machine watch auth cluster lease mvcc etcdfile command wal storage"),
+    ("store", "datadir codec machine auth cluster lease mvcc"),
 ];
 
 fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
@@ -96,8 +96,8 @@ fn test_code_is_known_by_its_attribute() {
         "use a;\n#[cfg(test)]\nmod tests {\n    fn f() {\n    }\n}\n// Comment.\nfn g() {}\n";
     assert_eq!(code(text), [(1, "use a;"), (8, "fn g() {}")]);
     let names: Vec<String> = production_files().into_iter().map(|(name, _)| name).collect();
-    assert!(names.iter().any(|name| name == "store/watch/hub/mod.rs"));
-    assert!(!names.iter().any(|name| name == "store/watch/model.rs" || name == "cli/tidy.rs"));
+    assert!(names.iter().any(|name| name == "watch/hub/mod.rs"));
+    assert!(!names.iter().any(|name| name == "watch/model.rs" || name == "cli/tidy.rs"));
     assert!(!names.iter().any(|name| name.starts_with("store/mvcc/tests/")));
 }
 
@@ -133,7 +133,7 @@ fn imports_are_found_within_braces() {
 #[test]
 fn lmdb_does_not_know_the_packed_format() {
     let files = production_files();
-    for (name, text) in files.iter().filter(|it| it.0.starts_with("store/storage/lmdb")) {
+    for (name, text) in files.iter().filter(|it| it.0.starts_with("storage/lmdb")) {
         assert!(!text.contains("packed::") && !text.contains("view::"), "{name}");
     }
 }

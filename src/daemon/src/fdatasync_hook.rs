@@ -7,7 +7,7 @@
 
 use std::ffi::c_int;
 
-use mainstay_store::storage::before_sync;
+use mainstay_storage::before_sync;
 
 /// Syncs a file, as `fdatasync(2)` does.
 #[unsafe(no_mangle)]
@@ -24,7 +24,7 @@ extern "C" fn fdatasync(file: c_int) -> c_int {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use mainstay_store::storage::{Storage, StorageOptions};
+    use mainstay_storage::{Storage, StorageOptions};
 
     pub(super) static CALLS: AtomicUsize = AtomicUsize::new(0);
 

@@ -59,6 +59,8 @@ pub mod latest;
 mod limits;
 mod log_limit;
 mod lookups;
+#[cfg(feature = "testing")]
+pub mod mem_disk;
 mod memory;
 pub mod observe;
 mod process;
@@ -68,7 +70,7 @@ pub mod work;
 mod yielding;
 
 pub use calendar::timestamp;
-pub use limits::address_bytes_max;
+pub use limits::{address_bytes_max, machine_page_bytes};
 pub use log_limit::LogLimit;
 pub use memory::Memory;
 

@@ -78,6 +78,15 @@ pub(super) fn no_thread(name: &str, error: &io::Error) -> io::Error {
     ))
 }
 
+/// Returns the size of this machine's memory pages. On ARM64, it may be 4, 16 or 64 KiB. LMDB gives
+/// a new store pages of this size, up to 32 KiB, and an existing store keeps its own.
+#[allow(unsafe_code)]
+pub fn machine_page_bytes() -> usize {
+    // SAFETY: The call has no preconditions. We use libc because rustix's equivalent crashes under
+    // Valgrind.
+    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("POSIX defines the size")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

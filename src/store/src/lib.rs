@@ -1,5 +1,5 @@
-//! Everything that a member stores: the write-ahead log, the MVCC store on LMDB, and the state
-//! machine above them.
+//! The replicated state of a member: the MVCC store, the tables of users, members and leases, the
+//! state machine above them, and the data directory that holds them together with the WAL.
 //!
 //! No module here knows gRPC, sockets or flags. ARCHITECTURE.md has the map of all modules.
 
@@ -9,12 +9,7 @@
 pub mod auth;
 pub mod cluster;
 pub mod codec;
-pub mod command;
 pub mod datadir;
-pub mod etcdfile;
 pub mod lease;
 pub mod machine;
 pub mod mvcc;
-pub mod storage;
-pub mod wal;
-pub mod watch;

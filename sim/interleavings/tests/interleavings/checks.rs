@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use mainstay_budget::Claim;
+use mainstay_command::{Event, KeyRange, KeyValue};
 use mainstay_runtime::{Instant, Job, Worker};
-use mainstay_store::command::{Event, KeyRange, KeyValue};
-use mainstay_store::watch::{CatchUpBatch, Delivery, Hub, HubOptions, WatchSpec, catch_up};
 use mainstay_types::{ConnectionId, NodeId, Origin, Revision};
+use mainstay_watch::{CatchUpBatch, Delivery, Hub, HubOptions, WatchSpec, catch_up};
 use shuttle::future::block_on;
 use shuttle::sync::mpsc;
 use shuttle::thread;

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_raft::ConfState;
 use mainstay_runtime::files::Files;
+use mainstay_storage::{Storage, StorageOptions, Table, generations};
 use mainstay_store::cluster::Membership;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::lease::{self, Leases};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::{StoredFacts, StoredKey, StoredRow, stored_count};
-use mainstay_store::storage::{Storage, StorageOptions, Table, generations};
-use mainstay_store::wal::{Recovered, Wal, WalOptions};
 use mainstay_types::{ClusterId, LeaseId, LogPosition};
+use mainstay_wal::{Recovered, Wal, WalOptions};
 
 use crate::runtime::disk::HostDisk;
 

@@ -10,10 +10,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_command::RowId;
 use mainstay_raft::Entry;
+use mainstay_storage::Table;
 use mainstay_store::codec::messages;
-use mainstay_store::command::RowId;
-use mainstay_store::storage::Table;
 use mainstay_types::{Index, LogPosition, Revision, Term};
 
 use super::image::{Opened, Tables};

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use madsim::runtime::Runtime;
+use mainstay_command::{Command, DeleteRange, KeyRange, Op, Put, RequestId};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::files::Files;
+use mainstay_storage::{Storage, StorageOptions, WriteTxn, generations};
 use mainstay_store::cluster::{Change, Member};
 use mainstay_store::codec::records;
-use mainstay_store::command::{Command, DeleteRange, KeyRange, Op, Put, RequestId};
 use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
-use mainstay_store::storage::{Storage, StorageOptions, WriteTxn, generations};
-use mainstay_store::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{FormatLevel, LeaseId, NodeId, Term};
+use mainstay_wal::{HardState, Wal, WalBatch, WalOptions, WalRecord};
 
 use super::image::{DiskImage, Opened};
 use super::{check, check_image};

@@ -1,9 +1,9 @@
 use std::os::fd::AsRawFd;
 
 use mainstay_runtime::{Disk as _, OpenMode};
-use mainstay_store::storage::{ChangeSet, Storage, StorageOptions, Table, Write};
-use mainstay_store::wal::{Wal, WalBatch, WalOptions, WalRecord};
+use mainstay_storage::{ChangeSet, Storage, StorageOptions, Table, Write};
 use mainstay_types::{Index, LogPosition, Term};
+use mainstay_wal::{Wal, WalBatch, WalOptions, WalRecord};
 
 use super::*;
 

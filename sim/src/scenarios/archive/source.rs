@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use mainstay_archive::millis;
 use mainstay_client::Client;
+use mainstay_etcdfile::Image;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use mainstay_runtime::DiskFile;
 use mainstay_runtime::files::Files;
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
-use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreOptions, restore};
 use mainstay_store::machine::bootstrap_entries;
-use mainstay_store::wal::WalOptions;
 use mainstay_types::FormatLevel;
+use mainstay_wal::WalOptions;
 
 use super::{Run, client, scratch, violation};
 use crate::invariants::Violation;

@@ -11,9 +11,9 @@ use std::fmt;
 use std::time::Duration;
 
 use mainstay_archive::{Archive, Depth, Report, RestorePoint, State, millis};
+use mainstay_etcdfile::{Image, hash_kv, rows};
 use mainstay_proto::authpb::{Role, User};
 use mainstay_proto::leasepb::Lease;
-use mainstay_store::etcdfile::{Image, hash_kv, rows};
 use prost::Message;
 
 use super::source::{Note, TTL_MIN};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::files::Files;
-use mainstay_store::storage::{Storage, StorageOptions, generations};
+use mainstay_storage::{Storage, StorageOptions, generations};
 use pb::alarm_request::AlarmAction;
 
 use crate::invariants::Violation;

@@ -7,9 +7,9 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mainstay_etcdfile::rows::MetaBucket;
+use mainstay_etcdfile::{self as etcdfile, Image};
 use mainstay_runtime::{DiskFile, Instant};
-use mainstay_store::etcdfile::rows::MetaBucket;
-use mainstay_store::etcdfile::{self, Image};
 use tracing::{error, info};
 
 use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};

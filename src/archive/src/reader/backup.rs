@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
+use mainstay_etcdfile::{Layout, Writer};
 use mainstay_proto::leasepb::Lease;
-use mainstay_store::etcdfile::rows::{self, MetaBucket, RowKey};
-use mainstay_store::etcdfile::{Layout, Writer};
 use mainstay_types::Revision;
 use prost::Message;
 use sha2::{Digest, Sha256};

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use mainstay_store::etcdfile::Image;
+use mainstay_etcdfile::Image;
 
 pub use self::backup::Written;
 pub use self::freshness::Staleness;

@@ -6,10 +6,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt};
+use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
+use mainstay_etcdfile::{Image, hash_rows};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::mvccpb::event::EventType;
-use mainstay_store::etcdfile::rows::{self, MetaBucket, RowKey};
-use mainstay_store::etcdfile::{Image, hash_rows};
 use mainstay_types as types;
 use prost::Message;
 
@@ -403,7 +403,7 @@ pub(super) fn base_rows(
 ) -> Result<(), Error> {
     for found in image.walk()?.bucket(rows::KEY)? {
         let (key, value, offset) = found?;
-        let (row, kv) = mainstay_store::etcdfile::key_row(image, &key, value, offset)?;
+        let (row, kv) = mainstay_etcdfile::key_row(image, &key, value, offset)?;
         each(row, kv)?;
     }
     Ok(())
@@ -422,9 +422,9 @@ pub(super) fn rows_of(revision: Revision) -> impl Iterator<Item = (RowKey, KeyVa
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt, stream};
+    use mainstay_etcdfile::Writer;
     use mainstay_proto::leasepb::Lease;
     use mainstay_proto::mvccpb::Event;
-    use mainstay_store::etcdfile::Writer;
 
     use super::*;
 

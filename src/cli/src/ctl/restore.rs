@@ -7,15 +7,15 @@ use std::path::Path;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts};
+use mainstay_etcdfile::Image;
 use mainstay_runtime::{Disk, Runtime, timestamp};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::import::Import;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMBER, takeover};
-use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
 use mainstay_store::machine::bootstrap_entries;
-use mainstay_store::wal::{WalOptions, is_without_data};
 use mainstay_types::FormatLevel;
+use mainstay_wal::{WalOptions, is_without_data};
 use serde_json::Value;
 
 use super::cli::{Args, integer, switch, text};

@@ -6,8 +6,8 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_config::LogLevel;
 use mainstay_config::goflag::format_duration;
 use mainstay_runtime::{Disk, Runtime};
+use mainstay_storage::Storage;
 use mainstay_store::mvcc::{CompactionProgress, Store};
-use mainstay_store::storage::Storage;
 
 use super::{failed, log, member_store};
 use crate::ctl::cli::{Args, switch, text};

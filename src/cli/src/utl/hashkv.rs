@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use mainstay_command::Rejection;
+use mainstay_etcdfile::{FileHash, hash_kv};
 use mainstay_runtime::Disk;
-use mainstay_store::command::Rejection;
-use mainstay_store::etcdfile::{FileHash, hash_kv};
 use mainstay_store::mvcc::{HashKv, Store};
 use serde_json::Value;
 

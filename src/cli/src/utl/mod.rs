@@ -35,8 +35,8 @@ use std::path::Path;
 
 use clap::{ArgMatches, ColorChoice, Command};
 use mainstay_runtime::{Disk, Runtime};
+use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::storage::{Storage, StorageOptions, generations};
 
 use crate::ctl::cli::{self, Args, duration, text};
 use crate::ctl::completion;
@@ -162,7 +162,7 @@ fn member_store(disk: &dyn Disk, dir: &Path) -> Outcome<Storage> {
 }
 
 /// Opens a backup or a database of etcd.
-fn open(disk: &dyn Disk, path: &std::path::Path) -> Outcome<mainstay_store::etcdfile::Image> {
+fn open(disk: &dyn Disk, path: &std::path::Path) -> Outcome<mainstay_etcdfile::Image> {
     let shown = path.display();
     let file = disk.open(path, mainstay_runtime::OpenMode::Read).map_err(|error| {
         if error.kind() == std::io::ErrorKind::NotFound {
@@ -171,7 +171,7 @@ fn open(disk: &dyn Disk, path: &std::path::Path) -> Outcome<mainstay_store::etcd
             failed(format!("{shown}: {error}"))
         }
     })?;
-    mainstay_store::etcdfile::Image::open(file, shown.to_string()).map_err(failed)
+    mainstay_etcdfile::Image::open(file, shown.to_string()).map_err(failed)
 }
 
 #[cfg(test)]

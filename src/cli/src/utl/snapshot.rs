@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_config::LogLevel;
+use mainstay_etcdfile::{FileStatus, Image, status};
 use mainstay_runtime::{Disk, OpenMode, Runtime};
 use mainstay_store::datadir::salvage::Source;
-use mainstay_store::etcdfile::{FileStatus, Image, status};
 use serde_json::Value;
 
 use super::{failed, log, open, shown};

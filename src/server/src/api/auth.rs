@@ -8,10 +8,10 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use mainstay_command::{AuthOp, KeyRange, Op, Outcome, Permission, Rejection, Secret};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::auth_server::Auth;
 use mainstay_store::auth::Identity;
-use mainstay_store::command::{AuthOp, KeyRange, Op, Outcome, Permission, Rejection, Secret};
 use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Request, Response, Status};
 

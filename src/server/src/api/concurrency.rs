@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_budget::Charge;
-use mainstay_runtime::{Executor, latest};
-use mainstay_store::command::{
+use mainstay_command::{
     Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome,
     Operand, Outcome, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
 };
-use mainstay_store::watch::{Delivery, WatchSpec};
+use mainstay_runtime::{Executor, latest};
 use mainstay_types::{LeaseId, Revision};
+use mainstay_watch::{Delivery, WatchSpec};
 use tokio::sync::{Notify, oneshot};
 use tonic::{Code, Status};
 

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use mainstay_proto::{TXN_DEPTH_MAX, etcdserverpb as pb, mvccpb};
-use mainstay_store::command::{
+use mainstay_command::{
     DeleteRange, KeyValue, OpOutcome, Put, Range, RangeOutcome, Rejection, Txn, TxnOutcome,
 };
+use mainstay_proto::{TXN_DEPTH_MAX, etcdserverpb as pb, mvccpb};
 use tonic::Status;
 
 use super::status::rejected;

@@ -9,11 +9,11 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 
+use mainstay_command::{Event, KeyRange, KeyValue, Rejection, Txn, TxnOp};
 use mainstay_net::grpc::no_memory;
 use mainstay_proto::v3electionpb as pb;
 use mainstay_proto::v3electionpb::election_server::Election;
 use mainstay_runtime::Executor;
-use mainstay_store::command::{Event, KeyRange, KeyValue, Rejection, Txn, TxnOp};
 use mainstay_types::Revision;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;

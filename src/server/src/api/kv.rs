@@ -8,13 +8,13 @@ use std::pin::Pin;
 
 use futures_util::StreamExt;
 use mainstay_budget::Charge;
+use mainstay_command::{KeyValue, Txn};
+use mainstay_command::{
+    LaterOf, LongRange, Op, Outcome, RangeChunk, RangeOutcome, SortOrder, SortTarget,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::Kv;
 use mainstay_runtime::{Executor, Instant};
-use mainstay_store::command::{KeyValue, Txn};
-use mainstay_store::command::{
-    LaterOf, LongRange, Op, Outcome, RangeChunk, RangeOutcome, SortOrder, SortTarget,
-};
 use mainstay_store::mvcc::Read;
 use prost::Message as _;
 use tokio::sync::mpsc;

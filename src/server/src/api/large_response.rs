@@ -8,14 +8,14 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstay_budget::Charge;
+use mainstay_command::{
+    KeyValue, LaterOf, LongRange, OpOutcome, RangeChunk, Rejection, TxnOutcome,
+};
 use mainstay_net::grpc::encoded::Encoded;
 use mainstay_net::grpc::no_memory;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::buggify;
 use mainstay_runtime::{Executor, yield_now};
-use mainstay_store::command::{
-    KeyValue, LaterOf, LongRange, OpOutcome, RangeChunk, Rejection, TxnOutcome,
-};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tokio::sync::mpsc;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 
 use futures_util::{FutureExt as _, StreamExt as _, stream};
+use mainstay_command::{KeyValue, Op, Outcome, Rejection};
 use mainstay_net::ConnectionInfo;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::lease_server::Lease;
-use mainstay_store::command::{KeyValue, Op, Outcome, Rejection};
 use mainstay_types::{LeaseId, Revision};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};

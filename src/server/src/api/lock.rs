@@ -1,8 +1,8 @@
 //! `v3lockpb.Lock`: locks with a queue of waiting clients. See [`queue`](super::concurrency).
 
+use mainstay_command::{Op, Outcome, Rejection};
 use mainstay_proto::v3lockpb::lock_server::Lock;
 use mainstay_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use mainstay_store::command::{Op, Outcome, Rejection};
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{Queue, delete, relayed};

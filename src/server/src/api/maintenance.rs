@@ -2,11 +2,11 @@
 
 use std::pin::Pin;
 
+use mainstay_command::{AlarmAction, Op, Outcome};
 use mainstay_net::grpc::no_memory;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_server::Maintenance;
 use mainstay_store::cluster::Alarm;
-use mainstay_store::command::{AlarmAction, Op, Outcome};
 use mainstay_types::NodeId;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};

@@ -39,11 +39,11 @@ use std::future::Future;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use mainstay_budget::{Claim, Pool};
+use mainstay_command::Secret;
 use mainstay_metrics::Streams;
 use mainstay_net as net;
 use mainstay_net::tls::PeerIdentity;
 use mainstay_proto::etcdserverpb::ResponseHeader;
-use mainstay_store::command::Secret;
 use mainstay_types::Revision;
 use tonic::{Request, Status};
 

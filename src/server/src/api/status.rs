@@ -6,9 +6,9 @@
 //! server maps them to the error type of the client library. We send `Unknown` as well. Comments in
 //! the table mark these errors.
 
+use mainstay_command::Rejection;
 use mainstay_store::auth::jwt::JwtError;
 use mainstay_store::cluster::{DowngradeError, UnsafeChange};
-use mainstay_store::command::Rejection;
 use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Code, Status};
 

@@ -1,8 +1,8 @@
 //! `mainstay.admin.Upgrade`: the format levels of the members, the end of an upgrade, and fences.
 
+use mainstay_command::FenceChange;
 use mainstay_proto::admin as pb;
 use mainstay_proto::admin::upgrade_server::Upgrade;
-use mainstay_store::command::FenceChange;
 use tonic::{Request, Response, Status};
 
 use super::{Api, ServedBy, fail};

@@ -4,7 +4,7 @@
 //! have the order in which the task made its decisions. A watcher's `created` response comes before
 //! its events, and nothing follows its `canceled` response.
 //!
-//! The task takes events from the [`Hub`](mainstay_store::watch::Hub) in batches, and takes the
+//! The task takes events from the [`Hub`](mainstay_watch::Hub) in batches, and takes the
 //! next batch once the connection has consumed the last. It serves the client's requests between
 //! batches, so they never wait behind a backlog. Each response carries the charge for its memory.
 //!
@@ -26,6 +26,7 @@ use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 use mainstay_budget::Charge;
+use mainstay_command::{KeyRange, KeyValue};
 use mainstay_metrics::WatchResponses;
 use mainstay_net as net;
 use mainstay_net::grpc::zero_copy::{Messages, Parts};
@@ -34,9 +35,8 @@ use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use mainstay_proto::watch_server::Watch;
 use mainstay_proto::{EVENTS_FIELD, EncodedWatchResponse, WatchHead, etcdserverpb as pb, mvccpb};
 use mainstay_runtime::{Executor, Instant, yield_now};
-use mainstay_store::command::{KeyRange, KeyValue};
-use mainstay_store::watch::{Delivery, Encoded, RegisterError, WatchSpec};
 use mainstay_types::Revision;
+use mainstay_watch::{Delivery, Encoded, RegisterError, WatchSpec};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::{Notify, mpsc};

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use mainstay_command::{Event, Later, LaterOf, OpOutcome, Outcome, TxnOutcome};
 use mainstay_metrics::Metrics;
-use mainstay_store::command::{Event, Later, LaterOf, OpOutcome, Outcome, TxnOutcome};
 use mainstay_store::lease::Change;
 use mainstay_store::machine::{Applied, Changes};
 
@@ -156,7 +156,7 @@ pub(crate) fn time(metrics: &Metrics, applied: &Applied, took: Duration) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use mainstay_store::command::{KeyValue, RangeOutcome, RequestId};
+    use mainstay_command::{KeyValue, RangeOutcome, RequestId};
     use mainstay_store::machine::CommandCount;
     use mainstay_types::{LeaseId, Revision};
 

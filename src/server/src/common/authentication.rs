@@ -12,11 +12,11 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use mainstay_command::{Rejection, Secret};
 use mainstay_runtime::{Instant, Runtime};
 use mainstay_store::auth::jwt::{Jwt, JwtError};
 use mainstay_store::auth::{Auth, Change, Identity, Known, TOKEN_LETTERS, Tokens, token_index};
 use mainstay_store::cluster::level::SELF_HEALING;
-use mainstay_store::command::{Rejection, Secret};
 use mainstay_types::{FormatLevel, Index, Origin, Revision};
 
 use super::error::ServeError;

@@ -58,10 +58,10 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
+use mainstay_command::{AlarmAction, Command, Op};
 use mainstay_raft::Payload;
 use mainstay_runtime::Disk;
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
-use mainstay_store::command::{AlarmAction, Command, Op};
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_types::NodeId;
 use tokio::sync::Notify;
@@ -258,7 +258,7 @@ pub(crate) fn has_space(free: u64, batch_bytes: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use mainstay_store::command::RequestId;
+    use mainstay_command::RequestId;
 
     use super::*;
 

@@ -1,9 +1,9 @@
 //! The reasons for not serving a request. The API maps each reason to a code and a message. This
 //! module does not depend on gRPC.
 
+use mainstay_command::Rejection;
 use mainstay_store::auth::jwt::JwtError;
 use mainstay_store::cluster::{DowngradeError, UnsafeChange};
-use mainstay_store::command::Rejection;
 use mainstay_types::{FormatLevel, Revision};
 
 /// The reason for not serving a request.

@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use mainstay_command::RequestId;
 use mainstay_raft::ProposalId;
-use mainstay_store::command::RequestId;
 use mainstay_types::NodeId;
 
 /// Creates the request ids for one start of a member, and recognises them.

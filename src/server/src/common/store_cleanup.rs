@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mainstay_runtime::{Disk, Executor, OpenMode, Runtime, Worker, buggify};
-use mainstay_store::storage::Closing;
+use mainstay_storage::Closing;
 use tracing::warn;
 
 /// The time between two checks whether the last reader of a store is done.
@@ -72,7 +72,7 @@ mod tests {
     use mainstay_runtime::files::Files;
     use mainstay_runtime::timeout;
     use mainstay_runtime::tokio::{Settings, Tokio};
-    use mainstay_store::storage::{Storage, StorageOptions};
+    use mainstay_storage::{Storage, StorageOptions};
 
     use super::*;
 

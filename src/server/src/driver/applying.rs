@@ -30,15 +30,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mainstay_budget::Budget;
+use mainstay_command::Command;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{Entry, Payload, SnapshotRequest};
 use mainstay_runtime::{Executor, Instant, Runtime, Worker, buggify};
+use mainstay_storage::Storage;
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
-use mainstay_store::command::Command;
 use mainstay_store::machine::{Applied, ApplyError, Changes, Machine, MachineError, Reader};
-use mainstay_store::storage::Storage;
-use mainstay_store::watch::Hub;
 use mainstay_types::{Index, LogPosition, NodeId};
+use mainstay_watch::Hub;
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 

@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use mainstay_raft::Envelope;
 use mainstay_runtime::{Disk, Instant, Runtime, buggify};
+use mainstay_storage::generations;
 use mainstay_store::codec::chunks::{decode_chunk, encode_chunk};
 use mainstay_store::machine::snapshot::{Chunk, Header, Receiver};
-use mainstay_store::storage::generations;
 use prost::Message;
 
 use super::snapshots::IncomingError;

@@ -17,15 +17,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_command::Rejection;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{
     ConfChange, Entry, Envelope, Input, LogRead, Node, Proposal, ReadId, Ready, Role, SnapshotMeta,
     Ticket,
 };
 use mainstay_runtime::{Instant, Worker, buggify};
-use mainstay_store::command::Rejection;
-use mainstay_store::wal::Mark;
 use mainstay_types::{Index, NodeId};
+use mainstay_wal::Mark;
 use tracing::{info, warn};
 
 use super::Settings;

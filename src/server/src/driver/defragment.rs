@@ -27,10 +27,8 @@ use std::time::Duration;
 
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Runtime, Worker, buggify};
+use mainstay_storage::{Copied, Storage, StorageError, StorageOptions, closing, generations};
 use mainstay_store::machine::Reader;
-use mainstay_store::storage::{
-    Copied, Storage, StorageError, StorageOptions, closing, generations,
-};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 

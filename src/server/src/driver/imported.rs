@@ -33,9 +33,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mainstay_command::{Command, Op};
 use mainstay_raft::{Entry, Node, Payload, Role};
 use mainstay_runtime::Instant;
-use mainstay_store::command::{Command, Op};
 use mainstay_store::machine::Machine;
 use mainstay_types::{Index, NodeId};
 use tracing::info;

@@ -26,11 +26,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use mainstay_command::{AuthOp, Command, Op, RequestId, Sender};
 use mainstay_raft::{Entry, Node, Payload, ReadId};
 use mainstay_runtime::Instant;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::alarms;
-use mainstay_store::command::{AuthOp, Command, Op, RequestId, Sender};
 use mainstay_store::lease::{self, Clock, ClockOptions, Proposal, Renewal};
 use mainstay_store::machine::Reader;
 use mainstay_types::{Index, LeaseId, Term};

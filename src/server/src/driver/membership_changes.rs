@@ -18,11 +18,11 @@
 //! would then wait for its vote for ever. So the success message is held back until another member
 //! leads, or for a limited time ([`MembershipChanges::release`]).
 
+use mainstay_command::{Outcome, RequestId};
 use mainstay_raft::{Payload, Proposal, Rejection as RaftRejection};
 use mainstay_runtime::Instant;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::Change;
-use mainstay_store::command::{Outcome, RequestId};
 use mainstay_store::machine::{Reader, conf_change, conf_change_by};
 use mainstay_types::Term;
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_budget::Pool;
+use mainstay_command::{Command, Op};
 use mainstay_metrics::Metrics;
 use mainstay_raft::{
     Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, RejectedProposal, Role,
@@ -23,7 +24,6 @@ use mainstay_raft::{
 use mainstay_runtime::{Instant, Runtime, buggify};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::Change;
-use mainstay_store::command::{Command, Op};
 use mainstay_store::machine::{Applied, Reader};
 use mainstay_types::{Index, Term};
 

@@ -27,9 +27,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use mainstay_budget::Charge;
+use mainstay_command::{Outcome, RequestId};
 use mainstay_raft::{Payload, Proposal};
 use mainstay_runtime::Instant;
-use mainstay_store::command::{Outcome, RequestId};
 use mainstay_types::Term;
 
 use super::replies::{self, Replies};

@@ -17,8 +17,8 @@
 //! - No response waits longer than until the end of the turn ([`Replies::end_turn`]).
 //! - A caller gets its response on its own thread.
 
+use mainstay_command::Outcome;
 use mainstay_runtime::{Executor, Runtime};
-use mainstay_store::command::Outcome;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{proposals, reads};

@@ -24,9 +24,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use mainstay_budget::Charge;
+use mainstay_command::RequestId;
 use mainstay_raft::{Envelope, Message};
 use mainstay_runtime::{Instant, buggify};
-use mainstay_store::command::RequestId;
 use mainstay_types::Origin;
 
 use super::proposals::Reply;
@@ -269,7 +269,7 @@ fn command_bytes(envelope: &Envelope) -> usize {
 mod tests {
     use std::time::Duration;
 
-    use mainstay_store::command::Outcome;
+    use mainstay_command::Outcome;
     use mainstay_types::{ConnectionId, NodeId, Term};
     use tokio::sync::oneshot;
 

@@ -17,8 +17,8 @@ use mainstay_metrics::Metrics;
 use mainstay_raft::{Entry, HardState, LogRead, Ticket};
 use mainstay_runtime::{Executor, Runtime, Worker, buggify};
 use mainstay_store::codec::records;
-use mainstay_store::wal::{Mark, Wal, WalBatch, WalError, WalRecord};
 use mainstay_types::Index;
+use mainstay_wal::{Mark, Wal, WalBatch, WalError, WalRecord};
 
 use super::sync_pacer::SyncPacer;
 use crate::common::disk_space::DiskSpace;

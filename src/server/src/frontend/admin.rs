@@ -7,9 +7,9 @@
 //! a replicated operation when it applies the entry. A local operation is checked behind a read
 //! barrier (`Handle::permit_local_admin`).
 
+use mainstay_command::{Fence, FenceChange, Op, Rejection};
 use mainstay_store::auth::{Auth, Principal};
 use mainstay_store::cluster::{self, Change, DowngradeError, Member, Membership, Version};
-use mainstay_store::command::{Fence, FenceChange, Op, Rejection};
 use mainstay_store::machine::backup::FullHash;
 use mainstay_store::mvcc::HashKv;
 use mainstay_types::{FormatLevel, NodeId, Origin};

@@ -1,7 +1,7 @@
 //! One backup for a client.
 
+use mainstay_command::Rejection;
 use mainstay_runtime::Instant;
-use mainstay_store::command::Rejection;
 use mainstay_store::machine::backup::{Backup, BackupError, Piece};
 use mainstay_types::{Origin, Revision};
 use tracing::{error, info};

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mainstay_runtime::Runtime;
-use mainstay_store::watch::Hub;
+use mainstay_watch::Hub;
 
 use super::background::Background;
 use super::compaction_backlog::CompactionBacklog;

@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_command::Rejection;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
-use mainstay_store::command::Rejection;
 use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision, Term};
 use tokio::sync::oneshot;
 

@@ -12,10 +12,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mainstay_budget::Budget;
+use mainstay_command::Rejection;
+use mainstay_command::{Op, Outcome};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Runtime, latest};
-use mainstay_store::command::Rejection;
-use mainstay_store::command::{Op, Outcome};
 use mainstay_store::lease::{self, Lease, Leases};
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, LeaseId, NodeId, Origin};

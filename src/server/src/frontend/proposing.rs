@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_budget::{Charge, Claim, Pool};
+use mainstay_command::{AuthOp, Command, Op, Put, Rejection, Txn, TxnOp};
 use mainstay_runtime::Instant;
-use mainstay_store::command::{AuthOp, Command, Op, Put, Rejection, Txn, TxnOp};
 use mainstay_store::mvcc::{Cost, CostWalk};
 use mainstay_types::LeaseId;
 

@@ -1,8 +1,8 @@
 //! Rejects writes that the store's quota or the disk has no space for. `common/disk_space.rs` has
 //! the rules.
 
+use mainstay_command::{AlarmAction, Op, Put, Rejection, Txn, TxnOp};
 use mainstay_store::cluster::alarms::NOSPACE;
-use mainstay_store::command::{AlarmAction, Op, Put, Rejection, Txn, TxnOp};
 use tracing::warn;
 
 use super::{DriverLink, MemberContext};

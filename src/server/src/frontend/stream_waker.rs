@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_runtime::yield_now;
-use mainstay_store::watch::Wake;
+use mainstay_watch::Wake;
 use tokio::sync::{Notify, mpsc};
 
 /// How many streams are woken before the waking task yields.

@@ -4,11 +4,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mainstay_budget::{Charge, Claim, Shortage};
+use mainstay_command::{Event, KeyValue, Rejection};
 use mainstay_runtime::{Executor, Runtime, yield_now};
 use mainstay_store::auth::Known;
-use mainstay_store::command::{Event, KeyValue, Rejection};
-use mainstay_store::watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, WatchSpec};
 use mainstay_types::Revision;
+use mainstay_watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, WatchSpec};
 use tokio::sync::{Notify, oneshot};
 
 use super::handle::{Caller, Handle};

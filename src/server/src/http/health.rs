@@ -4,8 +4,8 @@ use axum::extract::{Path, RawQuery, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use mainstay_command::{KeyRange, Range};
 use mainstay_proto::etcdserverpb::AlarmType;
-use mainstay_store::command::{KeyRange, Range};
 use tracing::error;
 
 use super::only_get;

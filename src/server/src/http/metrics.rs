@@ -24,9 +24,9 @@ mod sending;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use mainstay_command::{KeyRange, Range};
 use mainstay_metrics::{Counter, Metrics, seconds};
 use mainstay_raft::Role;
-use mainstay_store::command::{KeyRange, Range};
 
 use self::page::Page;
 use self::sending::Sending;

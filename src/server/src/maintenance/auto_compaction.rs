@@ -14,9 +14,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mainstay_command::{Op, Rejection};
 use mainstay_raft::Role;
 use mainstay_runtime::{Instant, buggify};
-use mainstay_store::command::{Op, Rejection};
 use tracing::{info, warn};
 
 use super::Periodic;

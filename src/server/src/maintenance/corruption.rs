@@ -36,11 +36,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mainstay_command::{AlarmAction, Op, Rejection};
 use mainstay_metrics::stats::Verdict;
 use mainstay_raft::Role;
 use mainstay_runtime::{Runtime, timeout};
 use mainstay_store::cluster::alarms::CORRUPT;
-use mainstay_store::command::{AlarmAction, Op, Rejection};
 use mainstay_store::mvcc::{HashJob, HashKv};
 use mainstay_types::{NodeId, Origin};
 use tracing::{error, info, warn};

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_command::{AlarmAction, Op};
 use mainstay_raft::Role;
 use mainstay_runtime::{Disk, Runtime, Worker};
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
-use mainstay_store::command::{AlarmAction, Op};
 use mainstay_types::NodeId;
 use tracing::{error, info, warn};
 

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use mainstay_store::command::Op;
+use mainstay_command::Op;
 use mainstay_types::{FormatLevel, NodeId};
 
 use super::Periodic;

@@ -15,12 +15,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mainstay_command::{AlarmAction, Op};
 use mainstay_runtime::{Disk, OpenMode, Worker, is_media_error};
-use mainstay_store::command::{AlarmAction, Op};
+use mainstay_storage::{Damage, Storage};
 use mainstay_store::datadir::repair::Repair;
 use mainstay_store::machine::verify::Verification;
-use mainstay_store::storage::{Damage, Storage};
-use mainstay_store::wal::{Wal, WalError};
+use mainstay_wal::{Wal, WalError};
 use tracing::{error, info, warn};
 
 use super::Periodic;

@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mainstay_budget::Budget;
+use mainstay_command::Rejection;
 use mainstay_config::{Config, Feature, texts};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
 use mainstay_store::cluster::identity::token_hash;
-use mainstay_store::command::Rejection;
 use mainstay_store::datadir::{self, Booted};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
-use mainstay_store::watch::{BatchBuilder, CatchUpBatch, Hub, catch_up};
 use mainstay_types::Revision;
+use mainstay_watch::{BatchBuilder, CatchUpBatch, Hub, catch_up};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{Certificates, StartError};

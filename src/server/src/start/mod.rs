@@ -26,13 +26,13 @@ use mainstay_raft as raft;
 use mainstay_runtime::{
     Address, BoxFuture, Disk, Executor, Listener, Lock, LogLimit, Runtime, latest, timeout,
 };
+use mainstay_storage::Storage;
 use mainstay_store::cluster::Membership;
 use mainstay_store::datadir::force_new_cluster::stand_alone;
 use mainstay_store::datadir::import::ImportError;
 use mainstay_store::datadir::salvage::Loss;
 use mainstay_store::datadir::takeover::{self, Progress};
 use mainstay_store::datadir::{self, BootError, Booted, DataDirPaths};
-use mainstay_store::storage::Storage;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use mainstay_command::{Op, Outcome, Rejection};
 use mainstay_config::{Config, texts};
 use mainstay_runtime::BoxFuture;
 use mainstay_store::cluster::Version;
-use mainstay_store::command::{Op, Outcome, Rejection};
 use tracing::{info, warn};
 
 use super::hex;

@@ -12,13 +12,13 @@ use std::time::Duration;
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_proto::internal::{CopyStateRequest, PeerMember};
 use mainstay_runtime::timeout;
+use mainstay_storage::{Storage, generations};
 use mainstay_store::codec::chunks::decode_chunk;
 use mainstay_store::datadir::read_store_id;
 use mainstay_store::datadir::rebuild::{self, Identity};
 use mainstay_store::datadir::repair::{Finding, Repair};
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::terms;
-use mainstay_store::storage::{Storage, generations};
 use tonic::{Request, Status};
 use tracing::{info, warn};
 

@@ -18,14 +18,14 @@ use futures_util::future::join_all;
 use mainstay_config::{Config, texts};
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Lock, Runtime};
+use mainstay_storage::generations;
 use mainstay_store::datadir::repair::{self, Finding, Record, Repair};
 use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, NewMember, rebuild};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::verify::Verification;
-use mainstay_store::storage::generations;
-use mainstay_store::wal::WalOptions;
 use mainstay_types::NodeId;
+use mainstay_wal::WalOptions;
 use tracing::{info, warn};
 
 use super::early_ports::Port;

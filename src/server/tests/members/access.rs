@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use mainstay_command::{AuthOp, Op};
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use mainstay_proto::{Codec, descriptors};
 use mainstay_runtime::Address;
-use mainstay_store::command::{AuthOp, Op};
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Request, Status};

@@ -6,8 +6,8 @@ use std::path::Path;
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::files::Files;
+use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_store::mvcc::Store;
-use mainstay_store::storage::{Storage, StorageOptions, generations};
 
 use super::*;
 
@@ -54,9 +54,7 @@ fn member<T>(dir: &Path, flags: &[&str], work: impl AsyncFnOnce(&Client, &LocalM
         result
     });
     let current = generations::current(&Files, &dir.join("member/store")).expect("a store");
-    mainstay_store::storage::closing(&current)
-        .iter()
-        .for_each(mainstay_store::storage::Closing::wait);
+    mainstay_storage::closing(&current).iter().for_each(mainstay_storage::Closing::wait);
     result
 }
 

@@ -160,7 +160,7 @@ fn entries_that_take_longer_than_the_flag_says_are_counted_as_slow() {
 
 #[test]
 fn a_restarted_member_clears_its_own_alarm_and_not_that_of_an_operator() {
-    use mainstay_store::command::{AlarmAction, Op};
+    use mainstay_command::{AlarmAction, Op};
     for (action, stays) in [(AlarmAction::Activate, true), (AlarmAction::ActivateAutomatic, false)]
     {
         let dir = tempfile::tempdir().expect("dir");

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use mainstay_command::{AlarmAction, Op};
 use mainstay_runtime::files::Files;
+use mainstay_storage::generations;
 use mainstay_store::cluster::alarms::CORRUPT;
-use mainstay_store::command::{AlarmAction, Op};
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::repair::{Record, Repair};
-use mainstay_store::storage::generations;
 
 use super::*;
 
@@ -19,9 +19,7 @@ async fn raise_alarm(local: &LocalMember) {
 /// Waits until the store of a stopped member is closed, and returns its directory.
 fn closed(data_dir: &Path) -> std::path::PathBuf {
     let current = generations::current(&Files, &data_dir.join("member/store")).expect("a store");
-    mainstay_store::storage::closing(&current)
-        .iter()
-        .for_each(mainstay_store::storage::Closing::wait);
+    mainstay_storage::closing(&current).iter().for_each(mainstay_storage::Closing::wait);
     current
 }
 

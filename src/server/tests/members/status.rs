@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 
-use mainstay_store::command::{AlarmAction, Op};
+use mainstay_command::{AlarmAction, Op};
 use tokio::sync::Notify;
 
 use super::*;

@@ -4,9 +4,10 @@
 //! administrators change users and roles, and while tokens expire. So a long call keeps a [`Known`]
 //! user, and gets a new identity from it for each check.
 
+use mainstay_command::{KeyRange, Rejection, Secret};
+
 use super::Identity;
 use super::table::Auth;
-use crate::command::{KeyRange, Rejection, Secret};
 
 /// A user who passed a permission check at the start of a long call, with the password hash of that
 /// moment.

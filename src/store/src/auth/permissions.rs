@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::command::{KeyRange, Permission, RangeEnd};
+use mainstay_command::{KeyRange, Permission, RangeEnd};
 
 /// The ranges that a user may read, and those that the user may write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -155,8 +154,9 @@ fn ends_before(a: &RangeEnd, b: &RangeEnd) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_command::Access;
+
     use super::*;
-    use crate::command::Access;
 
     #[test]
     fn the_users_of_a_role_share_its_ranges() {

@@ -7,12 +7,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use mainstay_command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Rejection, Txn, TxnOp};
 use mainstay_types::LeaseId;
 
 use super::permissions::{Permissions, Ranges};
 use super::table::{Auth, ROOT};
 use super::{Identity, Principal};
-use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Rejection, Txn, TxnOp};
 
 /// Returns the first key of a lease at or after the given key. A lease that does not exist has no
 /// keys.
@@ -309,7 +309,7 @@ impl Auth {
             // In old logs, a compaction or alarm without a user counts as proposed by a member.
             Op::Compact { .. } | Op::Alarm { .. } if who.user.is_empty() => Ok(()),
             Op::Compact { .. } => self.permits_admin(who),
-            Op::Alarm { action: crate::command::AlarmAction::Get, .. } => Ok(()),
+            Op::Alarm { action: mainstay_command::AlarmAction::Get, .. } => Ok(()),
             Op::Alarm { .. } => self.permits_admin(who),
             // In old logs, these entries never carry a user, so there is nothing to check.
             Op::LeaseExpire { .. }

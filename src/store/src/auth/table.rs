@@ -13,14 +13,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use mainstay_command::{Access, AuthOp, KeyRange, Permission, Rejection, Secret};
 use mainstay_proto::authpb;
+use mainstay_storage::{Table, Write};
 use mainstay_types::Index;
 use prost::Message;
 
 use super::permissions::{Permissions, is_grantable};
 use super::tokens::Epoch;
-use crate::command::{Access, AuthOp, KeyRange, Permission, Rejection, Secret};
-use crate::storage::{Table, Write};
 
 /// The name of the user and of the role with all permissions.
 pub(crate) const ROOT: &str = "root";
@@ -96,7 +96,7 @@ impl Auth {
             4 * ITEM + 2 * name.len() + user.password.0.len() + roles
         };
         let permission = |it: &Permission| match &it.range {
-            KeyRange::Span { start, end: crate::command::RangeEnd::Before(end) } => {
+            KeyRange::Span { start, end: mainstay_command::RangeEnd::Before(end) } => {
                 ITEM + start.len() + end.len()
             }
             range => ITEM + range.start().len(),

@@ -9,17 +9,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_command::{
+    Access, AuthOp, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, Op, Operand,
+    Permission, Put, Range, RangeEnd, Rejection, Secret, Txn, TxnOp,
+};
 use mainstay_golden::{Interpreter, Line, check_all};
+use mainstay_storage::{Table, Write};
 use mainstay_types::{Index, LeaseId};
 use proptest::prelude::*;
 
 use super::permissions::Ranges;
 use super::{Auth, Change, Identity, Known};
-use crate::command::{
-    Access, AuthOp, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, Op, Operand,
-    Permission, Put, Range, RangeEnd, Rejection, Secret, Txn, TxnOp,
-};
-use crate::storage::{Table, Write};
 
 #[derive(Default)]
 struct World {

@@ -140,9 +140,10 @@ pub fn token_index(token: &[u8]) -> Option<Index> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_command::{AuthOp, Secret};
+
     use super::*;
     use crate::auth::table::ROOT;
-    use crate::command::{AuthOp, Secret};
 
     /// A member with authentication on, and with the users `a` and `b`. Its tokens live for ten
     /// seconds.

@@ -11,8 +11,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
-use crate::storage::{Table, Write};
+use mainstay_storage::{Table, Write};
 
 /// An alarm of one type for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -20,9 +20,8 @@
 //! | 2 | 0.2.0 | the store is packed |
 //! | 3 | 0.3.0 | one entry can replace a member; fences; placeholders; the store keeps its format |
 
+use mainstay_storage::{Storage, StorageOptions};
 use mainstay_types::FormatLevel;
-
-use crate::storage::{Storage, StorageOptions};
 
 /// The first format level at which the store packs its rows into compressed blocks.
 pub const PACKED: FormatLevel = FormatLevel::new(2);

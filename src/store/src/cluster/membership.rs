@@ -12,6 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use mainstay_command::Fence;
+use mainstay_storage::{Table, Write};
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use prost::Message as _;
 
@@ -19,8 +21,6 @@ use super::change::Change;
 use super::identity;
 use super::member::{Member, unknown_field};
 use super::version::{self, DowngradeError, Version};
-use crate::command::Fence;
-use crate::storage::{Table, Write};
 
 /// The maximum number of learners if the proposer does not specify it. It is etcd's default.
 pub const LEARNERS_MAX_DEFAULT: u32 = 1;

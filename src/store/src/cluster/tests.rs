@@ -6,11 +6,11 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use mainstay_golden::{Interpreter, Line, check_all};
+use mainstay_storage::{Table, Write};
 use mainstay_types::{ClusterId, Index, NodeId};
 
 use super::reconfig::{self, Reachable};
 use super::{Alarm, Alarms, Change, Member, Membership, downgrade_target, membership};
-use crate::storage::{Table, Write};
 
 struct World {
     membership: Membership,

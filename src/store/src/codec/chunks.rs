@@ -7,12 +7,12 @@
 
 use mainstay_proto::internal as wire;
 use mainstay_raft::{Envelope, Message, SnapshotMeta};
+use mainstay_storage::Table;
 use mainstay_types::{ClusterId, FormatLevel, NodeId, Revision};
 use wire::snapshot_chunk::Part;
 
 use super::messages::{CodecError, decode, encode};
 use crate::machine::snapshot::{Chunk, Header, TableRow, Trailer};
-use crate::storage::Table;
 
 /// Encodes a chunk of a snapshot. `envelope` is the `InstallSnapshot` message, which only the
 /// header chunk includes.

@@ -1,9 +1,9 @@
 //! Conversions between Raft's data and the records of the log.
 
 use mainstay_raft::{Entry, HardState};
+use mainstay_wal::{self as wal, WalRecord};
 
 use super::messages;
-use crate::wal::{self, WalRecord};
 
 /// Converts an entry to a log record.
 pub fn record(entry: &Entry) -> WalRecord {

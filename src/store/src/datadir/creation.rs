@@ -5,6 +5,8 @@ use std::path::Path;
 
 use mainstay_raft::HardState;
 use mainstay_runtime::Disk;
+use mainstay_storage::{Storage, generations};
+use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::error::BootError;
 use super::{
@@ -14,8 +16,6 @@ use super::{
 use crate::cluster::level;
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
-use crate::storage::{Storage, generations};
-use crate::wal::{self, Wal, WalOptions};
 
 /// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime. The
 /// first result of `random` becomes the store id.

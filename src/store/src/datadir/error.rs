@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use mainstay_raft::{self as raft};
+use mainstay_storage::StorageError;
 use mainstay_types::{Index, LogPosition};
+use mainstay_wal::WalError;
 
 use crate::codec::messages;
 use crate::machine::{MachineError, UnknownEntry};
-use crate::storage::StorageError;
-use crate::wal::WalError;
 
 /// Why a member cannot start from its disk.
 #[derive(Debug, thiserror::Error)]

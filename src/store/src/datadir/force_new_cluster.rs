@@ -11,16 +11,16 @@
 
 use std::collections::BTreeSet;
 
+use mainstay_command::{Command, Op, RequestId};
 use mainstay_raft::{Entry, HardState, Payload};
+use mainstay_wal::WalBatch;
 use tracing::warn;
 
 use super::{BootError, Booted};
 use crate::cluster::Change;
 use crate::codec::records;
-use crate::command::{Command, Op, RequestId};
 use crate::machine::ApplyError;
 use crate::machine::conf_change;
-use crate::wal::WalBatch;
 
 /// Removes all other members. Does nothing if the member is alone already, or if it is not a member
 /// itself.

@@ -12,20 +12,20 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_budget::Budget;
+use mainstay_command as command;
+use mainstay_etcdfile::rows::MetaBucket;
+use mainstay_etcdfile::{EtcdWal, FileError, Image, ReadOptions, WalEntry};
 use mainstay_runtime::{Disk, Lock, Memory, OpenMode};
+use mainstay_storage::Storage;
 use mainstay_types::{FormatLevel, Index, LogPosition};
+use mainstay_wal::{HardState, WalOptions, WalRecord};
 
 use super::takeover::{self, Barrier, EtcdState};
 use super::{BootError, DataDirPaths, io};
-use crate::command;
-use crate::etcdfile::rows::MetaBucket;
-use crate::etcdfile::{EtcdWal, FileError, Image, ReadOptions, WalEntry};
 use crate::machine::backup::{
     Conversion, EtcdMember, Pass, RestoreError, TakeoverError, Workspace,
 };
 use crate::machine::{Machine, MachineOptions};
-use crate::storage::Storage;
-use crate::wal::{HardState, WalOptions, WalRecord};
 
 /// The advice if etcd has to repair its files first.
 const REPAIR: &str = "Start etcd on this directory once, and stop it with SIGTERM when it serves";
@@ -382,10 +382,10 @@ const NORMAL: u8 = 0;
 
 #[cfg(test)]
 mod tests {
+    use mainstay_runtime::mem_disk::MemDisk;
     use mainstay_types::Term;
 
     use super::*;
-    use crate::storage::tests::disk::MemDisk;
 
     const LOG: &str = "/wal/0000000000000000-0000000000000000.wal";
 
@@ -402,10 +402,10 @@ mod tests {
         state(&wal, member.applied).map(|state| (member, state))
     }
 
-    const DATABASE_35: &[u8] = include_bytes!("../etcdfile/fixtures/etcd-3.5.db");
-    const LOG_35: &[u8] = include_bytes!("../etcdfile/fixtures/etcd-3.5.wal");
-    const DATABASE_36: &[u8] = include_bytes!("../etcdfile/fixtures/etcd-3.6.db");
-    const LOG_36: &[u8] = include_bytes!("../etcdfile/fixtures/etcd-3.6.wal");
+    const DATABASE_35: &[u8] = include_bytes!("../../../etcdfile/src/fixtures/etcd-3.5.db");
+    const LOG_35: &[u8] = include_bytes!("../../../etcdfile/src/fixtures/etcd-3.5.wal");
+    const DATABASE_36: &[u8] = include_bytes!("../../../etcdfile/src/fixtures/etcd-3.6.db");
+    const LOG_36: &[u8] = include_bytes!("../../../etcdfile/src/fixtures/etcd-3.6.wal");
 
     /// The members wrote keys, granted a lease, and added and removed a learner. etcd 3.5 publishes
     /// a member with a request of its first API.
@@ -426,12 +426,15 @@ mod tests {
         let own = 0x2e12_59d4_15f2_a040_u64;
         let (_, state) = member(DATABASE_35, LOG_35).expect("it can be taken over");
         assert_eq!(state.id.0, own);
-        let mut log = crate::etcdfile::MemberLog::default();
-        let image =
-            Image::open(Box::new(crate::etcdfile::tests::Memory(DATABASE_35.to_vec())), "db");
+        let mut log = mainstay_etcdfile::MemberLog::default();
+        let image = Image::open(
+            Box::new(mainstay_runtime::mem_disk::ReadOnlyFile(DATABASE_35.to_vec())),
+            "db",
+        );
         let image = image.expect("sound");
         let member = EtcdMember::read(&image, state.id, state.cluster_id).expect("sound");
-        let said = |log: &crate::etcdfile::MemberLog| match member.clone().reconcile_members(log) {
+        let said = |log: &mainstay_etcdfile::MemberLog| match member.clone().reconcile_members(log)
+        {
             Ok(()) => String::new(),
             Err(error) => error.to_string(),
         };

@@ -13,8 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode};
-
-use crate::wal::{self, Wal};
+use mainstay_wal::{self as wal, Wal};
 
 pub(super) const OLD: &str = "log";
 pub(super) const NEW: &str = "raft";
@@ -59,9 +58,9 @@ pub fn rename(disk: &dyn Disk, member: &Path, log: &mut Wal) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use mainstay_runtime::files::Files;
+    use mainstay_wal::{HardState, WalBatch, WalError, WalOptions};
 
     use super::*;
-    use crate::wal::{HardState, WalBatch, WalError, WalOptions};
 
     #[test]
     fn a_renamed_log_goes_on_and_its_old_folder_asks_for_a_newer_release() {

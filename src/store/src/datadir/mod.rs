@@ -84,7 +84,9 @@ use bytes::Bytes;
 use mainstay_raft::{self as raft, Restored};
 use mainstay_runtime::files::read_error;
 use mainstay_runtime::{Disk, Lock, OpenMode};
+use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::{ClusterId, FormatLevel, LogPosition, NodeId};
+use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::{info, warn};
 
 pub(crate) use self::creation::sync_above;
@@ -95,8 +97,6 @@ pub use self::error::BootError;
 use crate::cluster::{Member, Membership, level};
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
-use crate::storage::{Storage, StorageError, StorageOptions, generations};
-use crate::wal::{self, Wal, WalBatch, WalOptions};
 
 /// The paths in a data directory.
 #[derive(Clone, Debug)]
@@ -453,9 +453,10 @@ pub fn check_owner(
 
 #[cfg(test)]
 mod tests {
+    use mainstay_runtime::mem_disk::{MemDisk, Survives};
+
     use super::*;
     use crate::cluster::Change;
-    use crate::storage::tests::disk::{MemDisk, Survives};
 
     /// Checks the directory of member `own` against a name and peer URLs. The cluster has the
     /// members 1 (`m1` at `a`) and 2 (`m2` at `b`). Member 3 was added at `c` and `d` and has not

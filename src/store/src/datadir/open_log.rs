@@ -2,13 +2,13 @@
 //! ([`Suffix`]).
 
 use mainstay_runtime::Disk;
+use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_types::{ClusterId, LogPosition};
+use mainstay_wal::{Recovered, Suffix, Wal, WalError, WalOptions};
 use tracing::warn;
 
 use super::DataDirPaths;
 use crate::machine::{Machine, MachineOptions};
-use crate::storage::{Storage, StorageOptions, generations};
-use crate::wal::{Recovered, Suffix, Wal, WalError, WalOptions};
 
 /// Opens the log. With `skips_damage`, it drops a damaged part whose entries the store has already
 /// applied. Returns the log, its content, and a description of any skipped damage.

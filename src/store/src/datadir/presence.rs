@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_runtime::{Disk, DiskFile, FileId, OpenMode};
+use mainstay_storage::generations;
 
 use super::{BootError, STORE_ID, io};
-use crate::storage::generations;
 
 /// Detects that a running member's files were deleted or replaced, by comparing their ids with
 /// those from the previous check.

@@ -20,12 +20,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode};
+use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_types::{ClusterId, Index, LogPosition, NodeId};
+use mainstay_wal::{Wal, WalOptions};
 
 use super::{BootError, DataDirPaths, repair};
 use crate::machine::{Machine, MachineOptions, verify};
-use crate::storage::{Storage, StorageOptions, generations};
-use crate::wal::{Wal, WalOptions};
 
 /// The identity of a member whose state is replaced, according to its log.
 #[derive(Clone, Copy, Debug)]

@@ -11,10 +11,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode};
+use mainstay_wal as wal;
 use serde::{Deserialize, Serialize};
 
 use super::{BootError, DataDirPaths};
-use crate::wal;
 
 /// The name of the file in `member/`.
 pub(super) const FILE: &str = "repair";
@@ -245,8 +245,9 @@ pub fn release(disk: &dyn Disk, paths: &DataDirPaths, free_bytes_min: u64) -> io
 
 #[cfg(test)]
 mod tests {
+    use mainstay_runtime::mem_disk::MemDisk;
+
     use super::*;
-    use crate::storage::tests::disk::MemDisk;
 
     fn directory() -> (MemDisk, DataDirPaths) {
         let disk = MemDisk::default();

@@ -15,15 +15,15 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, Lock, OpenMode};
+use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::Index;
+use mainstay_wal::{self as wal, WalError};
 
 use super::{BootError, DataDirPaths, STORE_ID, io};
 use crate::codec::records;
 use crate::machine::backup::{Backup, BackupError, Piece};
 use crate::machine::{Machine, MachineError, MachineOptions};
 use crate::mvcc::StoreError;
-use crate::storage::{Storage, StorageError, StorageOptions, generations};
-use crate::wal::{self, WalError};
 
 const DATA_FILE: &str = "data.mdb";
 

@@ -25,11 +25,11 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode};
+use mainstay_storage::generations;
 use mainstay_types::{ClusterId, LogPosition, NodeId};
+use mainstay_wal::{HardState, Wal, WalBatch, WalOptions, WalRecord, is_segment};
 
 use super::{BootError, DataDirPaths, io, log_folder, markers};
-use crate::storage::generations;
-use crate::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord, is_segment};
 
 /// A segment for etcd's WAL that etcd rejects, so that it cannot start on the directory again.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -335,10 +335,10 @@ pub fn hard_state(stored: HardState, applied: LogPosition, last: LogPosition) ->
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use mainstay_runtime::mem_disk::{MemDisk, Survives};
     use mainstay_types::{Index, Term};
 
     use super::*;
-    use crate::storage::tests::disk::{MemDisk, Survives};
 
     const SEGMENT: &str = "/d/member/wal/0000000000000000-0000000000000000.wal";
 

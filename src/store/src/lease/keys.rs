@@ -11,9 +11,8 @@
 use std::ops::Bound;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use mainstay_storage::{Table, Write};
 use mainstay_types::LeaseId;
-
-use crate::storage::{Table, Write};
 
 /// Returns the writes that move a key from its old lease to its new one. 0 means no lease.
 pub fn moved(key: &Bytes, before: LeaseId, after: LeaseId) -> impl Iterator<Item = Write> {

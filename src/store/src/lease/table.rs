@@ -17,9 +17,8 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use mainstay_storage::{Table, Write};
 use mainstay_types::{Index, LeaseId, LogPosition, Term};
-
-use crate::storage::{Table, Write};
 
 /// The maximum TTL in seconds. It is the same as in etcd.
 pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;

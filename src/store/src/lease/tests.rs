@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_golden::{Interpreter, Line, check_all};
+use mainstay_storage::Write;
 use mainstay_types::{Index, LeaseId, LogPosition, Term};
 
 use super::{Change, Clock, ClockOptions, Lease, Leases, Proposal, Renewal, by_remaining};
-use crate::storage::Write;
 
 struct World {
     leases: Leases,

@@ -6,13 +6,13 @@
 //! the change when it applies the entry.
 
 use bytes::Bytes;
+use mainstay_command::{Rejection, RequestId};
 use mainstay_raft::{ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, Payload};
 use mainstay_types::{ClusterId, Index, NodeId, Term};
 use serde_json::{Map, Value};
 
 use crate::auth::Principal;
 use crate::cluster::{Change, ChangeError, ChangeKind, MembershipError, membership};
-use crate::command::{Rejection, RequestId};
 
 const REQUEST: &str = "requestID";
 const CLIENT: &str = "client";

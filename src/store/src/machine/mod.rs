@@ -61,16 +61,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub use conf::{bootstrap_entries, conf_change, conf_change_by};
+use mainstay_command::{Event, Outcome, Rejection, RequestId};
 use mainstay_raft::{ConfChange, ConfState};
+use mainstay_storage::{Damage, Storage};
 use mainstay_types::{ClusterId, FormatLevel, Index, LogPosition, NodeId, Revision};
 pub use reader::{LeaseInfo, Reader};
 use tables::LockedState;
 
 use crate::cluster::level::{self, UnsupportedLevel};
 use crate::cluster::membership::RowError;
-use crate::command::{Event, Outcome, Rejection, RequestId};
 use crate::mvcc::{LazyDeleted, StoreError};
-use crate::storage::{Damage, Storage};
 use crate::{auth, lease};
 
 /// The options of the machine.
@@ -310,7 +310,7 @@ impl Machine {
 
     /// Replaces the whole state by a received snapshot. Returns the old storage. The caller has to
     /// close and delete it when its last reader is gone. The caller also has to call
-    /// [`Hub::restore`](crate::watch::Hub::restore).
+    /// [`Hub::restore`](mainstay_watch::Hub::restore).
     ///
     /// # Errors
     /// If the snapshot is not newer than the applied state, or if it belongs to another cluster.

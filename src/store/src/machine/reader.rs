@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_command::KeyRange;
+use mainstay_command::Op;
+use mainstay_storage::{Damage, Table};
 use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Revision};
 
 use super::tables::LockedState;
 use crate::auth::Auth;
 use crate::cluster::alarms::CORRUPT;
 use crate::cluster::{Alarm, Membership};
-use crate::command::KeyRange;
-use crate::command::Op;
 use crate::lease::{self, Leases};
 use crate::mvcc::{Cost, CostWalk};
 use crate::mvcc::{LeaseChange, Store};
-use crate::storage::{Damage, Table};
 
 /// A reader of the machine's current state. It is cheap to clone, and any thread may have one.
 ///

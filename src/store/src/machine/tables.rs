@@ -7,6 +7,7 @@ use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use mainstay_raft::ConfState;
+use mainstay_storage::{Damage, Storage, Table, View, Write};
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,6 @@ use crate::cluster::membership::RowError;
 use crate::cluster::{Alarms, Membership, level};
 use crate::lease::Leases;
 use crate::mvcc::Store;
-use crate::storage::{Damage, Storage, Table, View, Write};
 
 /// In table `Cluster`: Raft's configuration, in etcd's JSON form.
 pub(super) const ROW_CONF_STATE: &[u8] = b"confState";
@@ -156,9 +156,9 @@ impl State {
         let Ok(attached) = view.read_table(Table::LeaseKeys) else { return };
         let attached: Vec<Bytes> = attached.into_iter().map(|(key, _)| key).collect();
         drop(view);
-        let all = crate::command::Range::newest(crate::command::KeyRange::all());
+        let all = mainstay_command::Range::newest(mainstay_command::KeyRange::all());
         let kvs = match self.store.range(&all) {
-            Err(crate::command::Rejection::Damaged) => return,
+            Err(mainstay_command::Rejection::Damaged) => return,
             read => read.expect("the newest revision can be read").kvs,
         };
         let mut wanted: Vec<Bytes> = kvs

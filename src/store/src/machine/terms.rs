@@ -8,9 +8,8 @@
 //! From format level 3 on, one row has the positions on both sides of each change of the term,
 //! oldest first. A position is a term and an index, as big-endian `u64`s.
 
+use mainstay_storage::{Damage, Storage, Table, Write};
 use mainstay_types::{Index, LogPosition, Term};
-
-use crate::storage::{Damage, Storage, Table, Write};
 
 /// The key of the row, in table `Cluster`.
 const ROW: &[u8] = b"terms";

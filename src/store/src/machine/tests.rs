@@ -14,15 +14,15 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_command::{
+    Command, DeleteRange, KeyRange, Op, Put, Range, RangeEnd, RequestId, Txn, TxnOp,
+};
 use mainstay_raft::{ConfChange, Entry, Payload};
+use mainstay_storage::{Storage, StorageOptions, Table};
 use mainstay_types::{ClusterId, Index, LeaseId, LogPosition, Term};
 use tempfile::TempDir;
 
 use super::{Applied, Changes, Machine, MachineOptions};
-use crate::command::{
-    Command, DeleteRange, KeyRange, Op, Put, Range, RangeEnd, RequestId, Txn, TxnOp,
-};
-use crate::storage::{Storage, StorageOptions, Table};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -136,7 +136,7 @@ fn the_machine_stops_before_a_format_level_that_it_does_not_support() {
 
 #[test]
 fn only_the_member_with_the_client_reads_for_a_response_and_little_of_it_at_once() {
-    use crate::command::{DeleteRange, KeyRange, Outcome, Put, Range, Txn, TxnOp};
+    use mainstay_command::{DeleteRange, KeyRange, Outcome, Put, Range, Txn, TxnOp};
     const VALUE: usize = 300_000;
     let value = Bytes::from(vec![7; VALUE]);
     let put = |key| Put { key: bytes(key), value: value.clone(), prev_kv: true, ..Put::default() };
@@ -166,15 +166,15 @@ fn large_values(keys: u32) -> World {
     world.machine().respond_to(mainstay_types::NodeId(0), 0);
     for n in 0..keys {
         let (key, value) = (bytes(&format!("k{n}")), vec![7; 1 << 20].into());
-        world.apply_op(Op::Put(crate::command::Put { key, value, ..Default::default() }));
+        world.apply_op(Op::Put(mainstay_command::Put { key, value, ..Default::default() }));
     }
     world
 }
 
 /// Returns the next entries: one put for each key of [`large_values`].
-fn puts(world: &mut World, keys: u32, put: &crate::command::Put) -> Vec<Entry> {
+fn puts(world: &mut World, keys: u32, put: &mainstay_command::Put) -> Vec<Entry> {
     let entry = |n| {
-        let put = crate::command::Put { key: bytes(&format!("k{n}")), ..put.clone() };
+        let put = mainstay_command::Put { key: bytes(&format!("k{n}")), ..put.clone() };
         let entry = world.entry(world.command(Op::Put(put)));
         world.log.push(entry.clone());
         entry
@@ -184,7 +184,7 @@ fn puts(world: &mut World, keys: u32, put: &crate::command::Put) -> Vec<Entry> {
 
 #[test]
 fn a_page_of_small_puts_reads_few_previous_values_at_once() {
-    use crate::command::{Outcome, Put};
+    use mainstay_command::{Outcome, Put};
     let mut world = large_values(5);
     let entries = puts(&mut world, 5, &Put { prev_kv: true, ..Put::default() });
     let (applied, done) = world.machine().apply_inline(&entries);
@@ -200,13 +200,13 @@ fn a_page_of_small_puts_reads_few_previous_values_at_once() {
 fn a_page_of_small_puts_ends_when_they_have_copied_large_values() {
     let mut world = large_values(3);
     let entries =
-        puts(&mut world, 3, &crate::command::Put { ignore_value: true, ..Default::default() });
+        puts(&mut world, 3, &mainstay_command::Put { ignore_value: true, ..Default::default() });
     assert_eq!(world.machine().apply_inline(&entries).1, 1);
 }
 
 #[test]
 fn no_chunk_of_a_read_has_many_large_values() {
-    use crate::command::{KeyRange, LongRange, Range, RangeChunk, SortOrder, SortTarget};
+    use mainstay_command::{KeyRange, LongRange, Range, RangeChunk, SortOrder, SortTarget};
     let mut world = large_values(5);
     let store = world.machine().reader().store();
     for target in [SortTarget::Key, SortTarget::Mod] {
@@ -227,7 +227,7 @@ fn a_lease_weighs_as_much_as_the_deletion_of_its_keys() {
     let (mut world, lease) = (World::new(), LeaseId(7));
     world.apply_op(Op::LeaseGrant { id: lease, ttl: 10 });
     for n in 0..1500 {
-        world.apply_op(Op::Put(crate::command::Put {
+        world.apply_op(Op::Put(mainstay_command::Put {
             key: bytes(&format!("k{n}")),
             lease,
             ..Default::default()
@@ -248,7 +248,7 @@ fn cost(store: &crate::mvcc::Store, op: &Op) -> crate::mvcc::Cost {
 
 #[test]
 fn the_cost_of_a_small_command_follows_the_state() {
-    use crate::command::{DeleteRange, KeyRange, Put, Txn, TxnOp};
+    use mainstay_command::{DeleteRange, KeyRange, Put, Txn, TxnOp};
     let mut world = large_values(3);
     let store = world.machine().reader().store();
     let keep = |key| TxnOp::Put(Put { key: bytes(key), ignore_value: true, ..Put::default() });
@@ -270,7 +270,7 @@ fn the_cost_of_a_small_command_follows_the_state() {
 
 #[test]
 fn a_deletion_is_weighed_by_the_names_of_its_own_keys() {
-    use crate::command::{DeleteRange, KeyRange, Put};
+    use mainstay_command::{DeleteRange, KeyRange, Put};
     let mut world = World::new();
     let long = (0..20).map(|n| format!("long/{n}{}", "x".repeat(30_000)));
     for key in (0..1000).map(|n| format!("short/{n}")).chain(long) {
@@ -288,7 +288,7 @@ fn a_deletion_is_weighed_by_the_names_of_its_own_keys() {
 
 #[test]
 fn deletions_are_weighed_by_the_tombstones_that_they_pass() {
-    use crate::command::{DeleteRange, KeyRange, Put, Txn, TxnOp};
+    use mainstay_command::{DeleteRange, KeyRange, Put, Txn, TxnOp};
     let mut world = World::new();
     for n in 0..10 {
         let key = bytes(&format!("{n}{}", "x".repeat(100_000)));
@@ -308,14 +308,14 @@ fn deletions_are_weighed_by_the_tombstones_that_they_pass() {
 fn an_entry_that_may_take_long_is_left_to_somebody_else_and_does_the_same_there() {
     let put = |n: u32| {
         let key = bytes(&format!("k{n:04}"));
-        Op::Put(crate::command::Put { key, ..crate::command::Put::default() })
+        Op::Put(mainstay_command::Put { key, ..mainstay_command::Put::default() })
     };
     let mut world = World::new();
     for n in 0..3000 {
         world.apply_op(put(n));
     }
-    let all = crate::command::KeyRange::all();
-    let delete = Op::DeleteRange(crate::command::DeleteRange { range: all, prev_kv: false });
+    let all = mainstay_command::KeyRange::all();
+    let delete = Op::DeleteRange(mainstay_command::DeleteRange { range: all, prev_kv: false });
     let mut entries = Vec::new();
     for op in [put(1), delete, put(2)] {
         let entry = world.entry(world.command(op));
@@ -436,7 +436,7 @@ fn a_deferred_deletion_has_the_effect_of_an_ordinary_one() {
 
 #[test]
 fn only_a_permitted_deletion_needs_memory() {
-    use crate::command::{AuthOp, DeleteRange, KeyRange, Put, Secret};
+    use mainstay_command::{AuthOp, DeleteRange, KeyRange, Put, Secret};
     let mut world = World::new();
     world.apply_op(Op::Put(Put { key: vec![b'k'; 1000].into(), ..Put::default() }));
     let all = DeleteRange { range: KeyRange::all(), prev_kv: false };

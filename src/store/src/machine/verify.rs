@@ -16,13 +16,13 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use mainstay_command::RowId;
+use mainstay_storage::{Damage, Table};
 use mainstay_types::Revision;
 
 use super::Reader;
-use crate::command::RowId;
 use crate::lease;
 use crate::mvcc::{Corruption, Store, verify};
-use crate::storage::{Damage, Table};
 
 /// One step verifies about this many rows or keys. Each of them may need a read from the disk.
 const STEP_ROWS: usize = 256;

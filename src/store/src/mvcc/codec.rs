@@ -18,9 +18,8 @@
 //! the encoder cannot have written.
 
 use bytes::{Bytes, BytesMut};
+use mainstay_command::{KeyValue, RowId};
 use mainstay_types::{LeaseId, Revision};
-
-use crate::command::{KeyValue, RowId};
 
 /// The fan-out of the skip list in `Chain`: every 16th node of a level is also on the next level.
 const FAN: u64 = 16;

@@ -34,15 +34,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use mainstay_command::RowId;
 use mainstay_runtime::buggify;
+use mainstay_storage::{RowKey, Table, TxnOutcome, View, Write, WriteTxn};
 use mainstay_types::Revision;
 
 use super::codec::{self, Body, KeyState};
 use super::hash::{HashKv, Present, Remembered, Rows, step_weight};
 use super::read_view::{Corruption, decode_row};
 use super::store::{Inner, Store};
-use crate::command::RowId;
-use crate::storage::{RowKey, Table, TxnOutcome, View, Write, WriteTxn};
 
 /// In `Meta`, followed by the revision of a compaction that is not physically complete. The value
 /// is the previous compact revision. The key is written when the compaction is applied, and

@@ -5,11 +5,11 @@
 use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
+use mainstay_command::RowId;
+use mainstay_storage::{Storage, StorageError, Table};
 
 use super::codec::{self, Body};
 use super::read_view::decode_row;
-use crate::command::RowId;
-use crate::storage::{Storage, StorageError, Table};
 
 /// Changes the last byte of the newest value in a store's file. Returns the row, or `None` if there
 /// is no value.

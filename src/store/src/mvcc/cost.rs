@@ -8,9 +8,10 @@
 
 use std::cmp::Reverse;
 
+use mainstay_command::{CompareTarget, KeyRange, Op, Put, Txn, TxnOp};
+
 use super::Store;
 use super::read_view::{Direction, Flow, bounds_after};
-use crate::command::{CompareTarget, KeyRange, Op, Put, Txn, TxnOp};
 
 /// The memory for deleting one key, excluding the key's bytes: row, state, event and dirty pages.
 const DELETED_KEY_BYTES: usize = 416;
@@ -42,7 +43,7 @@ impl Cost {
     /// it also has a row in the table of that lease's keys.
     pub fn deleted_key_bytes(len: usize, has_lease: bool) -> usize {
         let pages = if len > PACKED_KEY_BYTES_MAX {
-            (COPIES * len).min(crate::storage::map_size::machine_page_bytes())
+            (COPIES * len).min(mainstay_runtime::machine_page_bytes())
         } else {
             0
         };

@@ -9,7 +9,9 @@
 
 use std::ops::Bound;
 
+use mainstay_command::{KeyRange, Range, RowId};
 use mainstay_runtime::buggify;
+use mainstay_storage::Table;
 use mainstay_types::Revision;
 
 use super::codec::{self, Body};
@@ -19,8 +21,6 @@ use super::read_view::{ALL_ROWS, Corruption, GapCheck, ReadView, decode_row, spa
 use super::recent::Since;
 use super::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 use super::store::Store;
-use crate::command::{KeyRange, Range, RowId};
-use crate::storage::Table;
 
 /// The inputs for counting a range without visiting all its keys. `plan` yields the current count,
 /// and `since` has the recent changes to undo for an older revision.

@@ -5,6 +5,8 @@
 //! built again when a row is restored.
 
 use bytes::{Bytes, BytesMut};
+use mainstay_command::{KeyValue, RowId};
+use mainstay_storage::{Table, Write};
 use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, KeyState, Row};
@@ -12,8 +14,6 @@ use super::compaction;
 use super::hash::etcd_row_key;
 use super::read_view::Corruption;
 use super::store::{META_COMPACT, META_KEYLESS, META_REVISION, revision_write};
-use crate::command::{KeyValue, RowId};
-use crate::storage::{Table, Write};
 
 /// A stored row as etcd stores it.
 #[derive(Clone, Copy, Debug)]

@@ -34,14 +34,14 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use mainstay_command::{Rejection, RowId};
+use mainstay_storage::Table;
 use mainstay_types::Revision;
 
 use super::codec::{self, Body};
 use super::compaction::{CompactionGuard, finished_compaction_in};
 use super::read_view::{Corruption, GapCheck, decode_row};
 use super::store::{Inner, Published, Store};
-use crate::command::{Rejection, RowId};
-use crate::storage::Table;
 
 /// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

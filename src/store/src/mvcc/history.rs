@@ -16,13 +16,13 @@
 
 use std::ops::Bound;
 
+use mainstay_command::{Event, KeyValue, Rejection, RowId};
+use mainstay_storage::{Data, Table};
 use mainstay_types::Revision;
 
 use super::codec::{self, Body};
 use super::read_view::{Copier, Corruption, ReadView, decode_row};
 use super::store::Store;
-use crate::command::{Event, KeyValue, Rejection, RowId};
-use crate::storage::{Data, Table};
 
 /// The size limit of one batch. A revision that begins within the limit is included completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

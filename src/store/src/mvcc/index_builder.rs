@@ -11,12 +11,12 @@
 //! The bytes are not trusted. Invalid bytes are [`Corruption`], and the caller has to reject them.
 
 use bytes::{Bytes, BytesMut};
+use mainstay_command::RowId;
+use mainstay_storage::{Table, Write};
 use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, Chain, KeyState};
 use super::read_view::{Corruption, decode_row};
-use crate::command::RowId;
-use crate::storage::{Table, Write};
 
 /// Decodes a key of table `Rows`.
 ///

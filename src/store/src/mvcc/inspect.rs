@@ -5,13 +5,13 @@
 //! compares one row with another. The caller has to do that.
 
 use bytes::Bytes;
+use mainstay_command::RowId;
 use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, KeyState};
 use super::compaction;
 use super::read_view::{Corruption, decode_row};
 use super::store::{META_COMPACT, META_KEYLESS, META_REVISION};
-use crate::command::RowId;
 
 /// A row of table `Rows`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,14 +157,14 @@ impl StoredFacts {
 mod tests {
     use std::ops::Bound;
 
+    use mainstay_command::{Command, Op, Put, RequestId};
     use mainstay_raft::{Entry, Payload};
+    use mainstay_storage::{Storage, StorageOptions, Table};
     use mainstay_types::{Index, Term};
 
     use super::super::store::Store;
     use super::*;
-    use crate::command::{Command, Op, Put, RequestId};
     use crate::machine::{Machine, MachineOptions};
-    use crate::storage::{Storage, StorageOptions, Table};
 
     fn all(store: &Store, table: Table) -> Vec<(Bytes, Bytes)> {
         let view = store.storage().view();

@@ -1,5 +1,6 @@
 //! A read that takes long. It pauses between its chunks, so that other work can come in between.
 
+use mainstay_command::{KeyRange, KeyValue, LongRange, Range, RangeChunk, Rejection};
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
@@ -9,7 +10,6 @@ use super::read_view::ALL_ROWS;
 use super::scan::Scan;
 use super::sorting::Order;
 use super::store::Store;
-use crate::command::{KeyRange, KeyValue, LongRange, Range, RangeChunk, Rejection};
 
 /// In a transaction, a range with more keys than this is postponed as a `LongRead`.
 const LONG_KEYS: u64 = 1000;

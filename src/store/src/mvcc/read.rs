@@ -12,6 +12,7 @@
 //! revision, it gets an error. If it asked for the newest revision, the read starts again. A
 //! [`LongRead`] is not disturbed, because the rows that it needs stay until it ends.
 
+use mainstay_command::{KeyRange, KeyValue, Range, RangeChunk, RangeOutcome, Rejection};
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
@@ -20,7 +21,6 @@ use super::long_read::LongRead;
 use super::read_view::{ALL_ROWS, Corruption, ReadView};
 use super::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 use super::store::{Published, Store};
-use crate::command::{KeyRange, KeyValue, Range, RangeChunk, RangeOutcome, Rejection};
 
 /// Returns the maximum number of keys that one batch visits.
 fn keys_in_view() -> usize {

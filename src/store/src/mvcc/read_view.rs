@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
+use mainstay_command::{KeyRange, KeyValue, RangeEnd, RowId};
+use mainstay_storage::{Damage, Data, Table, View, is_crossed};
 use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, KeyState, Row};
 use super::count_check::{Audit, CountCheck};
 use super::counts::Delta;
-use crate::command::{KeyRange, KeyValue, RangeEnd, RowId};
-use crate::storage::{Damage, Data, Table, View, is_crossed};
 
 /// A stored row, key or count is wrong. The peers of this member have the correct data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -16,10 +16,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_command::KeyRange;
 use mainstay_types::Revision;
 
 use super::counts::Delta;
-use crate::command::KeyRange;
 
 const BLOCK: usize = 512;
 const BLOCKS_MAX: usize = 64;
@@ -207,8 +207,9 @@ fn sum(changes: &[Change], after: Revision, range: &KeyRange) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_command::RangeEnd;
+
     use super::*;
-    use crate::command::RangeEnd;
 
     #[test]
     fn what_happened_since_is_exact_down_to_the_floor() {

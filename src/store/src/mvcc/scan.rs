@@ -4,6 +4,7 @@
 //! keys, the walk stops at the limit, plus one key to find out whether there are more.
 
 use bytes::Bytes;
+use mainstay_command::{KeyRange, KeyValue, Range, SortOrder, SortTarget};
 
 use super::count_check::CountCheck;
 use super::counts::Counts;
@@ -11,7 +12,6 @@ use super::read_view::{
     ALL_ROWS, Copier, Corruption, Direction, Flow, Found, ReadView, bounds_after,
 };
 use super::sorting::{Order, Selection};
-use crate::command::{KeyRange, KeyValue, Range, SortOrder, SortTarget};
 
 /// The number of keys that are read in one view.
 pub(super) const BATCH_KEYS: usize = 512;

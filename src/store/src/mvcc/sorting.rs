@@ -16,8 +16,9 @@
 use std::cmp::Ordering;
 use std::vec::IntoIter;
 
+use mainstay_command::{Range, RowId, SortOrder, SortTarget};
+
 use super::read_view::Found;
-use crate::command::{Range, RowId, SortOrder, SortTarget};
 
 /// A requested order that differs from the order of the keys.
 #[derive(Clone, Copy, Debug)]

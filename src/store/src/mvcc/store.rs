@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
+use mainstay_command::{KeyRange, Rejection, Txn, TxnOp};
+use mainstay_storage::{ChangeSet, Damage, Deferred, Storage, StorageError, Table, View, Write};
 use mainstay_types::{LogPosition, Revision};
 
 use super::codec;
@@ -21,8 +23,6 @@ use super::compaction::PhysicalCompaction;
 use super::counts::{self, Counts};
 use super::read_view::{self, Corruption, ReadView};
 use super::recent::{self, Recent};
-use crate::command::{KeyRange, Rejection, Txn, TxnOp};
-use crate::storage::{ChangeSet, Damage, Deferred, Storage, StorageError, Table, View, Write};
 
 /// In `Meta`: the current revision as a big-endian i64.
 pub(super) const META_REVISION: &[u8] = b"mvcc/revision";

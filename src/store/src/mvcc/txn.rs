@@ -17,6 +17,10 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use mainstay_command::{
+    Compare, CompareResult, CompareTarget, KeyRange, Later, LaterOf, OpOutcome, Operand, Range,
+    Rejection, Txn, TxnOp, TxnOutcome,
+};
 use mainstay_types::Revision;
 
 use super::long_read::{Allowance, LongRead};
@@ -24,10 +28,6 @@ use super::read::{ReadMode, Retry, blocking};
 use super::read_view::{Corruption, Direction, Flow, Found, ReadView};
 use super::scan::{BATCH_KEYS, Scan};
 use super::store::{Entered, Store};
-use crate::command::{
-    Compare, CompareResult, CompareTarget, KeyRange, Later, LaterOf, OpOutcome, Operand, Range,
-    Rejection, Txn, TxnOp, TxnOutcome,
-};
 
 /// The branch that runs in a transaction and in its nested transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]

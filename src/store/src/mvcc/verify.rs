@@ -9,6 +9,8 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use mainstay_command::RowId;
+use mainstay_storage::{Data, Table, View};
 use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, KeyState};
@@ -18,8 +20,6 @@ use super::index_builder::row_id;
 use super::inspect::stored_count;
 use super::read_view::{Corruption, decode_row, decode_state};
 use super::store::{Entered, Store};
-use crate::command::RowId;
-use crate::storage::{Data, Table, View};
 
 /// Verifies about `rows_max` rows after the row `last`, up to the revision `upto`. Returns the
 /// `last` for the next call, or `None` when done.

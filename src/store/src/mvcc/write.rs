@@ -24,6 +24,11 @@ use bytes::{Bytes, BytesMut};
 use group::Group;
 use lazy_delete::LazyDelete;
 pub use lazy_delete::LazyDeleted;
+use mainstay_command::{
+    DeleteRange, Event, KeyRange, KeyValue, OpOutcome, Outcome, Put, RangeEnd, Rejection, RowId,
+    Txn, TxnOp, TxnOutcome,
+};
+use mainstay_storage::{ChangeSet, Table, View, Write};
 use mainstay_types::{LeaseId, LogPosition, Revision};
 
 use super::codec::{self, KeyState};
@@ -38,11 +43,6 @@ use super::store::{
     META_COMPACT, META_REVISION, Publish, Store, count_writes, empty_set, revision_write,
 };
 use super::txn::{Path, ReadViews, branch, check_path, check_range, decide};
-use crate::command::{
-    DeleteRange, Event, KeyRange, KeyValue, OpOutcome, Outcome, Put, RangeEnd, Rejection, RowId,
-    Txn, TxnOp, TxnOutcome,
-};
-use crate::storage::{ChangeSet, Table, View, Write};
 
 /// The approximate size of an encoded row id or index entry, for preallocating a buffer.
 const INDEX_BYTES: usize = 24;

@@ -15,7 +15,7 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_store::storage::Table;
+    use mainstay_storage::Table;
 
     use crate::invariants::storage::tests::{failed_checks_on_disk, flipped};
 

@@ -17,8 +17,8 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use mainstay_store::wal::Mark;
     use mainstay_types::LogPosition;
+    use mainstay_wal::Mark;
 
     use crate::invariants::storage::tests::failed_checks;
 

@@ -28,8 +28,8 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_storage::Table;
     use mainstay_store::lease::keys;
-    use mainstay_store::storage::Table;
     use mainstay_types::LeaseId;
 
     use crate::invariants::storage::tests::failed_checks_on_disk;

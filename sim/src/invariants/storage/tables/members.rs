@@ -20,7 +20,7 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_store::storage::Table;
+    use mainstay_storage::Table;
     use mainstay_types::NodeId;
 
     use crate::invariants::storage::tests::{failed_checks, failed_checks_on_disk};

@@ -14,12 +14,12 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use mainstay_client::Client;
 use mainstay_config::{Config, PROGRAM, texts};
+use mainstay_etcdfile::{Image, hash_kv};
 use mainstay_proto::etcdserverpb::{HashKvRequest, StatusRequest};
 use mainstay_runtime::{Memory, OpenMode};
 use mainstay_store::datadir::import::{Import, Options};
 use mainstay_store::datadir::takeover::{self, Progress};
 use mainstay_store::datadir::{self, DataDirPaths};
-use mainstay_store::etcdfile::{Image, hash_kv};
 use mainstay_store::mvcc::Store;
 
 use super::{lossy, snapshot};

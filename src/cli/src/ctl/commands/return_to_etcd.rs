@@ -16,8 +16,8 @@ use std::path::Path;
 
 use clap::{ArgMatches, Command};
 use mainstay_client::Client;
+use mainstay_command::{Fence, FenceChange};
 use mainstay_proto::etcdserverpb::{MemberListRequest, StatusRequest};
-use mainstay_store::command::{Fence, FenceChange};
 
 use super::doctor::quoted;
 use super::{lossy, snapshot};

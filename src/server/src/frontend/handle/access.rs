@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use mainstay_budget::Claim;
+use mainstay_command::{KeyRange, Rejection};
 use mainstay_runtime::timeout;
 use mainstay_store::auth::{Auth, Identity, Principal};
-use mainstay_store::command::{KeyRange, Rejection};
 use mainstay_types::Origin;
 
 use super::Handle;

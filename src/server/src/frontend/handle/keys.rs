@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use mainstay_budget::Charge;
-use mainstay_store::auth::{Auth, Identity};
-use mainstay_store::command::{
+use mainstay_command::{
     KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Sender, Txn, TxnOutcome,
 };
-use mainstay_store::command::{KeyValue, LongRange};
+use mainstay_command::{KeyValue, LongRange};
+use mainstay_store::auth::{Auth, Identity};
 use mainstay_store::mvcc::{CostWalk, Read};
 
 use super::access::Caller;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use mainstay_budget::Charge;
+use mainstay_command::KeyValue;
+use mainstay_command::{Op, Outcome, Rejection};
 use mainstay_store::auth::{Auth, Identity, LeaseKeys, Permissions};
-use mainstay_store::command::KeyValue;
-use mainstay_store::command::{Op, Outcome, Rejection};
 use mainstay_store::machine::LeaseInfo;
 use mainstay_types::LeaseId;
 

@@ -1,7 +1,7 @@
 //! Checks passwords and issues tokens.
 
+use mainstay_command::{AuthOp, Op, Outcome, Rejection, Secret};
 use mainstay_store::auth::Identity;
-use mainstay_store::command::{AuthOp, Op, Outcome, Rejection, Secret};
 
 use super::Handle;
 use super::access::Caller;

@@ -12,12 +12,12 @@ mod login;
 
 use std::sync::Arc;
 
+use mainstay_command::{AlarmAction, Op, Outcome, Rejection};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Runtime, latest};
 use mainstay_store::auth::{Auth, Identity};
 use mainstay_store::cluster::alarms::{CORRUPT, NOSPACE};
 use mainstay_store::cluster::{Alarm, Member, Membership};
-use mainstay_store::command::{AlarmAction, Op, Outcome, Rejection};
 use mainstay_types::{ClusterId, NodeId, Revision, Term};
 use tokio::sync::Notify;
 

@@ -20,9 +20,9 @@ use axum::http::header;
 use axum::response::{Html, Redirect};
 use axum::routing::get;
 use bytes::Bytes;
+use mainstay_command::Event;
 use mainstay_metrics::stats::{Prefixes, Scrape, Stats, Verdict, WINDOW};
 use mainstay_runtime::{Executor, Instant};
-use mainstay_store::command::Event;
 use mainstay_store::mvcc::{Budget, Store};
 use mainstay_types::Revision;
 

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use mainstay_command::{AlarmAction, FenceChange, Outcome, Rejection, RequestId};
 use mainstay_raft::ConfChange;
+use mainstay_storage::Write;
 use mainstay_types::FormatLevel;
 
 use super::Step;
 use crate::cluster::{self, Alarm, Version, level};
-use crate::command::{AlarmAction, FenceChange, Outcome, Rejection, RequestId};
 use crate::machine::{conf, tables};
-use crate::storage::Write;
 
 impl Step<'_> {
     pub(super) fn alarm(&mut self, action: AlarmAction, alarm: Alarm) -> Outcome {

@@ -1,9 +1,9 @@
 //! Applies the commands that grant, end and checkpoint leases.
 
+use mainstay_command::{LeaseMark, LeaseRemaining, Op, Outcome, Rejection};
 use mainstay_types::{Index, LeaseId, Term};
 
 use super::{Step, or_halt};
-use crate::command::{LeaseMark, LeaseRemaining, Op, Outcome, Rejection};
 use crate::lease::{self, Change, GrantError};
 use crate::machine::reader::lease_keys;
 use crate::mvcc::Corruption;

@@ -5,21 +5,21 @@ mod leases;
 
 use std::sync::Arc;
 
+use mainstay_command::{
+    AuthOp, Command, DeleteRange, Event, KeyRange, KeyValue, Op, Outcome, Rejection, RequestId,
+    Sender, Txn, TxnOp,
+};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::buggify;
+use mainstay_storage::{Damage, Write};
 use mainstay_types::{LeaseId, LogPosition};
 
 use super::reader::{lease_key_from, lease_keys_up_to, leased_keys};
 use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, tables, terms};
 use crate::auth::{self, Auth, Identity};
 use crate::cluster::{Alarm, ChangeError, MembershipError, alarms, level};
-use crate::command::{
-    AuthOp, Command, DeleteRange, Event, KeyRange, KeyValue, Op, Outcome, Rejection, RequestId,
-    Sender, Txn, TxnOp,
-};
 use crate::lease::{self, Change};
 use crate::mvcc::{Defer, Finished, LeaseChange, Store, Writer};
-use crate::storage::{Damage, Write};
 
 /// The base cost of applying one entry, in the simulator's units of work.
 const ENTRY_WORK: usize = 50;

@@ -22,7 +22,11 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mainstay_command::RowId;
+use mainstay_etcdfile::Image;
+use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
 use mainstay_runtime::{Disk, DiskFile, OpenMode};
+use mainstay_storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
 use mainstay_types::{FormatLevel, LeaseId, LogPosition, Revision};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
@@ -30,13 +34,9 @@ use twox_hash::XxHash3_64;
 use super::EtcdMember;
 use super::receive::{RestoreError, SourceRow, add, delete_rows, detach_orphans};
 use crate::cluster::level;
-use crate::command::RowId;
-use crate::etcdfile::Image;
-use crate::etcdfile::rows::{self, MetaBucket, RowKey};
 use crate::lease;
 use crate::machine::snapshot::{SMALL_TABLES, count_keys, stays};
 use crate::mvcc::{self, Corruption, GapCheck, ImportedRow, RowImporter, etcd_facts, row_key};
-use crate::storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
 
 const STORE: &str = "store";
 const DIGESTS: &str = "digests";

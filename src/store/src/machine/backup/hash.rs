@@ -10,9 +10,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_etcdfile::rows;
 
 use super::send::{Backup, BackupError};
-use crate::etcdfile::rows;
 use crate::machine::Reader;
 
 /// The records of the bucket `meta` that are not hashed.

@@ -46,4 +46,4 @@ const STORAGE_VERSION: &str = "3.6.0";
 
 /// The maximum length of a user or role name. Backups store these names as bbolt keys, whose length
 /// is limited.
-pub const NAME_BYTES_MAX: usize = crate::etcdfile::KEY_BYTES_MAX;
+pub const NAME_BYTES_MAX: usize = mainstay_etcdfile::KEY_BYTES_MAX;

@@ -5,19 +5,19 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
+use mainstay_command::RowId;
+use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
+use mainstay_etcdfile::{FileError, Image};
 use mainstay_proto::{etcdserverpb, leasepb};
+use mainstay_storage::{BulkLoader, Storage, StorageError, Table, Write};
 use mainstay_types::{FormatLevel, Index, LeaseId, LogPosition, Revision};
 use prost::Message;
 
 use crate::cluster::level;
 use crate::cluster::{Alarm, Alarms};
-use crate::command::RowId;
-use crate::etcdfile::rows::{self, MetaBucket, RowKey};
-use crate::etcdfile::{FileError, Image};
 use crate::lease::{self, Leases};
 use crate::machine::snapshot::count_keys;
 use crate::mvcc::{Corruption, EtcdRowError, GapCheck, RowImporter, etcd_facts};
-use crate::storage::{BulkLoader, Storage, StorageError, Table, Write};
 
 /// Why a file cannot be restored. The caller must delete the directory.
 #[derive(Debug, thiserror::Error)]

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use mainstay_etcdfile::{Changed, HASH_BYTES, Layout, Writer, rows};
 use mainstay_proto::{etcdserverpb, leasepb};
 use mainstay_runtime::buggify;
+use mainstay_storage::{Table, View};
 use mainstay_types::{LogPosition, Revision};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::{NAME_BYTES_MAX, STORAGE_VERSION};
 use crate::cluster::{Alarms, Membership};
-use crate::etcdfile::{Changed, HASH_BYTES, Layout, Writer, rows};
 use crate::lease::Leases;
 use crate::machine::Reader;
 use crate::machine::tables::ROW_CONF_STATE;
 use crate::mvcc::{self, CompactionGuard, Corruption, EtcdRow, GapCheck, Store, StoredFacts};
-use crate::storage::{Table, View};
 
 /// The maximum number of uncompressed rows read in one view (read transaction). Compressed rows are
 /// read one block at a time.

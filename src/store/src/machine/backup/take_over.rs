@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use mainstay_etcdfile::rows::{self, MetaBucket};
+use mainstay_etcdfile::{FileError, Image, MemberLog};
 use mainstay_proto::etcdserverpb;
 use mainstay_raft::ConfState;
+use mainstay_storage::{BulkLoader, Table, Write};
 use mainstay_types::{ClusterId, FormatLevel, LeaseId, LogPosition, NodeId};
 use prost::Message;
 use serde_json::Value;
 
 use super::receive::{RestoreError, add, copy, take_alarms, take_leases, take_users};
 use crate::cluster::{Change, Membership, Version, alarms};
-use crate::etcdfile::rows::{self, MetaBucket};
-use crate::etcdfile::{FileError, Image, MemberLog};
 use crate::machine::tables;
-use crate::storage::{BulkLoader, Table, Write};
 
 /// The etcd cluster versions whose import has been tested. Data of other versions may contain
 /// something that this program does not know.

@@ -34,12 +34,11 @@ mod sender;
 
 use bytes::Bytes;
 use mainstay_raft::ConfState;
+use mainstay_storage::Table;
 use mainstay_types::{ClusterId, FormatLevel, LogPosition, Revision};
 pub(super) use receiver::count_keys;
 pub use receiver::{Decoded, ReceiveError, Receiver};
 pub use sender::Sender;
-
-use crate::storage::Table;
 
 /// The version of the format. A receiver accepts no other one.
 pub const FORMAT: u32 = 1;
@@ -52,7 +51,7 @@ pub enum Chunk {
     /// Rows of small tables.
     Tables(Vec<TableRow>),
     /// Rows of table `Rows`: key and value as stored, ascending. From format level 2 on, a pair may
-    /// be a compressed block of rows ([`SentBlock`](crate::storage::SentBlock)), which the receiver
+    /// be a compressed block of rows ([`SentBlock`](mainstay_storage::SentBlock)), which the receiver
     /// stores as it is.
     Rows(Vec<(Bytes, Bytes)>),
     /// The last part.
@@ -150,5 +149,5 @@ pub(super) const SMALL_TABLES: [Table; 9] = [
 
 /// Tells whether a row is internal to the local storage engine, and so is not part of a snapshot.
 pub(super) fn stays(table: Table, key: &[u8]) -> bool {
-    table == Table::Meta && key.first() == Some(&crate::storage::schema::RESERVED)
+    table == Table::Meta && key.first() == Some(&mainstay_storage::schema::RESERVED)
 }

@@ -4,16 +4,16 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
+use mainstay_command::RowId;
+use mainstay_storage::{BulkLoader, SentBlock, Storage, StorageError, StorageOptions, Table};
 use mainstay_types::{ClusterId, Revision};
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, Trailer, stays};
 use crate::cluster::level;
-use crate::command::RowId;
 use crate::lease;
 use crate::machine::MachineError;
 use crate::machine::tables::State;
 use crate::mvcc::{Corruption, CountsBuilder, GapCheck, ImportedRow, row_id};
-use crate::storage::{BulkLoader, SentBlock, Storage, StorageError, StorageOptions, Table};
 
 /// The maximum number of keys that are read in one view while they are counted.
 const VIEW_KEYS_MAX: usize = 1000;

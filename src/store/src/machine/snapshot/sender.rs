@@ -5,6 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use mainstay_runtime::buggify;
+use mainstay_storage::{Damage, SentBlock, Table};
 use mainstay_types::Revision;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
@@ -12,7 +13,6 @@ use crate::cluster::level::PACKED;
 use crate::machine::Machine;
 use crate::machine::tables::ROW_PLACEHOLDER;
 use crate::mvcc::{self, CompactionGuard, Corruption, GapCheck, ImportedRow, Store};
-use crate::storage::{Damage, SentBlock, Table};
 
 /// The approximate size of a snapshot chunk. A chunk with one large row may be larger.
 const CHUNK_BYTES: usize = 256 << 10;

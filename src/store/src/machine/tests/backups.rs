@@ -3,7 +3,11 @@
 
 use std::sync::Arc;
 
+use mainstay_command::{DeleteRange, KeyRange, Op, Put, Range, Txn, TxnOp};
+use mainstay_etcdfile::rows::MEMBERS;
+use mainstay_etcdfile::{FileHash, Image, hash_kv, status};
 use mainstay_raft::Entry;
+use mainstay_runtime::mem_disk::ReadOnlyFile;
 use mainstay_types::{FormatLevel, LeaseId, NodeId, Revision, Term};
 use proptest::prelude::*;
 use tempfile::TempDir;
@@ -15,14 +19,10 @@ use super::super::backup::{
 use super::super::{Machine, MachineOptions};
 use super::properties::{any_log, physical_compaction};
 use super::{CLUSTER, World, bytes, command};
-use crate::command::{DeleteRange, KeyRange, Op, Put, Range, Txn, TxnOp};
-use crate::etcdfile::rows::MEMBERS;
-use crate::etcdfile::tests::Memory;
-use crate::etcdfile::{FileHash, Image, hash_kv, status};
 use crate::mvcc::Store;
 
-const ETCD_3_4: &[u8] = include_bytes!("../../etcdfile/fixtures/etcd-3.4.db");
-const ETCD_3_7: &[u8] = include_bytes!("../../etcdfile/fixtures/etcd-3.7.db");
+const ETCD_3_4: &[u8] = include_bytes!("../../../../etcdfile/src/fixtures/etcd-3.4.db");
+const ETCD_3_7: &[u8] = include_bytes!("../../../../etcdfile/src/fixtures/etcd-3.7.db");
 
 /// Takes a backup, and calls `meanwhile` between its pieces.
 fn save(world: &mut World, mut meanwhile: impl FnMut(&mut World)) -> Vec<u8> {
@@ -43,7 +43,7 @@ fn save(world: &mut World, mut meanwhile: impl FnMut(&mut World)) -> Vec<u8> {
 }
 
 fn image(file: &[u8]) -> Image {
-    let image = Image::open(Box::new(Memory(file.to_vec())), "backup").unwrap();
+    let image = Image::open(Box::new(ReadOnlyFile(file.to_vec())), "backup").unwrap();
     assert!(image.has_hash());
     image.check_hash().unwrap();
     image
@@ -253,7 +253,7 @@ fn a_member_of_etcd_goes_on_where_it_stood_after_the_cluster_has_chosen_its_stat
     let member = EtcdMember::read(&image, id, CLUSTER).unwrap();
     let error = EtcdMember::read(&image, NodeId(1), CLUSTER).unwrap_err();
     assert!(matches!(error, TakeoverError::NotMember(1)), "{error}");
-    let old = Image::open(Box::new(Memory(ETCD_3_4.to_vec())), "old").unwrap();
+    let old = Image::open(Box::new(ReadOnlyFile(ETCD_3_4.to_vec())), "old").unwrap();
     let version = EtcdMember::read(&old, id, CLUSTER).unwrap_err();
     assert!(!matches!(version, TakeoverError::File(_)), "{version}");
 
@@ -341,7 +341,7 @@ fn a_format_level_changes_no_backup_and_no_hash() {
 
 #[test]
 fn the_hash_of_the_store_is_that_of_its_backup_without_three_records() {
-    use crate::etcdfile::rows;
+    use mainstay_etcdfile::rows;
     let mut world = World::new();
     world.apply_op(Op::LeaseGrant { id: LeaseId(7), ttl: 60 });
     for n in 0..1500 {
@@ -401,7 +401,7 @@ fn convert(dir: &TempDir, image: &Image, member: &EtcdMember, source: &str) -> C
 
 fn finish(conversion: Conversion, dir: &TempDir, member: &EtcdMember) -> Machine {
     conversion.finish(member.applied, dir.path()).unwrap();
-    let storage = crate::storage::Storage::open(dir.path(), Default::default()).unwrap();
+    let storage = mainstay_storage::Storage::open(dir.path(), Default::default()).unwrap();
     let machine = Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
     machine.check();
     let mut verification = super::super::verify::Verification::new(&machine.reader());

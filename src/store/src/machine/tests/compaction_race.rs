@@ -4,12 +4,12 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use mainstay_command::{DeleteRange, KeyRange, Op, Put};
 use tempfile::TempDir;
 
 use super::backups::made_of;
 use super::snapshots::receive;
 use super::{CLUSTER, World, bytes};
-use crate::command::{DeleteRange, KeyRange, Op, Put};
 use crate::machine::backup::{Backup, Piece};
 use crate::machine::snapshot::{Chunk, Sender};
 use crate::machine::{Machine, MachineOptions};

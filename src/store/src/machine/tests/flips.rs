@@ -21,7 +21,12 @@ use std::ops::Range as Seeds;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use mainstay_command::{
+    AuthOp, DeleteRange, KeyRange, Op, Put, Range, Secret, SortOrder, SortTarget,
+};
 use mainstay_raft::Entry;
+use mainstay_storage::pages::{PageUse, check_trees};
+use mainstay_storage::{Copied, Storage};
 use mainstay_types::LeaseId;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -31,15 +36,10 @@ use super::backups::made_of;
 use super::properties::told;
 use super::snapshots::{chunks, options, receive};
 use super::{CLUSTER, World, bytes};
-use crate::command::{
-    AuthOp, DeleteRange, KeyRange, Op, Put, Range, Secret, SortOrder, SortTarget,
-};
 use crate::machine::backup::{Backup, Piece};
 use crate::machine::snapshot::Sender;
 use crate::machine::{Machine, MachineOptions};
 use crate::mvcc::{Budget, CompactionProgress};
-use crate::storage::pages::{PageUse, check_trees};
-use crate::storage::{Copied, Storage};
 
 /// The number of different keys, and of the seeds that share a store.
 const KEYS: u32 = 600;

@@ -4,6 +4,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_command::{
+    AlarmAction, Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, LeaseMark,
+    LeaseRemaining, Op, Operand, Put, Range, Txn, TxnOp,
+};
 use mainstay_raft::{Entry, Payload};
 use mainstay_types::{Index, LeaseId, NodeId, Term};
 use proptest::prelude::*;
@@ -11,10 +15,6 @@ use proptest::prelude::*;
 use super::super::{Applied, Changes, Machine, conf};
 use super::{World, bytes, command};
 use crate::cluster::{Change, Member};
-use crate::command::{
-    AlarmAction, Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, LeaseMark,
-    LeaseRemaining, Op, Operand, Put, Range, Txn, TxnOp,
-};
 use crate::mvcc::CompactionProgress;
 
 /// An entry before its index is known.
@@ -191,7 +191,7 @@ fn log_of(draft: impl Strategy<Value = Draft>, len: usize) -> impl Strategy<Valu
                 }
                 Draft::Conf(change) => Payload::ConfChange(conf::conf_change(
                     &change,
-                    Some(crate::command::RequestId::anonymous(index)),
+                    Some(mainstay_command::RequestId::anonymous(index)),
                 )),
                 Draft::Op(mut op) => {
                     // In half of the cases, use the entry that granted the lease last.

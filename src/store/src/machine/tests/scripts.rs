@@ -2,6 +2,10 @@
 
 use std::fmt::Write as _;
 
+use mainstay_command::{
+    AlarmAction, Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, LeaseMark,
+    LeaseRemaining, Op, Operand, Outcome, Put, RequestId, Txn, TxnOp,
+};
 use mainstay_golden::{Interpreter, Line, check_all};
 use mainstay_raft::{ConfChange, ConfChangeKind, Payload};
 use mainstay_types::{LeaseId, NodeId, Term};
@@ -9,10 +13,6 @@ use mainstay_types::{LeaseId, NodeId, Term};
 use super::super::{Applied, Changes, conf};
 use super::{World, bytes};
 use crate::cluster::{Change, Member};
-use crate::command::{
-    AlarmAction, Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, LeaseMark,
-    LeaseRemaining, Op, Operand, Outcome, Put, RequestId, Txn, TxnOp,
-};
 use crate::lease::Change as LeaseChange;
 
 fn range(line: &Line, place: usize) -> KeyRange {

@@ -1,14 +1,14 @@
 //! The machine authorises privileged entries by the users at their place in the log.
 
+use mainstay_command::{
+    AlarmAction, AuthOp, Command, Op, Outcome, Rejection, RequestId, Secret, Sender,
+};
 use mainstay_raft::Payload;
 use mainstay_types::{LeaseId, NodeId};
 
 use super::{World, bytes};
 use crate::auth::Principal;
 use crate::cluster::{Change, Member};
-use crate::command::{
-    AlarmAction, AuthOp, Command, Op, Outcome, Rejection, RequestId, Secret, Sender,
-};
 use crate::machine::{conf_change, conf_change_by};
 
 const ID: RequestId = RequestId { member: NodeId(1), boot: 1, sequence: 1 };

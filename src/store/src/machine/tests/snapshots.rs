@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use mainstay_command::{DeleteRange, KeyRange, Op, Put};
+use mainstay_storage::{CrashPoint, Storage, StorageOptions, Table};
 use mainstay_types::{ClusterId, LeaseId};
 use proptest::prelude::*;
 use tempfile::TempDir;
@@ -14,9 +16,7 @@ use super::super::snapshot::{Chunk, ReceiveError, Receiver, Sender};
 use super::super::{Machine, MachineError, MachineOptions};
 use super::properties::{any_log, dump, physical_compaction, told};
 use super::{CLUSTER, World, bytes};
-use crate::command::{DeleteRange, KeyRange, Op, Put};
 use crate::mvcc::Corruption;
-use crate::storage::{CrashPoint, Storage, StorageOptions, Table};
 
 pub(super) fn options() -> StorageOptions {
     StorageOptions { map_bytes: 1 << 30, ..StorageOptions::default() }

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mainstay_command::{AuthOp, DeleteRange, KeyRange, Op, Put, Secret};
+use mainstay_storage::{Copied, Damage, Storage, Table};
 use mainstay_types::LeaseId;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -13,11 +15,9 @@ use tempfile::TempDir;
 use super::flips::{ask, random_op, settle};
 use super::snapshots::{chunks, options, receive};
 use super::{PACK, World, bytes};
-use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, Secret};
 use crate::machine::snapshot::Sender;
 use crate::machine::verify::{Verification, at_start, at_start_within};
 use crate::machine::{Machine, MachineOptions};
-use crate::storage::{Copied, Damage, Storage, Table};
 
 /// Returns a store with keys, leases and a user. It is packed if it has a size of blocks.
 fn filled(block_bytes: Option<usize>, rng: &mut StdRng) -> World {

@@ -29,11 +29,11 @@ use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
+use mainstay_command::RangeEnd;
 use mainstay_runtime::buggify;
 
 use super::count_check::CountCheck;
 use super::read_view::{Corruption, Direction};
-use crate::command::RangeEnd;
 
 /// A bucket is split if it has more keys than this, including tombstones.
 pub(super) const BUCKET_KEYS_MAX: usize = 64;

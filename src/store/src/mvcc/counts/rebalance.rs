@@ -3,9 +3,9 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use mainstay_command::RangeEnd;
 
 use super::{Change, Counts, Numbers};
-use crate::command::RangeEnd;
 use crate::mvcc::read_view::Corruption;
 
 /// One split reads at most this many full buckets' worth of keys. The remaining keys stay in one

@@ -1,15 +1,15 @@
 //! A damaged store must report the damage and must not serve damaged data.
 
+use mainstay_command::{
+    Command, DeleteRange, KeyRange, Op, Outcome, Put, Range, Rejection, RequestId, RowId,
+};
 use mainstay_raft::{Entry, Payload};
+use mainstay_storage::{Storage, Table};
 use mainstay_types::{Index, LeaseId, Revision, Term};
 
 use super::{Member, bytes};
-use crate::command::{
-    Command, DeleteRange, KeyRange, Op, Outcome, Put, Range, Rejection, RequestId, RowId,
-};
 use crate::machine::{Machine, MachineOptions};
 use crate::mvcc::{Budget, Corruption, StoreError};
-use crate::storage::{Storage, Table};
 
 fn put(key: &str, value: &str) -> Op {
     Op::Put(Put { key: bytes(key), value: bytes(value), ..Put::default() })
@@ -29,7 +29,7 @@ fn harmed(table: Table, nth: usize, harm: impl Fn(&mut Vec<u8>)) -> Member {
         (key.to_vec(), value.to_vec())
     };
     harm(&mut value);
-    let write = |txn: &mut crate::storage::WriteTxn<'_>| match value.is_empty() {
+    let write = |txn: &mut mainstay_storage::WriteTxn<'_>| match value.is_empty() {
         true => txn.delete(table, &key),
         false => txn.put(table, &key, &value),
     };
@@ -227,7 +227,7 @@ fn a_store_with_corrupt_facts_does_not_open() {
         let opened = crate::mvcc::Store::open(storage);
         let error = opened.map(drop).expect_err("it is damaged");
         let is_corruption =
-            matches!(error, StoreError::Storage(crate::storage::StorageError::Corruption(_)));
+            matches!(error, StoreError::Storage(mainstay_storage::StorageError::Corruption(_)));
         assert!(
             is_corruption || matches!(error, StoreError::Corruption(_)),
             "{table:?}: {error:?}"
@@ -252,7 +252,7 @@ fn a_key_from_a_later_state_stops_the_member() {
     let state =
         later.store().storage().view().get(Table::Keys, b"a").expect("it exists").to_bytes();
     let member = Member::new();
-    let write = |txn: &mut crate::storage::WriteTxn<'_>| txn.put(Table::Keys, b"a", &state);
+    let write = |txn: &mut mainstay_storage::WriteTxn<'_>| txn.put(Table::Keys, b"a", &state);
     member.store().storage().maintenance(write).expect("the transaction commits");
     assert!(fail_to_apply(&member).contains("has row r4.0, but the next row is r3.0"));
 }

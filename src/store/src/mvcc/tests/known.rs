@@ -2,13 +2,13 @@
 //! hashes of compactions, and it rejects the compact revision itself. So the tests only use later
 //! revisions, for which all versions agree.
 
-use mainstay_types::Revision;
-
-use super::{Member, bytes};
-use crate::command::{
+use mainstay_command::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, Op, Operand, Outcome, Put, Txn,
     TxnOp,
 };
+use mainstay_types::Revision;
+
+use super::{Member, bytes};
 use crate::mvcc::CompactionProgress;
 
 fn put(key: &str, value: &str) -> Put {

@@ -11,12 +11,12 @@ mod together;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use mainstay_command::{Event, Op, Outcome};
+use mainstay_storage::{Storage, StorageOptions};
 use mainstay_types::{Index, LeaseId, LogPosition, Term};
 use tempfile::TempDir;
 
-use crate::command::{Event, Op, Outcome};
 use crate::mvcc::{CompactionProgress, Store};
-use crate::storage::{Storage, StorageOptions};
 
 /// A store in its own directory and the log that it applies. After a restart, the entries that were
 /// not durable are applied again.

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mainstay_types::Revision;
-
-use crate::command::{
+use mainstay_command::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, OpOutcome, Operand, Outcome,
     Put, Range, RangeOutcome, Rejection, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
 };
+use mainstay_types::Revision;
+
 use crate::mvcc::HashKv;
 
 /// A row as etcd has it.

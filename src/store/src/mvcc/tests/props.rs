@@ -1,6 +1,11 @@
 //! Runs random operations against the store and the model. All replies, the history, hashes and
 //! counts must be equal, with flushes, crashes and physical compactions in between.
 
+use mainstay_command::{
+    Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, LongRange, Op,
+    OpOutcome, Operand, Outcome, Put, Range, RangeChunk, RangeEnd, RangeOutcome, Rejection,
+    SortOrder, SortTarget, Txn, TxnOp,
+};
 use mainstay_types::{LeaseId, Revision};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -8,11 +13,6 @@ use proptest::sample::select;
 
 use super::model::Model;
 use super::{Member, bytes};
-use crate::command::{
-    Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, LongRange, Op,
-    OpOutcome, Operand, Outcome, Put, Range, RangeChunk, RangeEnd, RangeOutcome, Rejection,
-    SortOrder, SortTarget, Txn, TxnOp,
-};
 use crate::mvcc::history::HistoryBatch;
 use crate::mvcc::{Budget, CompactionProgress, Read, Store};
 
@@ -222,7 +222,11 @@ impl World {
             Step::ReadOnly(txn) => {
                 let (got, expected) =
                     (self.member.store().txn_read_only(&txn), self.model.txn_read_only(&txn));
-                assert_eq!(got.and_then(crate::command::TxnOutcome::settled), expected, "{txn:?}");
+                assert_eq!(
+                    got.and_then(mainstay_command::TxnOutcome::settled),
+                    expected,
+                    "{txn:?}"
+                );
             }
             Step::Count(range, place) => {
                 let at = place.of(current).max(1);

@@ -20,17 +20,17 @@ use std::fmt::Write as _;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use mainstay_golden::{Interpreter, Line, check_all};
-use mainstay_types::{LeaseId, Revision};
-
-use super::{Member, bytes};
-use crate::command::{
+use mainstay_command::{
     Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome,
     Operand, Outcome, Put, Range, RangeOutcome, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
 };
+use mainstay_golden::{Interpreter, Line, check_all};
+use mainstay_storage::Table;
+use mainstay_types::{LeaseId, Revision};
+
+use super::{Member, bytes};
 use crate::mvcc::codec::{KeyState, Row, parse_row_key};
 use crate::mvcc::{Budget, CompactionGuard, HistoryGuard};
-use crate::storage::Table;
 
 #[test]
 fn scripts_print_what_they_did() {

@@ -1,11 +1,11 @@
 //! The size of a packed store with values that do not compress.
 
 use bytes::Bytes;
+use mainstay_command::{Op, Put};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::Member;
-use crate::command::{Op, Put};
 
 const KEYS: usize = 30_000;
 

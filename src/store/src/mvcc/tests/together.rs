@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mainstay_command::{DeleteRange, KeyRange, Op, Put, Range, Rejection, RowId, Txn, TxnOp};
 use mainstay_types::Revision;
 
 use super::{Member, bytes};
-use crate::command::{DeleteRange, KeyRange, Op, Put, Range, Rejection, RowId, Txn, TxnOp};
 use crate::mvcc::{Budget, Store};
 
 const KEYS: u32 = 1500;
@@ -76,8 +76,8 @@ fn follow(store: &Store, stop: &AtomicBool) {
                 assert_eq!(RowId::new(event.revision(), event.sub()), place);
                 place.sub += 1;
                 match event {
-                    crate::command::Event::Put { kv, .. } => living.insert(kv.key, revision),
-                    crate::command::Event::Delete { key, .. } => living.remove(&key),
+                    mainstay_command::Event::Put { kv, .. } => living.insert(kv.key, revision),
+                    mainstay_command::Event::Delete { key, .. } => living.remove(&key),
                 };
             }
         }

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
+use mainstay_command::{KeyRange, KeyValue};
 
 use super::{Failure, Writer};
-use crate::command::{KeyRange, KeyValue};
 use crate::mvcc::codec::KeyState;
 use crate::mvcc::read_view::{
     Before, Copier, Corruption, Direction, Flow, PendingKey, bounds_after,

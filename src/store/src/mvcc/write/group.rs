@@ -16,10 +16,10 @@
 //!   tables of leases are right for every entry, although they change only with the commit.
 
 use bytes::Bytes;
+use mainstay_command::Event;
 use mainstay_types::{LogPosition, Revision};
 
 use super::Writer;
-use crate::command::Event;
 use crate::mvcc::read_view::PendingKey;
 
 /// A group accepts no further entry once it has this many entries or rows. Readers wait for the

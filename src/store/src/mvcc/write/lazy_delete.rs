@@ -9,14 +9,14 @@
 //! - The number of rows is the number in the outcome. Otherwise, the store is damaged.
 
 use bytes::{Bytes, BytesMut};
+use mainstay_command::{DeleteRange, KeyRange, KeyValue, RangeEnd, RowId};
+use mainstay_storage::{Damage, Deferred, KeptView, Part, Storage, Table, View, Write};
 use mainstay_types::Revision;
 
 use super::deleting::ROWS_BUFFER;
 use super::{Failure, LeaseChange, Writer, next_row};
-use crate::command::{DeleteRange, KeyRange, KeyValue, RangeEnd, RowId};
 use crate::mvcc::read_view::{ALL_ROWS, Copier, Corruption, Direction, Flow, ReadView, span};
 use crate::mvcc::{Cost, codec, counts};
-use crate::storage::{Damage, Deferred, KeptView, Part, Storage, Table, View, Write};
 
 /// Summarises a range deletion whose tombstones and events are computed later.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,10 +11,12 @@
 //!   ([`Later`]).
 //! - A read sees exactly the earlier writes of its transaction, whenever it runs.
 
+use mainstay_command::{
+    DeleteRange, KeyRange, Later, LaterOf, OpOutcome, Put, Range, RangeOutcome,
+};
 use mainstay_types::Revision;
 
 use super::{Failure, Rest, Writer};
-use crate::command::{DeleteRange, KeyRange, Later, LaterOf, OpOutcome, Put, Range, RangeOutcome};
 use crate::mvcc::long_read::{Allowance, LongRead};
 use crate::mvcc::read_view::{ALL_ROWS, ReadView};
 use crate::mvcc::scan::{BATCH_BYTES, BATCH_KEYS, Scan};

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use clap::{ArgMatches, Command};
 use mainstay_archive::{RestorePoint, Spool, State, Written, date};
-use mainstay_store::etcdfile::Image;
+use mainstay_etcdfile::Image;
 
 use super::url;
 use crate::ctl::archives::{self, RESTORE_POINT_HELP};

@@ -11,11 +11,11 @@ use std::{fs, io};
 
 use mainstay_archive::{Depth, Problem};
 use mainstay_client::{Client, Rejection};
+use mainstay_etcdfile::{FileError, Image, key_row, rows};
 use mainstay_metrics::stats::units;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::OpenMode;
-use mainstay_store::etcdfile::{FileError, Image, key_row, rows};
 
 use super::Severity::{Error, Warning};
 use super::{Check, Facts, Gap, Severity, quoted, runbook};

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clap::{Arg, ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint, date};
+use mainstay_command::KeyRange;
 use mainstay_metrics::stats::units::{UNKNOWN, printable};
 use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_store::command::KeyRange;
 use serde_json::{Value, json};
 
 use self::decoded::Step;

@@ -2,8 +2,8 @@
 
 use clap::ArgMatches;
 use mainstay_archive::RestorePoint;
+use mainstay_command::KeyRange;
 use mainstay_kubernetes::{DEFAULT_ROOT, DEFINITIONS, Resource, decode};
-use mainstay_store::command::KeyRange;
 
 use super::source::{Selection, Source};
 use crate::ctl::Shell;

@@ -10,11 +10,11 @@ use std::time::Duration;
 use clap::ArgMatches;
 use mainstay_archive::{Archive, Change, RestorePoint, compact_revision, date, millis};
 use mainstay_client::{self as client, Client, Rejection, WatchSpec};
+use mainstay_command::KeyRange;
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, root_of};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusRequest};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::{Instant, timeout};
-use mainstay_store::command::KeyRange;
 
 use super::super::range;
 use crate::ctl::cli::Args;

@@ -18,12 +18,12 @@ use std::collections::BTreeSet;
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint};
 use mainstay_client::Client;
+use mainstay_command::KeyRange;
 use mainstay_kubernetes::undelete::{
     Action, Entry, LEASE_FLAGS, Leases, Options, decide_keys, is_object,
 };
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode};
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_store::command::KeyRange;
 
 use self::table::counted;
 use self::writer::Writer;

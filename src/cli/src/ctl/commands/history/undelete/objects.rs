@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_archive::{Change, RestorePoint};
+use mainstay_command::KeyRange;
 use mainstay_kubernetes::undelete::{
     self, Action, Cluster, Entry, IntactVersions, LastDeletion, Surroundings, find, namespace_key,
 };
@@ -16,7 +17,6 @@ use mainstay_metrics::stats::units::printable;
 use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_store::command::KeyRange;
 
 use super::table::{self, counted};
 use super::writer::{Writer, unchanged};

@@ -1,0 +1,492 @@
+//! The applied changes that are not in LMDB yet. They are merged in memory, with the newest value
+//! for each key.
+//!
+//! A [`Memtable`] collects change sets. It stores `None` for a removed key, because LMDB or an
+//! older memtable may have a value for the key.
+//!
+//! The [`Overlay`] has a few memtables in layers, and the newest one that has a key wins. Views
+//! share the layers, so no change waits for a view for more than some microseconds:
+//!
+//! ```text
+//!   view ──→ [ frozen, frozen, 5 MB, 1 MB ]          the next change set finds the last layer shared
+//!   view ──→ [ frozen, frozen, 5 MB, 1 MB, new ]
+//! ```
+//!
+//! Invariants:
+//! - A layer that somebody shares never changes.
+//! - The oldest layers may be *frozen*. LMDB gets them in one transaction, and they leave the
+//!   overlay together.
+//! - There are few layers, because small neighbours are merged.
+//! - The deferred part of a change set (`deferred.rs`) is a layer of its own, directly below the
+//!   rest of the set.
+
+use std::collections::{BTreeMap, btree_map};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstay_runtime::buggify;
+use mainstay_types::LogPosition;
+
+use super::LARGE_SET;
+use super::deferred::Deferred;
+use super::error::Damage;
+use super::schema::{RESERVED, Table};
+
+/// One write to one table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Write {
+    /// The table.
+    pub table: Table,
+    /// The key. It must not be empty.
+    pub key: Bytes,
+    /// The new value, or `None` to remove the key.
+    pub value: Option<Bytes>,
+}
+
+impl Write {
+    /// Writes a value.
+    pub fn put(table: Table, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        Self { table, key: key.into(), value: Some(value.into()) }
+    }
+
+    /// Removes a key. Does nothing if the key does not exist.
+    pub fn delete(table: Table, key: impl Into<Bytes>) -> Self {
+        Self { table, key: key.into(), value: None }
+    }
+}
+
+/// All changes of one log entry, or of a group of entries. They become visible together and are
+/// stored together. If a key is written twice, the later write wins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangeSet {
+    /// The position of the last log entry that this set covers.
+    pub position: LogPosition,
+    /// The changes. The list may be empty.
+    pub writes: Vec<Write>,
+}
+
+/// Checks that the key of a write is neither empty nor reserved. The error says which it is.
+pub(super) fn check_write(write: &Write) -> Result<(), &'static str> {
+    match (write.table, write.key.first()) {
+        (_, None) => Err("an empty key"),
+        (Table::Meta, Some(&RESERVED)) => Err("a key that belongs to storage itself"),
+        _ => Ok(()),
+    }
+}
+
+/// The approximate memory that one entry of an ordered map needs in addition to its bytes.
+const ENTRY_OVERHEAD: usize = 96;
+
+/// While `add_runs` drains its writes, it shrinks their vector once per this many writes.
+const SHRINK_WRITES: usize = 1 << 15;
+
+/// Consecutive change sets, merged into one sorted map per table.
+#[derive(Clone, Default)]
+pub struct Memtable {
+    tables: [BTreeMap<Bytes, Option<Bytes>>; Table::COUNT],
+    bytes: usize,
+    /// The position of the newest change set.
+    last: Option<LogPosition>,
+    /// Writes that are computed on first use. If this is set, `tables` is empty, and readers must
+    /// go through [`Self::resolve`].
+    deferred: Option<Arc<Deferred>>,
+}
+
+impl Memtable {
+    fn deferred(position: LogPosition, deferred: Deferred) -> Self {
+        let (bytes, deferred) = (deferred.bytes, Some(Arc::new(deferred)));
+        Self { bytes, last: Some(position), deferred, ..Self::default() }
+    }
+
+    /// Computes this memtable's deferred writes, if it has any that are not computed yet.
+    pub(super) fn complete(&self) -> Result<(), Damage> {
+        self.deferred.as_ref().map_or(Ok(()), |deferred| deferred.writes().map(drop))
+    }
+
+    /// Returns the memtable to read for a key range. If the range overlaps a deferred part, that
+    /// part is computed and returned. Otherwise, the result is `self`.
+    #[inline]
+    pub(super) fn resolve(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Result<&Self, Damage> {
+        match &self.deferred {
+            Some(deferred) if deferred.meets(table, from, to) => deferred.writes(),
+            _ => Ok(self),
+        }
+    }
+
+    /// Tells whether a read of this key range would first have to compute deferred writes.
+    pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
+        let deferred = self.deferred.as_ref();
+        deferred.is_some_and(|it| !it.is_computed() && it.meets(table, from, to))
+    }
+
+    /// Merges the next change set. The caller checks its position.
+    pub(super) fn add(&mut self, set: ChangeSet) {
+        for write in &set.writes {
+            if let Err(why) = check_write(write) {
+                panic!("table {}, key {:?}: {why}", write.table.name(), write.key);
+            }
+        }
+        if set.writes.len() >= buggify!("overlay_adds_runs", 1, LARGE_SET) {
+            self.add_runs(set.writes);
+        } else {
+            for write in set.writes {
+                self.put(write.table, write.key, write.value);
+            }
+        }
+        self.last = Some(set.position);
+    }
+
+    /// Adds many writes by splitting them into sorted runs per table. Most writes are already in
+    /// ascending order, so the runs are long.
+    fn add_runs(&mut self, mut writes: Vec<Write>) {
+        let mut runs: [Vec<(Bytes, Option<Bytes>)>; Table::COUNT] = Default::default();
+        for table in Table::ALL {
+            let count = writes.iter().filter(|write| write.table == table).count();
+            runs[table.slot()].reserve_exact(count);
+        }
+        // Reverse the writes so that they can be popped in order and the vector can shrink. That
+        // way, a huge deletion is never in memory twice.
+        writes.reverse();
+        while let Some(Write { table, key, value }) = writes.pop() {
+            if writes.len() % SHRINK_WRITES == 0 {
+                writes.shrink_to_fit();
+            }
+            let run = &mut runs[table.slot()];
+            if run.last().is_some_and(|(last, _)| *last >= key) {
+                let run = std::mem::take(run);
+                self.put_run(table, run);
+            }
+            runs[table.slot()].push((key, value));
+        }
+        for (table, run) in Table::ALL.into_iter().zip(runs) {
+            self.put_run(table, run);
+        }
+    }
+
+    /// Adds ascending entries to a table. Building a map of many such entries is much faster than
+    /// adding each one.
+    fn put_run(&mut self, table: Table, run: Vec<(Bytes, Option<Bytes>)>) {
+        let known = &mut self.tables[table.slot()];
+        // `append` below rebuilds the whole map, which is not worth it for a few entries.
+        if run.len() < known.len() / 8 {
+            run.into_iter().for_each(|(key, value)| self.put(table, key, value));
+            return;
+        }
+        let cost = |key: &Bytes, value: &Option<Bytes>| {
+            key.len() + ENTRY_OVERHEAD + value.as_ref().map_or(0, Bytes::len)
+        };
+        let mut run = BTreeMap::from_iter(run);
+        self.bytes += run.iter().map(|(key, value)| cost(key, value)).sum::<usize>();
+        let replaced = known.iter().filter(|(key, _)| run.contains_key(*key));
+        self.bytes -= replaced.map(|(key, value)| cost(key, value)).sum::<usize>();
+        known.append(&mut run);
+    }
+
+    /// Sets one key, without any check.
+    pub(super) fn put(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
+        debug_assert!(self.deferred.is_none(), "a deferred part gets another write");
+        let fixed = key.len() + ENTRY_OVERHEAD;
+        self.bytes += fixed + value.as_ref().map_or(0, Bytes::len);
+        if let Some(old) = self.tables[table.slot()].insert(key, value) {
+            self.bytes -= fixed + old.map_or(0, |v| v.len());
+        }
+    }
+
+    /// Adds all entries of a newer memtable.
+    fn merge(&mut self, newer: &Self) {
+        assert!(self.last <= newer.last, "{:?} is merged into {:?}", newer.last, self.last);
+        for table in Table::ALL {
+            for (key, value) in newer.table(table) {
+                self.put(table, key.clone(), value.clone());
+            }
+        }
+        self.last = newer.last;
+    }
+
+    /// Returns the value that this memtable has for a key. `Some(None)` means that the key was
+    /// removed.
+    #[inline]
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
+        self.tables[table.slot()].get(key)
+    }
+
+    /// Returns the entries of a table between two bounds. The lower bound must not be above the
+    /// upper one.
+    pub(super) fn range(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Entries<'_> {
+        self.tables[table.slot()].range::<[u8], _>((from, to))
+    }
+
+    /// Returns all entries of a table in ascending order.
+    pub(super) fn table(&self, table: Table) -> &BTreeMap<Bytes, Option<Bytes>> {
+        match &self.deferred {
+            Some(deferred) => deferred.writes().expect("a flush completes it first").table(table),
+            None => &self.tables[table.slot()],
+        }
+    }
+
+    /// Returns the worst-case size of the pages that a flush would dirty in the [`INDEXES`]: one
+    /// page per entry.
+    pub(super) fn index_page_bytes(&self) -> usize {
+        INDEXES
+            .iter()
+            .map(|table| self.tables[table.slot()].len() * mainstay_runtime::machine_page_bytes())
+            .sum()
+    }
+
+    /// Returns the position of the newest change set, or `None` if there is none.
+    pub(super) fn last(&self) -> Option<LogPosition> {
+        self.last
+    }
+
+    /// Returns the approximate memory of the entries.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// The layers of an overlay, the oldest first.
+pub(super) type Layers = Arc<Vec<Arc<Memtable>>>;
+
+/// The limit on the combined size of two memtables that are merged. A sixteenth of the overlay is
+/// the limit instead if that is more. Merging may have to copy the older memtable, which takes
+/// about a millisecond at this size.
+const MERGED_BYTES_MAX: usize = 1 << 20;
+
+/// How many times `await_short_views` spins. One spin takes 10 to 50 ns, depending on the CPU.
+const SHORT_VIEW_SPINS: u32 = 256;
+
+/// The large tables whose keys clients choose, so that each write may dirty a different page.
+pub(super) const INDEXES: [Table; 3] = [Table::Keys, Table::LeaseKeys, Table::Leases];
+
+/// The memory of the changes that are not durable yet, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Unwritten {
+    /// All memtables, plus the dirty pages of the running or the next flush, whichever has more. It
+    /// does not include `deferred`.
+    pub total: usize,
+    /// The memtables that wait for the next flush, plus the pages that it will dirty.
+    pub next_batch: usize,
+    /// The estimated memory that the deferred writes take once they are computed.
+    pub deferred: usize,
+}
+
+/// All changes that are not in LMDB. See the documentation of the module.
+#[derive(Default)]
+pub(super) struct Overlay {
+    layers: Layers,
+    /// How many of the oldest layers are frozen, which means that a flush is writing them.
+    frozen: usize,
+}
+
+impl Overlay {
+    /// Returns the layers for a view.
+    #[inline]
+    pub(super) fn layers(&self) -> Layers {
+        self.layers.clone()
+    }
+
+    /// Returns the position of the newest change set, or `None` if there is none.
+    pub(super) fn last(&self) -> Option<LogPosition> {
+        self.layers.last().and_then(|layer| layer.last())
+    }
+
+    /// Returns the position of the newest frozen change set, or `None` if there is none.
+    pub(super) fn last_frozen(&self) -> Option<LogPosition> {
+        self.layers[..self.frozen].last().and_then(|layer| layer.last())
+    }
+
+    /// Returns the approximate memory of the entries.
+    pub(super) fn bytes(&self) -> usize {
+        self.layers.iter().map(|layer| layer.bytes()).sum()
+    }
+
+    /// Estimates the memory that the changes need until they are durable. `index_bytes` is the size
+    /// of the [`INDEXES`] in LMDB.
+    pub(super) fn unwritten(&self, index_bytes: usize) -> Unwritten {
+        let mut deferred = 0;
+        let [(frozen_bytes, frozen_dirty), (open_bytes, open_dirty)] =
+            [&self.layers[..self.frozen], &self.layers[self.frozen..]].map(|layers| {
+                let (mut bytes, mut pages) = (0, 0);
+                for layer in layers {
+                    *(if layer.deferred.is_some() { &mut deferred } else { &mut bytes }) +=
+                        layer.bytes();
+                    pages += layer.index_page_bytes();
+                }
+                // The size of the memtables, and that of the dirty pages which LMDB keeps in memory
+                // while it writes them.
+                (bytes, bytes + pages.min(index_bytes))
+            });
+        // Only one flush runs at a time, so only the larger set of dirty pages counts.
+        let total = frozen_bytes + open_bytes + frozen_dirty.max(open_dirty);
+        Unwritten { total, next_batch: open_bytes + open_dirty, deferred }
+    }
+
+    /// Adds the next change set. The caller checks its position.
+    pub(super) fn add(&mut self, set: ChangeSet) {
+        self.await_short_views();
+        // If a view shares the layers, `make_mut` clones the vector. The newest layer is then
+        // shared, so `get_mut` fails and the set starts a new layer.
+        let layers = Arc::make_mut(&mut self.layers);
+        let newest = layers[self.frozen..].last_mut().and_then(Arc::get_mut);
+        let newest = newest.filter(|newest| newest.deferred.is_none());
+        match newest.filter(|_| !buggify!("overlay_starts_a_layer")) {
+            Some(newest) => newest.add(set),
+            None => {
+                let mut layer = Memtable::default();
+                layer.add(set);
+                self.push(layer);
+            }
+        }
+    }
+
+    /// Spins for a few microseconds until no view shares the layers, so that the newest one can be
+    /// changed in place. The caller holds the write lock, so no new view can begin.
+    ///
+    /// Most views only look up one key. With many serving threads, one of them is nearly always
+    /// open. Without this wait, each change set would start a layer, and all later lookups would
+    /// have to search it.
+    fn await_short_views(&self) {
+        for _ in 0..SHORT_VIEW_SPINS {
+            if Arc::strong_count(&self.layers) == 1 || self.layers.len() == self.frozen {
+                return;
+            }
+            std::hint::spin_loop();
+        }
+    }
+
+    /// Adds the deferred part of the next change set. The rest of the set has to follow at once.
+    pub(super) fn defer(&mut self, position: LogPosition, deferred: Deferred) {
+        self.push(Memtable::deferred(position, deferred));
+    }
+
+    /// Tells whether a read of this key range would first have to compute deferred writes.
+    pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
+        self.layers.iter().any(|layer| layer.is_deferred(table, from, to))
+    }
+
+    /// Adds the next change sets as a layer.
+    pub(super) fn push(&mut self, layer: Memtable) {
+        assert!(self.last() <= layer.last, "{:?} is put above {:?}", layer.last, self.last());
+        let entries = self.layers.iter().filter(|layer| layer.deferred.is_none());
+        let bytes = entries.map(|layer| layer.bytes()).sum::<usize>();
+        let bytes_max = MERGED_BYTES_MAX.max(bytes / 16);
+        let layers = Arc::make_mut(&mut self.layers);
+        // Keep the number of layers low: merge the newest two while they are small and the older is
+        // at most twice as large.
+        while let [.., older, newer] = &layers[self.frozen..]
+            && older.deferred.is_none()
+            && newer.deferred.is_none()
+            && older.bytes() <= 2 * newer.bytes()
+            && older.bytes() + newer.bytes() <= bytes_max
+        {
+            let newer = layers.pop().expect("there are two");
+            let older = layers.pop().expect("there are two");
+            let mut merged = Arc::unwrap_or_clone(older);
+            merged.merge(&newer);
+            layers.push(Arc::new(merged));
+        }
+        layers.push(Arc::new(layer));
+    }
+
+    /// Freezes all layers for a flush, and returns them. Returns `None` if the overlay is empty, or
+    /// if the previous flush has not finished.
+    pub(super) fn freeze(&mut self) -> Option<Layers> {
+        if self.frozen > 0 || self.layers.is_empty() {
+            return None;
+        }
+        self.frozen = self.layers.len();
+        Some(self.layers())
+    }
+
+    /// Tells whether `layers` are exactly the layers that this overlay has frozen for a flush.
+    pub(super) fn is_frozen(&self, layers: &Layers) -> bool {
+        self.frozen == layers.len()
+            && self.layers.iter().zip(&**layers).all(|(own, other)| Arc::ptr_eq(own, other))
+    }
+
+    /// Removes the frozen layers, because LMDB has them.
+    pub(super) fn remove_frozen(&mut self) {
+        assert!(self.frozen > 0, "no layer is frozen");
+        drop(Arc::make_mut(&mut self.layers).drain(..self.frozen));
+        self.frozen = 0;
+    }
+}
+
+/// How many times [`outlive_views`] polls before it gives up.
+const OUTLIVE_TRIES: u32 = 1000;
+
+/// Waits briefly until `is_shared` is false, that is, until views have dropped their references to
+/// a large value. The caller is then the last owner, and spares a serving thread the cost of
+/// freeing it. Views on serving threads last far less than a millisecond, so a short wait is
+/// enough.
+pub(super) fn outlive_views(is_shared: impl Fn() -> bool) {
+    for _ in 0..OUTLIVE_TRIES {
+        if !is_shared() {
+            return;
+        }
+        std::thread::yield_now();
+    }
+}
+
+/// The entries of one table of a memtable.
+pub(super) type Entries<'a> = btree_map::Range<'a, Bytes, Option<Bytes>>;
+
+#[cfg(test)]
+mod tests {
+    use mainstay_types::{Index, Term};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Returns the value that the newest layer has for a key.
+    fn find(layers: &Layers, key: &[u8]) -> Option<Option<Bytes>> {
+        layers.iter().rev().find_map(|layer| layer.get(Table::Keys, key)).cloned()
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        /// Each step adds a change set, and may open a view, end one, or freeze the overlay or
+        /// remove the frozen part.
+        #[test]
+        fn views_keep_their_state_and_there_are_few_layers(
+            steps in proptest::collection::vec((0..40u8, 0..8u8, 1..2000usize), 1..400),
+        ) {
+            let (mut overlay, mut now) = (Overlay::default(), BTreeMap::new());
+            let (mut views, mut batch) = (Vec::new(), None);
+            for (index, (key, act, len)) in (1..).zip(steps) {
+                let (key, value) = (Bytes::from(vec![key + 1]), Some(Bytes::from(vec![act; len])));
+                let position = LogPosition::new(Index(index), Term(1));
+                let writes =
+                    vec![Write { table: Table::Keys, key: key.clone(), value: value.clone() }];
+                overlay.add(ChangeSet { position, writes });
+                now.insert(key, value);
+                match act {
+                    0..=3 => views.push((overlay.layers(), now.clone())),
+                    4 => drop(views.pop()),
+                    5 if batch.is_none() => batch = overlay.freeze(),
+                    6 => if let Some(batch) = batch.take() {
+                        prop_assert!(overlay.is_frozen(&batch));
+                        overlay.remove_frozen();
+                        now.retain(|key, _| find(&overlay.layers(), key).is_some());
+                    },
+                    _ => {}
+                }
+                prop_assert_eq!(overlay.last().is_none_or(|last| last == position), true);
+                prop_assert!(overlay.layers.len() <= 24, "{} layers", overlay.layers.len());
+            }
+            views.push((overlay.layers(), now));
+            for (layers, expected) in views {
+                for (key, value) in expected {
+                    prop_assert_eq!(find(&layers, &key), Some(value));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,795 @@
+//! The packed format (format level 2): how a store writes little, in order, and compressed.
+//!
+//! Readers and writers still see ordered tables. Below them, three things differ from the plain
+//! format:
+//! - Rows are packed into compressed blocks (`block.rs`).
+//! - The entries of [`Table::Keys`] are packed into key blocks (`key_blocks.rs`).
+//! - Changes of the indexes are buffered, and written to their trees in key order
+//!   (`change_buffer.rs`).
+//!
+//! All of it is in the tree of [`Table::Rows`]. The first byte of a key tells what it holds:
+//!
+//! | key | value |
+//! |---|---|
+//! | the key of a row, which begins below `0x80` | a *plain* row, as in the plain format |
+//! | `0x80` ‖ the key of the last row | a block |
+//! | `0x81` ‖ the same key | a bitmap of the block's deleted rows |
+//! | `0x82` ‖ a position | a piece of the journal |
+//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, the size of the key blocks, and whether plain keys are left |
+//! | `0x84` ‖ the last user key | a key block |
+//!
+//! Each value begins with a CRC-32C of its key and the rest, like a row. So checks and copies of
+//! the tree need no special case.
+//!
+//! **Rows.** New rows stay plain until there are enough for good blocks. A commit then packs the
+//! oldest plain rows, so the same step converts a plain store. Deleting a packed row only marks it.
+//! [`WriteTxn::repack`] later rewrites the blocks that are worth it.
+//!
+//! Invariants:
+//! - Blocks do not overlap, and all plain rows come after them.
+//! - Every step is one transaction, so a crash leaves a valid store at any point of a conversion.
+//! - A scan never returns a deleted row. A lookup may still find one, because it does not read the
+//!   bitmap.
+
+mod block;
+mod change_buffer;
+mod key_blocks;
+mod rows;
+mod tree;
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstay_runtime::buggify;
+use mainstay_runtime::machine_page_bytes;
+
+pub use self::block::UserKey;
+use self::block::{Block, Builder};
+use self::change_buffer::{Change, Journal, Pace, weight};
+pub(super) use self::change_buffer::{ChangeBuffer, Changes};
+pub(super) use self::key_blocks::KeyScan;
+use self::key_blocks::{KEY_BYTES_MAX, KeyBytes, write_keys};
+pub(super) use self::rows::RowScan;
+pub use self::rows::SentBlock;
+use self::rows::{OpenBlock, RowCache, is_marked};
+pub(super) use self::tree::PhysicalRows;
+use super::checksum::has_own_checksum;
+use super::data::Data;
+use super::error::StorageError;
+use super::lmdb::{Order, RawTxn};
+use super::outcome::TxnOutcome;
+use super::overlay::Memtable;
+use super::schema::{META_FORMAT, PACKED_VERSION, RowKey, SUMMARY, Table, format_row};
+
+// The first byte of an LMDB key tells the kind of its record. See the table in the module docs.
+const BLOCKS: u8 = 0x80;
+const DELETED: u8 = 0x81;
+const JOURNAL: u8 = 0x82;
+const KEY_BLOCKS: u8 = 0x84;
+
+/// The tables whose changes go through the change buffer, in ascending order.
+pub(super) const BUFFERED: [Table; 4] =
+    [Table::Keys, Table::Counts, Table::Leases, Table::LeaseKeys];
+
+/// The usual size of a block.
+pub(super) const BLOCK_BYTES: usize = 64 << 10;
+
+/// The ratio of the size of a block to that of a key block. With the default size, a key block
+/// fills one page.
+const KEY_BLOCKS_PER_BLOCK: usize = 16;
+
+/// New rows are stored singly (*plain*) until they would fill this many blocks without compression.
+/// Then they are packed into blocks.
+const PLAIN_BLOCKS: usize = 8;
+
+/// While the indexes are no larger than this many blocks, their changes bypass the change buffer.
+const DIRECT_BLOCKS: usize = 16;
+
+/// One step of a conversion to the packed format, or of [`WriteTxn::repack`], reads about this many
+/// blocks' worth of rows.
+const STEP_BLOCKS: usize = 64;
+
+/// Replaces `STEP_BLOCKS` in a repack while the disk is nearly full.
+const SMALL_STEP_BLOCKS: usize = 4;
+
+/// A commit may always move this many buffered changes into the indexes, however small the caches
+/// are.
+const SWEPT_MIN: usize = 16;
+
+/// The most bytes of changes that are journaled during one full sweep of the change buffer. This
+/// bounds the journal that a start has to read.
+const ROUND_BYTES_MAX: usize = 64 << 20;
+
+/// A repack rewrites a block to free a single deleted row if that row is uncompressed and at least
+/// this large. The rewrite copies about three other rows, much as etcd would.
+const FREED_ROW_BYTES_MIN: u64 = 16 << 10;
+
+/// Replaces `FREED_ROW_BYTES_MIN` when the store exceeds two thirds of its quota. etcd frees no
+/// pages for smaller rows either.
+const URGENTLY_FREED_ROW_BYTES_MIN: u64 = 2000;
+
+/// A backup needs this many additional bytes for each row.
+const BACKUP_ROW_BYTES: u64 = 24;
+
+/// Returns the LMDB key of a packed record: the byte for its kind, followed by `name`.
+fn physical(kind: u8, name: &[u8]) -> Vec<u8> {
+    [&[kind], name].concat()
+}
+
+/// Concatenates `parts`, prefixed with a checksum over `key` and the parts.
+fn seal(key: &[u8], parts: &[&[u8]]) -> Vec<u8> {
+    let crc = parts.iter().fold(crc32c::crc32c(key), |crc, part| crc32c::crc32c_append(crc, part));
+    [&[&crc.to_le_bytes()[..]], parts].concat().concat()
+}
+
+/// Verifies and strips the checksum that `seal` has added.
+fn unseal<'v>(key: &[u8], stored: &'v [u8]) -> Result<&'v [u8], StorageError> {
+    match has_own_checksum(key, stored) {
+        true => Ok(&stored[4..]),
+        false => Err(StorageError::Corruption(format!(
+            "row \"{}\" of table rows does not fit its checksum",
+            key.escape_ascii()
+        ))),
+    }
+}
+
+fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
+    let key = RowKey::try_from(key).ok().filter(|key| key[0] < BLOCKS);
+    key.ok_or_else(|| StorageError::Corruption("table rows has a key that is no revision".into()))
+}
+
+/// The in-memory state of a packed store as of one commit.
+#[derive(Clone, Default)]
+pub(super) struct Packed {
+    pub buffer: Arc<ChangeBuffer>,
+    /// The decompressed rows, shared by all commits. An installed snapshot gets a new cache,
+    /// because its bytes for the same row can differ in the links to the key's earlier rows.
+    pub cache: Arc<RowCache>,
+    journal: Journal,
+    /// The uncompressed size that the live rows in blocks would have in a backup.
+    pub row_bytes: u64,
+    pub key_bytes: KeyBytes,
+    /// Whether further plain rows wait to be packed.
+    pub has_plain_rows: bool,
+    /// The key at which moving the entries of [`Table::Keys`] into key blocks continues. `None`
+    /// once that conversion is complete.
+    plain_keys_from: Option<Vec<u8>>,
+    /// Whether the packed format version has been written to `Table::Meta`.
+    pub is_stored: bool,
+}
+
+impl Packed {
+    /// Returns the initial state for a plain store that becomes packed with its next commit.
+    pub(crate) fn wanted() -> Self {
+        Self { has_plain_rows: true, plain_keys_from: Some(Vec::new()), ..Self::default() }
+    }
+
+    /// Tells whether further rows or keys wait to be packed.
+    pub(crate) fn is_converting(&self) -> bool {
+        self.has_plain_rows || self.plain_keys_from.is_some()
+    }
+
+    /// Computes how fast commits must sweep the change buffer into the indexes.
+    fn pace(&self, Sizes { block_bytes, cache_bytes, index_bytes, .. }: Sizes) -> Pace {
+        let (index_bytes, memory) = (index_bytes + self.key_bytes.stored as usize, cache_bytes / 2);
+        // One full sweep rewrites the whole index. Spreading it over changes of half the index's
+        // size gives a write amplification of about two.
+        let round_bytes = match index_bytes > DIRECT_BLOCKS * block_bytes || !self.buffer.is_empty()
+        {
+            true => (index_bytes / 2).min(memory).clamp(16 << 10, ROUND_BYTES_MAX),
+            false => 0,
+        };
+        // Each change that moves into the index may dirty a page. If the index is larger than
+        // `memory`, limit the changes per commit so that their pages fit.
+        let swept_max = if index_bytes > memory {
+            SWEPT_MIN.max(memory / machine_page_bytes())
+        } else {
+            usize::MAX
+        };
+        Pace { round_bytes, swept_max }
+    }
+
+    /// Tells whether the change buffer's backlog is so large that [`WriteTxn::sweep`] must reduce
+    /// it before the memtables in `layers` are committed.
+    pub(crate) fn is_behind(&self, layers: &[&Memtable], sizes: Sizes) -> bool {
+        let changes = BUFFERED.into_iter().flat_map(|table| {
+            let entries = layers.iter().flat_map(move |layer| layer.table(table));
+            entries.map(move |(key, value)| weight(&(table, &key[..], value.as_deref())))
+        });
+        self.journal.is_behind(&self.buffer, changes.sum(), self.pace(sizes))
+    }
+
+    /// Loads the state from the stored summary record, and rebuilds the change buffer from the
+    /// journal.
+    pub(crate) fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
+        let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
+        let summary = unseal(SUMMARY, physical.tree.get(SUMMARY)?.ok_or_else(damaged)?)?;
+        let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+        let [row_bytes, first, next, stored, expanded, has_plain_keys] = numbers[..] else {
+            return Err(damaged());
+        };
+        let (journal, buffer) = Journal::load(physical, first..next)?;
+        let enough = PLAIN_BLOCKS * BLOCK_BYTES;
+        Ok(Self {
+            buffer: Arc::new(buffer),
+            cache: Arc::default(),
+            journal,
+            row_bytes,
+            key_bytes: KeyBytes { stored, expanded },
+            has_plain_rows: plain_bytes(physical, enough)?.0 >= enough,
+            plain_keys_from: (has_plain_keys != 0).then(Vec::new),
+            is_stored: true,
+        })
+    }
+
+    /// Encodes the summary record that `load` reads.
+    fn summary(&self) -> Vec<u8> {
+        let (journal, keys) = (&self.journal.positions, self.key_bytes);
+        let has_plain_keys = self.plain_keys_from.is_some().into();
+        let numbers = [
+            self.row_bytes,
+            journal.start,
+            journal.end,
+            keys.stored,
+            keys.expanded,
+            has_plain_keys,
+        ];
+        seal(SUMMARY, &[numbers.map(u64::to_le_bytes).as_flattened()])
+    }
+}
+
+/// Sums the sizes of the rows that are not in blocks yet, and stops once the sum reaches `enough`.
+/// Returns the sum and the key of the last counted row.
+fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8]), StorageError> {
+    let mut rows = physical.plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
+    let (mut bytes, mut last) = (0, &[][..]);
+    while bytes < enough
+        && let Some((key, row)) = rows.next()?
+    {
+        (bytes, last) = (bytes + row.len(), key);
+    }
+    Ok((bytes, last))
+}
+
+/// The limits of a store's size. Near them, a packed store changes how it converts and repacks its
+/// rows.
+#[derive(Clone, Copy, Default)]
+pub struct Space {
+    /// The quota, if there is one.
+    pub quota_bytes: Option<u64>,
+    /// Whether the disk is nearly full. New blocks need contiguous free pages, so the file may grow
+    /// although it has many free pages.
+    pub is_disk_tight: bool,
+}
+
+/// The sizes that a write transaction works with.
+#[derive(Clone, Copy)]
+pub(super) struct Sizes {
+    /// See [`Storage::set_block_bytes`](super::Storage::set_block_bytes).
+    pub block_bytes: usize,
+    /// See [`StorageOptions::cache_bytes`](super::StorageOptions).
+    pub cache_bytes: usize,
+    /// The size of the indexes' trees, without the key blocks.
+    pub index_bytes: usize,
+    /// See [`Storage::used_bytes`](super::Storage::used_bytes).
+    pub used_bytes: u64,
+    pub space: Space,
+}
+
+/// A write transaction. It has no effect if it is dropped.
+///
+/// The transaction stores its first error. After an error, all writes do nothing, all reads find
+/// nothing, and the commit stores nothing and returns the error. So the caller does not have to
+/// check each step.
+pub struct WriteTxn<'e> {
+    pub(super) raw: RawTxn<'e>,
+    /// `None` in a plain store.
+    packed: Option<Packed>,
+    sizes: Sizes,
+    /// This transaction's writes to the [`BUFFERED`] tables. `finish` passes them to the change
+    /// buffer.
+    pending: Memtable,
+    /// Whether this transaction has already done its step of packing plain rows.
+    has_packed: bool,
+    pub(super) user_key: Option<UserKey>,
+    pub(super) outcome: TxnOutcome,
+}
+
+impl<'e> WriteTxn<'e> {
+    pub(super) fn new(raw: RawTxn<'e>, packed: Option<Packed>, mut sizes: Sizes) -> Self {
+        if packed.is_some() {
+            sizes.block_bytes = buggify!("store_packs_small_blocks", 64, sizes.block_bytes);
+        }
+        let (pending, outcome) = Default::default();
+        Self { raw, packed, sizes, pending, has_packed: false, user_key: None, outcome }
+    }
+
+    /// Returns a handle with which another thread can wait for this maintenance transaction.
+    pub fn outcome(&self) -> TxnOutcome {
+        self.outcome.clone()
+    }
+
+    /// Tells whether a step has failed, so that nothing will be committed.
+    pub fn has_failed(&self) -> bool {
+        self.raw.keep(Ok(())).is_none()
+    }
+
+    /// Tells whether the store has the packed format.
+    pub fn is_packed(&self) -> bool {
+        self.packed.is_some()
+    }
+
+    fn packed(&mut self) -> &mut Packed {
+        self.packed.as_mut().expect("the store is packed")
+    }
+
+    /// Runs `work` and records its error. Returns the default value if the transaction has failed.
+    fn attempt<T: Default>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, StorageError>,
+    ) -> T {
+        let result = work(self);
+        self.raw.keep(result).unwrap_or_default()
+    }
+
+    /// Looks up a key, including the writes of this transaction. It does not find rows that are
+    /// packed into blocks, so use `scan_rows` for those.
+    pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
+        let pending = self.pending.get(table, key).map(Option::as_deref);
+        let buffered = || self.packed.as_ref()?.buffer.get(table, key);
+        let packed = || {
+            let is_possible = table == Table::Keys && self.is_packed();
+            is_possible.then(|| self.raw.keep(self.raw.physical().key(key))?)?
+        };
+        pending.or_else(buffered).unwrap_or_else(|| packed().or_else(|| self.raw.get(table, key)))
+    }
+
+    /// Scans the rows in ascending order. This includes the writes of this transaction.
+    pub fn scan_rows(
+        &self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Box<dyn Iterator<Item = (Data<'_>, Data<'_>)> + '_> {
+        if !self.is_packed() {
+            let rows = self.raw.scan(Table::Rows, from, to, Order::Ascending);
+            return Box::new(rows.map(|(key, row)| (Data::Mapped(key), Data::Mapped(row))));
+        }
+        let mut rows = self.raw.keep(self.raw.physical().scan(from, to, Order::Ascending));
+        Box::new(std::iter::from_fn(move || self.raw.keep(rows.as_mut()?.next())?))
+    }
+
+    /// Scans the tree of a plain store in ascending order.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_, 'e> {
+        self.raw.scan(table, from, to, Order::Ascending)
+    }
+
+    /// Scans the tree of a plain store in descending order.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn scan_rev(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_, 'e> {
+        self.raw.scan(table, from, to, Order::Descending)
+    }
+
+    /// Writes a value.
+    pub fn put(&mut self, table: Table, key: &[u8], value: &[u8]) {
+        match (table, self.is_packed()) {
+            (Table::Rows, true) => self.attempt(|txn| txn.put_row(&row_key(key)?, value)),
+            (_, true) if BUFFERED.contains(&table) => {
+                self.pending.put(
+                    table,
+                    Bytes::copy_from_slice(key),
+                    Some(Bytes::copy_from_slice(value)),
+                );
+            }
+            _ => self.raw.put(table, key, value),
+        }
+    }
+
+    /// Removes a key. Does nothing if the key does not exist.
+    pub fn delete(&mut self, table: Table, key: &[u8]) {
+        self.remove(table, key);
+    }
+
+    /// Removes a key. Returns whether it existed.
+    pub fn remove(&mut self, table: Table, key: &[u8]) -> bool {
+        match (table, self.is_packed()) {
+            (Table::Rows, true) => self.attempt(|txn| txn.delete_row(&row_key(key)?)),
+            (_, true) if BUFFERED.contains(&table) => {
+                let exists = self.get(table, key).is_some();
+                self.pending.put(table, Bytes::copy_from_slice(key), None);
+                exists
+            }
+            _ => self.raw.delete(table, key),
+        }
+    }
+
+    /// Writes memtables, the oldest one first.
+    pub(super) fn write_batch(&mut self, layers: &[&Memtable]) {
+        assert_eq!(self.pending.bytes(), 0, "a batch overtakes earlier changes");
+        let entries = |table| {
+            let mut entries =
+                Vec::from_iter(layers.iter().rev().flat_map(|layer| layer.table(table)));
+            // The sort is stable and the newest layer comes first, so its value survives.
+            if layers.len() > 1 {
+                entries.sort_by_key(|entry| entry.0);
+                entries.dedup_by_key(|entry| entry.0);
+            }
+            entries
+        };
+        let mut changes = Vec::new();
+        for table in Table::ALL {
+            let entries = entries(table);
+            let slices = entries.iter().map(|&(key, value)| (&key[..], value.as_deref()));
+            match (table, self.is_packed()) {
+                (Table::Rows, true) => self.attempt(|txn| txn.write_rows(&entries)),
+                (_, true) if BUFFERED.contains(&table) => {
+                    changes.extend(slices.map(|it| (table, it.0, it.1)))
+                }
+                _ if entries.is_empty() => {}
+                _ => self.raw.write_sorted(table, slices),
+            }
+        }
+        self.write_changes(&changes);
+    }
+
+    fn write_changes(&mut self, changes: &[Change<'_>]) {
+        if !changes.is_empty() {
+            self.advance_journal(changes);
+        }
+    }
+
+    /// Moves the next part of the change buffer into the indexes.
+    pub(super) fn sweep(&mut self) {
+        self.advance_journal(&[]);
+    }
+
+    /// Adds `changes` to the journal and the change buffer, and moves a part of the older buffered
+    /// changes into the indexes.
+    fn advance_journal(&mut self, changes: &[Change<'_>]) {
+        let Some(packed) = &self.packed else { return };
+        let (mut journal, old, pace) =
+            (packed.journal.clone(), packed.buffer.clone(), packed.pace(self.sizes));
+        self.packed().buffer = Arc::new(journal.commit(self, &old, changes, pace));
+        self.packed().journal = journal;
+    }
+
+    /// Writes ascending changes into the trees and the key blocks.
+    fn write_indexes(&mut self, changes: &[Change<'_>]) {
+        for changes in changes.chunk_by(|a, b| a.0 == b.0) {
+            let table = changes[0].0;
+            let is_short =
+                |change: &Change<'_>| table == Table::Keys && change.1.len() <= KEY_BYTES_MAX;
+            let (short, other): (Vec<_>, Vec<_>) = changes.iter().copied().partition(is_short);
+            if !other.is_empty() {
+                self.raw.write_sorted(table, other.iter().map(|change| (change.1, change.2)));
+            }
+            // During a conversion, these keys may still be in the table's own tree. Delete them
+            // there, so that no key is in both the tree and a key block.
+            if self.packed().plain_keys_from.is_some() {
+                short.iter().for_each(|change| _ = self.raw.delete(table, change.1));
+            }
+            let page_bytes = (self.sizes.block_bytes / KEY_BLOCKS_PER_BLOCK).max(128);
+            let size = &mut self.packed.as_mut().expect("the store is packed").key_bytes;
+            let written = write_keys(&mut self.raw, &short, page_bytes, size);
+            self.raw.keep(written);
+        }
+    }
+
+    /// Moves the next entries from the tree of [`Table::Keys`] into key blocks.
+    fn pack_keys(&mut self) -> Result<(), StorageError> {
+        let Some(from) = self.packed().plain_keys_from.clone() else { return Ok(()) };
+        let mut plain = self.raw.cursor(
+            Table::Keys,
+            Bound::Included(&from),
+            Bound::Unbounded,
+            Order::Ascending,
+        )?;
+        let (mut entries, mut bytes, mut next) = (Vec::new(), 0, None);
+        while let Some((key, value)) = plain.next()? {
+            plain.check_current()?;
+            // Keys are slower to move than rows of the same size, so do only an eighth of a step.
+            if bytes >= STEP_BLOCKS / 8 * self.sizes.block_bytes {
+                next = Some(key.to_vec());
+                break;
+            } else if key.len() <= KEY_BYTES_MAX {
+                entries.push((key.to_vec(), value.to_vec()));
+            }
+            bytes += key.len() + value.len();
+        }
+        drop(plain);
+        let changes = entries.iter().map(|(key, value)| (Table::Keys, &key[..], Some(&value[..])));
+        self.write_indexes(&Vec::from_iter(changes));
+        self.packed().plain_keys_from = next;
+        Ok(())
+    }
+
+    /// Writes the pending index changes, and does one step of an unfinished conversion to the
+    /// packed format. Returns the raw transaction to commit, and the packed state to publish
+    /// afterwards.
+    pub(super) fn finish(mut self) -> (RawTxn<'e>, Option<Packed>) {
+        if self.is_packed() {
+            let pending = std::mem::take(&mut self.pending);
+            let changes = BUFFERED.into_iter().flat_map(|table| {
+                pending
+                    .table(table)
+                    .iter()
+                    .map(move |(key, value)| (table, &key[..], value.as_deref()))
+            });
+            self.write_changes(&Vec::from_iter(changes));
+            if self.packed().has_plain_rows && !self.has_packed {
+                self.attempt(|txn| txn.write_rows(&[]));
+            }
+            self.attempt(Self::pack_keys);
+            if !std::mem::replace(&mut self.packed().is_stored, true) {
+                self.raw.put(Table::Meta, META_FORMAT, &format_row(PACKED_VERSION));
+            }
+            let summary = self.packed().summary();
+            if self.raw.get(Table::Rows, SUMMARY) != Some(&summary) {
+                self.raw.put(Table::Rows, SUMMARY, &summary);
+            }
+        }
+        assert_eq!(self.pending.bytes(), 0, "a commit leaves out changes of the indexes");
+        (self.raw, self.packed)
+    }
+
+    /// Writes sorted rows, where `None` deletes a row. If enough plain (unpacked) rows have
+    /// accumulated, it also packs the oldest ones into blocks.
+    fn write_rows(&mut self, entries: &[(&Bytes, &Option<Bytes>)]) -> Result<(), StorageError> {
+        assert!(entries.is_sorted_by(|a, b| a.0 < b.0), "the rows of a batch are out of order");
+        let last_block =
+            self.raw.physical().blocks(&[], Bound::Unbounded, Order::Descending)?.next()?;
+        let last_packed = last_block.map(|(key, _)| key[1..].to_vec()).unwrap_or_default();
+        let mut new = Vec::new();
+        for (key, row) in entries {
+            match row {
+                Some(row) if **key > last_packed => new.push((row_key(key)?, row.clone())),
+                Some(row) => self.put_row(&row_key(key)?, row)?,
+                None => _ = self.delete_row(&row_key(key)?)?,
+            }
+        }
+        let (new_bytes, block_bytes) =
+            (new.iter().map(|it| it.1.len()).sum::<usize>(), self.sizes.block_bytes);
+        let step_bytes = STEP_BLOCKS * block_bytes;
+        let (old_bytes, last_plain) = plain_bytes(self.raw.physical(), step_bytes)?;
+        let is_enough = old_bytes + new_bytes >= PLAIN_BLOCKS * block_bytes;
+        // A backlog this large means that a plain store is being converted. Pause that conversion
+        // while the disk is nearly full.
+        let must_wait = self.sizes.space.is_disk_tight && old_bytes >= PLAIN_BLOCKS * block_bytes;
+        // New rows go straight into blocks only if all plain rows precede them and are packed in
+        // this step too. Otherwise, store them as plain rows.
+        if !is_enough
+            || must_wait
+            || old_bytes >= step_bytes
+            || new.first().is_some_and(|it| it.0[..] <= *last_plain)
+        {
+            self.write_plain(&std::mem::take(&mut new));
+        }
+        // Pack `step_bytes` more than this batch adds, so that a conversion outpaces the writes.
+        self.packed().has_plain_rows =
+            must_wait || (is_enough && self.pack(step_bytes + new_bytes, new)?);
+        self.has_packed = true;
+        Ok(())
+    }
+
+    fn write_plain(&mut self, rows: &[(RowKey, Bytes)]) {
+        if !rows.is_empty() {
+            self.raw.write_sorted(
+                Table::Rows,
+                rows.iter().map(|(key, row)| (&key[..], Some(&row[..]))),
+            );
+        }
+    }
+
+    /// Packs about `bytes_max` of plain rows, and then `new`, which must sort after all plain rows.
+    /// Returns whether plain rows are left.
+    fn pack(&mut self, bytes_max: usize, new: Vec<(RowKey, Bytes)>) -> Result<bool, StorageError> {
+        let mut plain =
+            self.raw.physical().plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        while bytes < bytes_max
+            && let Some((key, row)) = plain.next()?
+        {
+            plain.check_current()?;
+            rows.push((row_key(key)?, Bytes::copy_from_slice(row)));
+            bytes += row.len();
+        }
+        let is_left = plain.next()?.is_some();
+        drop(plain);
+        assert!(!is_left || new.is_empty(), "new rows are packed before plain ones");
+        rows.iter().for_each(|(key, _)| _ = self.raw.delete(Table::Rows, key));
+        let mut builder = Builder::new(self.sizes.block_bytes, self.user_key);
+        for (key, row) in rows.into_iter().chain(new) {
+            self.packed().row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
+            builder.add(&key, row);
+        }
+        self.replace_blocks(&[], builder);
+        Ok(is_left)
+    }
+
+    /// Deletes the `old` blocks with their deletion bitmaps, and writes the blocks of `new`.
+    fn replace_blocks(&mut self, old: &[RowKey], new: Builder) {
+        for name in old {
+            self.raw.delete(Table::Rows, &physical(BLOCKS, name));
+            self.raw.delete(Table::Rows, &physical(DELETED, name));
+        }
+        for (key, block) in new.finish() {
+            self.raw.put(Table::Rows, &key, &block);
+        }
+    }
+
+    /// Reads the first block that ends at or after `from`. Returns the key under which the block is
+    /// stored (that of its last row), and its live rows.
+    fn read_block(
+        &self,
+        from: &RowKey,
+    ) -> Result<Option<(RowKey, Vec<(RowKey, Bytes)>)>, StorageError> {
+        let physical = self.raw.physical();
+        let Some((key, stored)) = physical.block_from(from)? else { return Ok(None) };
+        unseal(key, stored)?;
+        let (block, mut rows) = (Block::parse(stored)?, Vec::new());
+        let mut open = OpenBlock::new(block, physical.deleted(&block)?);
+        while let Some((key, row)) = open.next(Order::Ascending)? {
+            rows.push((key, row.to_bytes()));
+        }
+        Ok(Some((block.name(), rows)))
+    }
+
+    /// Writes one row. If it belongs in an existing block, that block is rewritten.
+    fn put_row(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
+        self.delete_row(key)?;
+        self.packed().cache.forget(key);
+        let Some((name, mut rows)) = self.read_block(key)? else {
+            self.raw.put(Table::Rows, key, row);
+            return Ok(());
+        };
+        rows.insert(rows.partition_point(|it| it.0 < *key), (*key, Bytes::copy_from_slice(row)));
+        let mut builder = Builder::new(self.sizes.block_bytes, self.user_key);
+        rows.into_iter().for_each(|(key, row)| builder.add(&key, row));
+        self.replace_blocks(&[name], builder);
+        self.packed().row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
+        Ok(())
+    }
+
+    /// Deletes a plain row, or marks a packed row in its block's bitmap. Returns whether the row
+    /// existed.
+    fn delete_row(&mut self, key: &RowKey) -> Result<bool, StorageError> {
+        let rows = self.raw.physical();
+        let Some((block, at)) = rows.locate(key)? else {
+            let is_deleted = self.raw.delete(Table::Rows, key);
+            return if is_deleted {
+                Ok(true)
+            } else {
+                self.raw.physical().check_absence(key).map(|()| false)
+            };
+        };
+        let (mut deleted, bytes) = (rows.deleted(&block)?.to_vec(), block.sizes(at)?.1);
+        if is_marked(&deleted, at) {
+            return Ok(false);
+        }
+        deleted.resize(block.rows().div_ceil(8), 0);
+        deleted[at / 8] |= 1 << (at % 8);
+        let name = physical(DELETED, &block.name());
+        self.raw.put(Table::Rows, &name, &seal(&name, &[&deleted]));
+        self.packed().cache.forget(key);
+        let packed = self.packed();
+        packed.row_bytes = packed.row_bytes.saturating_sub(BACKUP_ROW_BYTES + bytes);
+        Ok(true)
+    }
+
+    /// Stores a block from a peer's snapshot without recompressing it. Its rows must sort after all
+    /// existing rows.
+    pub(super) fn append_block(&mut self, sent: &SentBlock) {
+        assert!(self.is_packed(), "a plain store gets a block");
+        self.attempt(|txn| {
+            txn.pack(usize::MAX, Vec::new())?;
+            let block = sent.block();
+            txn.raw.put(Table::Rows, &physical(BLOCKS, &block.name()), &sent.stored);
+            if !sent.deleted.is_empty() {
+                let key = physical(DELETED, &block.name());
+                txn.raw.put(Table::Rows, &key, &seal(&key, &[&sent.deleted]));
+            }
+            for at in (0..block.rows()).filter(|at| !is_marked(&sent.deleted, *at)) {
+                txn.packed().row_bytes += BACKUP_ROW_BYTES + block.sizes(at)?.1;
+            }
+            Ok(())
+        });
+    }
+
+    /// Frees the space of deleted rows, and merges small blocks. It does one step, which begins at
+    /// the row `from`. Returns where the next step begins, or `None` if there is none.
+    ///
+    /// A block is rewritten when a third of it is deleted, or when a large uncompressed row in it
+    /// is deleted. With `is_thorough`, or above nine tenths of the quota, any deleted row is
+    /// enough.
+    pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
+        self.packed.as_ref()?;
+        self.attempt(|txn| {
+            let (found, next) = txn.survey(from, is_thorough)?;
+            // Rewrite adjacent candidates together. Skip a single block unless it has space to
+            // free, because it has no neighbour to merge with.
+            for run in found.chunk_by(|a, b| a.1 != Worth::Nothing && b.1 != Worth::Nothing) {
+                if run.len() == 1 && run[0].1 != Worth::Rewriting {
+                    continue;
+                }
+                let mut builder = Builder::new(txn.sizes.block_bytes, txn.user_key);
+                for (name, _) in run {
+                    let (_, rows) =
+                        txn.read_block(name)?.filter(|it| it.0 == *name).ok_or_else(|| {
+                            StorageError::Corruption("table rows is out of order".into())
+                        })?;
+                    rows.into_iter().for_each(|(key, row)| builder.add(&key, row));
+                }
+                txn.replace_blocks(&Vec::from_iter(run.iter().map(|it| it.0)), builder);
+            }
+            Ok(next)
+        })
+    }
+
+    /// Plans one step of `repack`, starting at `from`. Returns the key of each block with the work
+    /// to do on it, and where the next step begins (`None` after the last block).
+    fn survey(
+        &self,
+        from: &RowKey,
+        is_thorough: bool,
+    ) -> Result<(Vec<(RowKey, Worth)>, Option<RowKey>), StorageError> {
+        let (physical, block_bytes) = (self.raw.physical(), self.sizes.block_bytes);
+        let mut blocks = physical.blocks(from, Bound::Unbounded, Order::Ascending)?;
+        let (mut found, mut work) = (Vec::new(), 0);
+        let Sizes { used_bytes, space, .. } = self.sizes;
+        let quota = space.quota_bytes.unwrap_or(u64::MAX);
+        let is_thorough = is_thorough || used_bytes >= quota / 10 * 9;
+        let large = if used_bytes > quota / 3 * 2 {
+            URGENTLY_FREED_ROW_BYTES_MIN
+        } else {
+            FREED_ROW_BYTES_MIN
+        };
+        let step_blocks = if space.is_disk_tight { SMALL_STEP_BLOCKS } else { STEP_BLOCKS };
+        while let Some((key, stored)) = blocks.next()? {
+            let name = row_key(&key[1..])?;
+            if work >= step_blocks * block_bytes {
+                return Ok((found, Some(name)));
+            }
+            let block = Block::parse(stored)?;
+            let deleted = physical.deleted(&block)?;
+            let (mut dead, mut is_urgent) = (0, false);
+            for at in (0..block.rows()).filter(|at| is_marked(deleted, *at)) {
+                let (stored, bytes) = block.sizes(at)?;
+                dead += stored;
+                // The range matches a large row that compression did not shrink.
+                is_urgent |= is_thorough || (large..=stored as u64).contains(&bytes);
+            }
+            let worth = match () {
+                () if is_urgent || dead >= block.bytes() / 3 => Worth::Rewriting,
+                () if block.is_small(block_bytes) => Worth::Joining,
+                () => Worth::Nothing,
+            };
+            // Estimate the cost of a rewrite in bytes of I/O. Compressing four bytes takes about as
+            // long as writing one.
+            let read = usize::try_from(block.row_bytes / 4).unwrap_or(0).max(block.bytes());
+            work += if worth == Worth::Nothing { block_bytes / 16 } else { read };
+            found.push((name, worth));
+        }
+        Ok((found, None))
+    }
+}
+
+/// The work that a repack does on a block.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Worth {
+    Nothing,
+    /// The block is small, so merge it with an adjacent block that is small or rewritten too.
+    Joining,
+    /// Rewrite the block to drop its deleted rows.
+    Rewriting,
+}

@@ -1,0 +1,414 @@
+//! Reads the rows of a packed store: first the blocks, then the plain rows.
+
+use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::ops::{Bound, Range};
+
+use bytes::Bytes;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{OptionsBuilder, Weighter};
+
+use super::super::data::Data;
+use super::super::error::StorageError;
+use super::super::lmdb::{Cursor, Order};
+use super::block::{Block, Builder, Memo, UserKey};
+use super::{BLOCKS, DELETED, PhysicalRows, RowKey, physical, unseal};
+
+/// The memory of a cached row in addition to its bytes.
+const CACHED_ROW_BYTES: u64 = 160;
+
+#[derive(Clone)]
+struct RowWeight;
+
+impl Weighter<RowKey, Bytes> for RowWeight {
+    fn weight(&self, _: &RowKey, row: &Bytes) -> u64 {
+        CACHED_ROW_BYTES + row.len() as u64
+    }
+}
+
+/// A cache of decompressed rows for point lookups. Scans bypass it.
+pub(crate) struct RowCache(Cache<RowKey, Bytes, RowWeight, BuildHasherDefault<DefaultHasher>>);
+
+impl Default for RowCache {
+    fn default() -> Self {
+        // A fixed number of shards and a fixed hash keep simulations deterministic.
+        let mut options = OptionsBuilder::new();
+        let options = options.shards(8).estimated_items_capacity(16_384).weight_capacity(0).build();
+        let options = options.expect("the options are complete");
+        Self(Cache::with_options(
+            options,
+            RowWeight,
+            Default::default(),
+            DefaultLifecycle::default(),
+        ))
+    }
+}
+
+impl RowCache {
+    /// Sets the capacity to `bytes`. A change of at most 1 KiB is ignored.
+    pub(crate) fn resize(&self, bytes: usize) {
+        if self.0.capacity().abs_diff(bytes as u64) > 1024 {
+            self.0.set_capacity(bytes as u64);
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.weight()
+    }
+
+    pub(super) fn forget(&self, key: &RowKey) {
+        self.0.remove(key);
+    }
+}
+
+impl Memo for (&RowCache, Block<'_>) {
+    const KEEPS_LINKS: bool = false;
+
+    fn get(&self, at: usize) -> Option<Bytes> {
+        self.0.0.get(&self.1.key(at))
+    }
+
+    fn keep(&mut self, at: usize, row: &Bytes) {
+        self.0.0.insert(self.1.key(at), row.clone());
+    }
+}
+
+/// Tells whether a row is marked in the bitmap of a block's deleted rows.
+pub(super) fn is_marked(bitmap: &[u8], at: usize) -> bool {
+    bitmap.get(at / 8).is_some_and(|byte| byte >> (at % 8) & 1 == 1)
+}
+
+impl<'t> PhysicalRows<'t> {
+    /// Returns the LMDB key and value of the first block that ends at or after the row `key`.
+    /// Nothing is verified.
+    #[inline]
+    pub(crate) fn block_from(
+        self,
+        key: &RowKey,
+    ) -> Result<Option<(&'t [u8], &'t [u8])>, StorageError> {
+        let mut start = [BLOCKS; 13];
+        start[1..].copy_from_slice(key);
+        Ok(self.tree.seek(&start)?.filter(|(name, _)| name.first() == Some(&BLOCKS)))
+    }
+
+    /// Returns the block that contains a row, and the row's index in it. The row may be marked as
+    /// deleted.
+    #[inline]
+    pub(super) fn locate(self, key: &RowKey) -> Result<Option<(Block<'t>, usize)>, StorageError> {
+        Ok(self.find_block(key)?.and_then(|(name, block)| Some((block, block.find(key, &name)?))))
+    }
+
+    /// Verifies the blocks around `key` after a miss, to make sure that damage does not hide the
+    /// row.
+    pub(super) fn check_absence(self, key: &RowKey) -> Result<(), StorageError> {
+        self.tree.check_place(&physical(BLOCKS, key))
+    }
+
+    /// Looks up a row. It may find a deleted one that is still in its block. The caller verifies
+    /// the row's checksum.
+    #[inline]
+    pub(crate) fn row(
+        self,
+        key: &[u8],
+        cache: &RowCache,
+    ) -> Result<Option<Data<'t>>, StorageError> {
+        let Ok(key) = <&RowKey>::try_from(key) else { return Ok(None) };
+        // Try this transaction's cached blocks, then the row cache, then LMDB's blocks, and finally
+        // the rows that are not packed.
+        let known =
+            self.known_block(key).and_then(|(name, block)| Some((block, block.find(key, &name)?)));
+        if known.is_none()
+            && let Some(row) = cache.0.get(key)
+        {
+            return Ok(Some(Data::Owned(row)));
+        } else if let Some((block, at)) = if known.is_some() { known } else { self.locate(key)? } {
+            let row = block.row(at, &mut (cache, block))?;
+            self.tree.read_ahead(&row);
+            return Ok(Some(row));
+        }
+        match self.tree.get(key)? {
+            None => self.check_absence(key).map(|()| None),
+            plain => Ok(plain.map(Data::Mapped)),
+        }
+    }
+
+    /// Returns the bitmap of a block's deleted rows. It is empty if there are none.
+    pub(super) fn deleted(self, block: &Block<'_>) -> Result<&'t [u8], StorageError> {
+        let key = physical(DELETED, &block.name());
+        self.tree.get(&key)?.map_or(Ok(&[]), |stored| unseal(&key, stored))
+    }
+
+    /// Scans the blocks from the one that ends at or after `from`.
+    pub(super) fn blocks(
+        self,
+        from: &[u8],
+        to: Bound<&[u8]>,
+        order: Order,
+    ) -> Result<Cursor<'t>, StorageError> {
+        let to = if to == Bound::Unbounded { Bound::Excluded(&[DELETED][..]) } else { to };
+        self.tree.cursor(Bound::Included(&physical(BLOCKS, from)), to, order)
+    }
+
+    /// Scans the rows that are not packed.
+    pub(super) fn plain(
+        self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        order: Order,
+    ) -> Result<Cursor<'t>, StorageError> {
+        let is_plain = bound_key(to).is_some_and(|to| to < &[BLOCKS][..]);
+        self.tree.cursor(from, if is_plain { to } else { Bound::Excluded(&[BLOCKS]) }, order)
+    }
+
+    /// Scans the rows between two bounds.
+    pub(crate) fn scan(
+        self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        order: Order,
+    ) -> Result<RowScan<'t>, StorageError> {
+        // Blocks are stored under their last row, so a descending scan must start at the first
+        // block that ends at or after `to`. An ascending scan just stops at the first row beyond
+        // `to`.
+        let last = match bound_key(to)
+            .filter(|_| order == Order::Descending)
+            .map(|to| physical(BLOCKS, to))
+        {
+            Some(to) => self
+                .tree
+                .cursor(Bound::Included(&to), Bound::Excluded(&[DELETED]), Order::Ascending)?
+                .next()?,
+            None => None,
+        };
+        let last = last.map_or(Bound::Unbounded, |(name, _)| Bound::Included(name));
+        Ok(RowScan {
+            physical: self,
+            blocks: Some(self.blocks(bound_key(from).unwrap_or_default(), last, order)?),
+            open: None,
+            plain: self.plain(from, to, order)?,
+            bounds: (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec)),
+            order,
+        })
+    }
+}
+
+pub(super) fn bound_key(bound: Bound<&[u8]>) -> Option<&[u8]> {
+    match bound {
+        Bound::Included(key) | Bound::Excluded(key) => Some(key),
+        Bound::Unbounded => None,
+    }
+}
+
+/// A cursor over the live rows of one verified block.
+pub(super) struct OpenBlock<'t> {
+    block: Block<'t>,
+    deleted: &'t [u8],
+    /// The indexes of the remaining rows.
+    left: Range<usize>,
+    memo: Vec<Option<Bytes>>,
+}
+
+/// The key and the value of a row.
+pub(crate) type Row<'t> = (Data<'t>, Data<'t>);
+
+impl<'t> OpenBlock<'t> {
+    pub(crate) fn new(block: Block<'t>, deleted: &'t [u8]) -> Self {
+        Self { block, deleted, left: 0..block.rows(), memo: Vec::new() }
+    }
+
+    pub(crate) fn next(
+        &mut self,
+        order: Order,
+    ) -> Result<Option<(RowKey, Data<'t>)>, StorageError> {
+        let is_present = |at: &usize| !is_marked(self.deleted, *at);
+        let at = match order {
+            Order::Ascending => self.left.find(is_present),
+            Order::Descending => self.left.rfind(is_present),
+        };
+        at.map(|at| Ok((self.block.key(at), self.block.row(at, &mut self.memo)?))).transpose()
+    }
+}
+
+/// A scan of the rows of a packed store.
+pub(crate) struct RowScan<'t> {
+    physical: PhysicalRows<'t>,
+    /// The remaining blocks, or `None` once the scan has passed the last one within its bounds.
+    blocks: Option<Cursor<'t>>,
+    open: Option<OpenBlock<'t>>,
+    plain: Cursor<'t>,
+    bounds: (Bound<Vec<u8>>, Bound<Vec<u8>>),
+    order: Order,
+}
+
+impl<'t> RowScan<'t> {
+    /// Returns the next row. Packed rows sort before plain ones, so an ascending scan reads the
+    /// blocks first, and a descending scan reads them last.
+    pub(crate) fn next(&mut self) -> Result<Option<Row<'t>>, StorageError> {
+        if self.order == Order::Ascending
+            && let Some(row) = self.next_packed()?
+        {
+            return Ok(Some(row));
+        }
+        match self.plain.next()? {
+            Some((key, row)) => Ok(Some((Data::Mapped(key), Data::Mapped(row)))),
+            None => self.next_packed(),
+        }
+    }
+
+    /// Returns the next live row from the blocks. Each block is verified when the scan enters it.
+    fn next_packed(&mut self) -> Result<Option<Row<'t>>, StorageError> {
+        loop {
+            if let Some(open) = &mut self.open
+                && let Some((key, row)) = open.next(self.order)?
+            {
+                return Ok(Some((Data::RowKey(key), row)));
+            }
+            let Some(blocks) = &mut self.blocks else { return Ok(None) };
+            let Some((_, stored)) = blocks.next()? else {
+                (self.blocks, self.open) = (None, None);
+                return Ok(None);
+            };
+            blocks.check_current()?;
+            let block = Block::parse(stored)?;
+            let first = match &self.bounds.0 {
+                Bound::Included(from) => block.place(from, /* includes_key */ false),
+                Bound::Excluded(from) => block.place(from, /* includes_key */ true),
+                Bound::Unbounded => 0,
+            };
+            let end = match &self.bounds.1 {
+                Bound::Included(to) => block.place(to, /* includes_key */ true),
+                Bound::Excluded(to) => block.place(to, /* includes_key */ false),
+                Bound::Unbounded => block.rows(),
+            };
+            if self.order == Order::Ascending && end < block.rows() {
+                self.blocks = None;
+            }
+            self.open = Some(OpenBlock {
+                left: first..end,
+                ..OpenBlock::new(block, self.physical.deleted(&block)?)
+            });
+        }
+    }
+}
+
+/// A block that is transferred in a snapshot. Only release 0.2.0 sends a bitmap of deleted rows
+/// with it.
+pub struct SentBlock {
+    pub(super) stored: Bytes,
+    pub(super) deleted: Bytes,
+}
+
+impl<'t> PhysicalRows<'t> {
+    /// Returns the keys and uncompressed sizes of the next block's live rows. See
+    /// [`View::packed_rows_after`](crate::View::packed_rows_after).
+    pub(crate) fn row_sizes(self, after: &[u8]) -> Result<Vec<(RowKey, u64)>, StorageError> {
+        let mut blocks = self.blocks(after, Bound::Unbounded, Order::Ascending)?;
+        let mut sizes = Vec::new();
+        while sizes.is_empty()
+            && let Some((_, stored)) = blocks.next()?
+        {
+            blocks.check_current()?;
+            let block = Block::parse(stored)?;
+            let deleted = self.deleted(&block)?;
+            for at in (block.place(after, /* includes_key */ true)..block.rows())
+                .filter(|at| !is_marked(deleted, *at))
+            {
+                sizes.push((block.key(at), block.sizes(at)?.1));
+            }
+        }
+        Ok(sizes)
+    }
+
+    /// Returns the next block's key, and its encoding for a snapshot if it can be sent whole. See
+    /// [`View::block_after`](crate::View::block_after).
+    pub(crate) fn export(
+        self,
+        after: &[u8],
+        last: &[u8],
+        user_key: UserKey,
+    ) -> Result<Option<(Bytes, Option<Bytes>)>, StorageError> {
+        let start = physical(BLOCKS, after);
+        let mut blocks = self.tree.cursor(
+            Bound::Excluded(&start),
+            Bound::Excluded(&[DELETED]),
+            Order::Ascending,
+        )?;
+        let Some((key, stored)) = blocks.next()? else { return Ok(None) };
+        blocks.check_current()?;
+        let block = Block::parse(stored)?;
+        if block.key(0)[..] <= *after || block.name()[..] > *last {
+            return Ok(Some((Bytes::copy_from_slice(key), None)));
+        }
+        let sent = |key: &[u8], stored: &[u8]| {
+            let len = u32::try_from(stored.len()).expect("a block is far smaller").to_le_bytes();
+            (Bytes::copy_from_slice(key), Some([&len, stored].concat().into()))
+        };
+        let deleted = self.deleted(&block)?;
+        if deleted.is_empty() {
+            return Ok(Some(sent(key, stored)));
+        }
+        // Rebuild the block without its deleted rows: a compacted value may be a secret, and must
+        // not reach another member. The huge size limit keeps the remaining rows in one block.
+        let (mut rows, mut builder) =
+            (OpenBlock::new(block, deleted), Builder::new(usize::MAX >> 5, Some(user_key)));
+        while let Some((key, row)) = rows.next(Order::Ascending)? {
+            builder.add(&key, row.to_bytes());
+        }
+        let rebuilt = builder.finish().first().map(|(key, stored)| sent(key, stored));
+        Ok(Some(rebuilt.unwrap_or_else(|| (Bytes::copy_from_slice(key), None))))
+    }
+}
+
+impl SentBlock {
+    /// Parses and verifies a block that a peer got from
+    /// [`View::block_after`](crate::View::block_after). Returns `None` if `key` belongs to
+    /// a single row and not to a block.
+    ///
+    /// # Errors
+    /// If the block is damaged.
+    pub fn parse(key: &[u8], value: &Bytes) -> Result<Option<Self>, StorageError> {
+        let Some((&BLOCKS, name)) = key.split_first() else { return Ok(None) };
+        let parts = value
+            .split_first_chunk()
+            .and_then(|(len, rest)| rest.split_at_checked(u32::from_le_bytes(*len) as usize));
+        let (stored, deleted) = parts.unwrap_or_default();
+        unseal(key, stored)?;
+        match Block::parse(stored)?.name() == name {
+            true => Ok(Some(Self {
+                stored: value.slice_ref(stored),
+                deleted: value.slice_ref(deleted),
+            })),
+            false => Err(StorageError::Corruption("a block has the name of another one".into())),
+        }
+    }
+
+    pub(super) fn block(&self) -> Block<'_> {
+        Block::parse(&self.stored).expect("it was verified")
+    }
+
+    /// Returns the stored (compressed) size of the block.
+    pub fn bytes(&self) -> usize {
+        self.stored.len()
+    }
+
+    /// Returns the size of its rows without compression.
+    pub fn row_bytes(&self) -> u64 {
+        self.block().row_bytes
+    }
+
+    /// Returns the keys of its first and its last row, which may be deleted.
+    pub fn range(&self) -> (RowKey, RowKey) {
+        (self.block().key(0), self.block().name())
+    }
+
+    /// Returns the keys of the rows that are not deleted.
+    pub fn keys(&self) -> impl Iterator<Item = RowKey> {
+        let block = self.block();
+        (0..block.rows()).filter(|at| !is_marked(&self.deleted, *at)).map(move |at| block.key(at))
+    }
+
+    /// Decompresses the rows that are not deleted, in ascending order.
+    pub fn rows(&self) -> impl Iterator<Item = Result<(RowKey, Data<'_>), StorageError>> {
+        let mut open = OpenBlock::new(self.block(), &self.deleted);
+        std::iter::from_fn(move || open.next(Order::Ascending).transpose())
+    }
+}

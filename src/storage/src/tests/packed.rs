@@ -1,0 +1,555 @@
+//! Tests of the packed format. Small blocks let few rows reach every rule.
+
+use proptest::prelude::*;
+
+use super::*;
+
+const BLOCK_BYTES: usize = 256;
+
+fn open(dir: &Path) -> Storage {
+    let storage = super::open(dir);
+    storage.compress_by(user_key);
+    storage.set_block_bytes(BLOCK_BYTES);
+    storage
+}
+
+fn row_key(number: u64) -> Bytes {
+    [&number.to_be_bytes()[..], &[0; 4]].concat().into()
+}
+
+/// Returns words of four bytes that do not compress.
+fn noise(seed: u64, words: u64) -> impl Iterator<Item = u8> {
+    (0..words).flat_map(move |at| {
+        crc32c::crc32c(&(seed << 16 | at).to_le_bytes()).wrapping_mul(0x9e37_79b1).to_le_bytes()
+    })
+}
+
+/// Returns a row that is short, compresses alone, repeats others, or does not compress.
+fn row(number: u64, kind: u8) -> Bytes {
+    let rest: Vec<u8> = match kind % 4 {
+        0 => Vec::new(),
+        1 => vec![kind; 700],
+        2 => noise(u64::from(kind % 3), 60).collect(),
+        _ => noise(number, 50).collect(),
+    };
+    // From these kinds on, rows have user keys that are long enough to be spliced.
+    let key =
+        if kind < 40 { vec![kind % 4] } else { format!("/a/long/prefix/{}", number % 7).into() };
+    [&[0, 0, 0, 0, 0, 0, 0, 0x0a, key.len() as u8][..], &key, &number.to_le_bytes(), &rest]
+        .concat()
+        .into()
+}
+
+/// Finds the user key in the result of [`row`].
+fn user_key(row: &[u8]) -> Option<&[u8]> {
+    row.get(9..9 + usize::from(*row.get(8)?))
+}
+
+fn index_key(number: u16) -> (Table, Bytes) {
+    let table =
+        [Table::Keys, Table::Keys, Table::LeaseKeys, Table::Counts][usize::from(number % 4)];
+    (table, format!("{}{number:04}", "k".repeat(if number % 50 == 0 { 600 } else { 20 })).into())
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// Appends rows of these kinds, and changes these keys of the indexes.
+    Apply(Vec<u8>, Vec<(u16, Option<u8>)>),
+    Flush,
+    Pack,
+    Reopen,
+    /// Deletes every n-th row from a place on, and some keys.
+    Delete(usize, usize, Vec<u16>),
+    Overwrite(usize),
+    Repack(bool),
+    /// Makes the caches tiny or not, and the disk nearly full or not.
+    Limit(bool, bool),
+    Defragment,
+    Scan(u64, u64, u16, u16),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let changes = |most| {
+        prop::collection::vec((0..900u16, prop::option::weighted(0.8, any::<u8>())), 0..most)
+    };
+    let rows = |most| prop::collection::vec(any::<u8>(), 0..most);
+    prop_oneof![
+        10 => (rows(12), changes(30)).prop_map(|(rows, changes)| Step::Apply(rows, changes)),
+        2 => (rows(150), changes(400)).prop_map(|(rows, changes)| Step::Apply(rows, changes)),
+        10 => Just(Step::Flush),
+        3 => Just(Step::Pack),
+        2 => Just(Step::Reopen),
+        3 => (0..200usize, 1..6usize, prop::collection::vec(0..900u16,
+            0..8)).prop_map(|(at, n, keys)| Step::Delete(at, n, keys)),
+        1 => (0..200usize).prop_map(Step::Overwrite),
+        2 => any::<bool>().prop_map(Step::Repack),
+        2 => any::<(bool, bool)>().prop_map(|(memory, disk)| Step::Limit(memory, disk)),
+        1 => Just(Step::Defragment),
+        4 => (0..300u64, 0..300u64, 0..900u16,
+            0..900u16).prop_map(|(a, b, c, d)| Step::Scan(a, b, c, d)),
+    ]
+}
+
+type Mirror = BTreeMap<(Table, Bytes), Bytes>;
+
+fn compare(storage: &Storage, mirror: &Mirror, table: Table, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
+    use std::ops::RangeBounds;
+    let inside = mirror.iter().filter(|((own, key), _)| {
+        *own == table && RangeBounds::<[u8]>::contains(&bounds, &key[..])
+    });
+    let mut expected = Vec::from_iter(inside.map(|((_, key), value)| (key.clone(), value.clone())));
+    let (view, owned) =
+        (storage.view(), |(key, value): (Data<'_>, Data<'_>)| (key.to_bytes(), value.to_bytes()));
+    assert_eq!(
+        Vec::from_iter(view.scan(table, bounds.0, bounds.1).map(owned)),
+        expected,
+        "{table:?}"
+    );
+    expected.reverse();
+    assert_eq!(
+        Vec::from_iter(view.scan_rev(table, bounds.0, bounds.1).map(owned)),
+        expected,
+        "{table:?}"
+    );
+    for (key, value) in expected {
+        assert_eq!(view.get(table, &key).map(|it| it.to_bytes()), Some(value));
+    }
+}
+
+fn repack(storage: &Storage, is_thorough: bool) {
+    let mut from = Some(RowKey::default());
+    while let Some(at) = from {
+        from = storage.maintenance(|txn| txn.repack(&at, is_thorough)).expect("written");
+    }
+}
+
+fn run(steps: Vec<Step>) {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let mut storage = open(&root.path().join("first"));
+    let (mut mirror, mut durable, mut rows) = (Mirror::new(), Mirror::new(), 0);
+    let row_keys =
+        |mirror: &Mirror| Vec::from_iter(mirror.keys().filter(|it| it.0 == Table::Rows).cloned());
+    for (number, step) in steps.into_iter().enumerate() {
+        if matches!(step, Step::Flush | Step::Delete(..) | Step::Overwrite(_) | Step::Defragment) {
+            flush(&storage);
+            durable = mirror.clone();
+        }
+        match step {
+            Step::Apply(kinds, changes) => {
+                let mut writes = Vec::new();
+                for kind in kinds {
+                    rows += 1;
+                    writes.push(Write::put(Table::Rows, row_key(rows), row(rows, kind)));
+                }
+                for ((table, key), value) in
+                    changes.into_iter().map(|(key, value)| (index_key(key), value))
+                {
+                    writes.push(Write { table, key, value: value.map(|it| vec![it; 12].into()) });
+                }
+                for Write { table, key, value } in writes.clone() {
+                    match value {
+                        Some(value) => mirror.insert((table, key), value),
+                        None => mirror.remove(&(table, key)),
+                    };
+                }
+                apply(&storage, writes);
+            }
+            Step::Flush => {}
+            Step::Pack => storage.pack(),
+            Step::Reopen => {
+                let dir = storage.dir();
+                storage.close().wait();
+                (storage, mirror) = (open(&dir), durable.clone());
+            }
+            Step::Delete(at, stride, keys) => {
+                let to_delete = row_keys(&mirror).into_iter().skip(at).step_by(stride).take(60);
+                let delete = |txn: &mut WriteTxn<'_>| {
+                    for (table, key) in to_delete.chain(keys.into_iter().map(index_key)) {
+                        assert_eq!(
+                            txn.remove(table, &key),
+                            mirror.remove(&(table, key.clone())).is_some()
+                        );
+                        assert!(!txn.remove(table, &key));
+                    }
+                };
+                storage.maintenance(delete).expect("written");
+                durable = mirror.clone();
+            }
+            Step::Overwrite(at) => {
+                if let Some(place) = row_keys(&mirror).into_iter().nth(at) {
+                    storage
+                        .maintenance(|txn| txn.put(Table::Rows, &place.1, &row(0, 1)))
+                        .expect("written");
+                    mirror.insert(place, row(0, 1));
+                    durable = mirror.clone();
+                }
+            }
+            Step::Repack(is_thorough) => repack(&storage, is_thorough),
+            Step::Limit(is_memory_tight, is_disk_tight) => {
+                storage.fit_caches(if is_memory_tight { 4096 } else { 1 << 20 });
+                storage.fit_space(Space { quota_bytes: None, is_disk_tight });
+            }
+            Step::Defragment => {
+                storage
+                    .begin_copy(&root.path().join(number.to_string()), options())
+                    .expect("begun");
+                while storage.copy_piece(2000).expect("copied") == Copied::Piece {
+                    let (table, key) = index_key(rows as u16 % 900);
+                    rows += 1;
+                    let writes =
+                        [(table, key, row(rows, 0)), (Table::Rows, row_key(rows), row(rows, 3))];
+                    mirror.extend(writes.clone().map(|(table, key, value)| ((table, key), value)));
+                    apply(
+                        &storage,
+                        writes.map(|(table, key, value)| Write::put(table, key, value)).into(),
+                    );
+                    flush(&storage);
+                }
+                storage.finish_copy(|_| Ok(()), || Ok(())).expect("switched");
+                durable = mirror.clone();
+            }
+            Step::Scan(a, b, c, d) => {
+                let [a, b, c, d] = [row_key(a), row_key(b), index_key(c).1, index_key(d).1];
+                for (table, from, to) in [(Table::Rows, a, b), (Table::Keys, c, d)] {
+                    compare(
+                        &storage,
+                        &mirror,
+                        table,
+                        (Bound::Included(&from), Bound::Excluded(&to)),
+                    );
+                    compare(
+                        &storage,
+                        &mirror,
+                        table,
+                        (Bound::Excluded(&from), Bound::Included(&to)),
+                    );
+                }
+                for (table, key) in (0..900).map(index_key).filter(|it| !mirror.contains_key(it)) {
+                    assert!(storage.view().get(table, &key).is_none());
+                }
+            }
+        }
+        for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
+            compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 40, max_shrink_iters: 200, ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn a_store_agrees_with_ordered_maps_before_during_and_after_its_conversion(
+        steps in prop::collection::vec(step(), 1..70)
+    ) {
+        run(steps);
+    }
+}
+
+fn packed(dir: &Path) -> Storage {
+    let storage = Storage::create(dir, StorageOptions { is_packed: true, ..options() })
+        .expect("it is created");
+    storage.compress_by(user_key);
+    storage
+}
+
+#[test]
+fn a_block_from_release_0_2_0_keeps_the_marks_of_its_deleted_rows() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
+    let (sender, receiver) = (packed(dirs[0].path()), packed(dirs[1].path()));
+    sender.set_block_bytes(BLOCK_BYTES);
+    apply(&sender, (1..500).map(|at| Write::put(Table::Rows, row_key(at), row(at, 0))).collect());
+    flush(&sender);
+    let (key, value) = sender.view().block_after(&[], &[0xff], user_key).unwrap().unwrap();
+    let parse = |marks: &[u8]| {
+        let sent = [value.as_deref().expect("a whole block"), marks].concat();
+        crate::SentBlock::parse(&key, &sent.into()).unwrap().unwrap()
+    };
+    // That release appends one bit for each row. This one marks the second row.
+    let mut marks = vec![0; parse(&[]).keys().count().div_ceil(8)];
+    marks[0] = 0b10;
+    receiver.maintenance(|txn| txn.append_block(&parse(&marks))).expect("written");
+    let view = receiver.view();
+    let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
+    assert_eq!(Vec::from_iter(rows.take(2).map(|(key, _)| key.to_bytes())), [1, 3].map(row_key));
+}
+
+#[test]
+fn rows_take_little_space_and_give_it_back() {
+    for (kind, percent_max) in [(2, 25), (3, 118)] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let storage = packed(dir.path());
+        apply(
+            &storage,
+            (1..20_000).map(|at| Write::put(Table::Rows, row_key(at), row(at, kind))).collect(),
+        );
+        flush(&storage);
+        let (bytes, used) = (20_000 * row(0, kind).len() as u64, storage.used_bytes());
+        assert!(used < bytes * percent_max / 100, "{bytes} bytes take {used}");
+        assert!(
+            (bytes..bytes * 5 / 4).contains(&storage.logical_bytes()),
+            "{}",
+            storage.logical_bytes()
+        );
+        let delete = |txn: &mut WriteTxn<'_>| {
+            (1..20_000)
+                .filter(|at| at % 10 > 0)
+                .for_each(|at| txn.delete(Table::Rows, &row_key(at)))
+        };
+        storage.maintenance(delete).expect("written");
+        repack(&storage, false);
+        assert!(
+            storage.used_bytes() < used / 5,
+            "{} of {used} bytes are left",
+            storage.used_bytes()
+        );
+    }
+}
+
+#[test]
+fn a_few_deleted_rows_give_their_space_back_if_they_are_large_or_the_quota_is_near() {
+    // The words of a row, the used part of the quota, and whether a fifth of the rows frees space.
+    for (words, percent, is_freed) in
+        [(5000, 10, true), (1000, 60, false), (1000, 75, true), (200, 75, false), (200, 99, true)]
+    {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (storage, rows) = (packed(dir.path()), 500_000 / words);
+        let put = |at| {
+            Write::put(Table::Rows, row_key(at), [row(at, 0), noise(at, words).collect()].concat())
+        };
+        apply(&storage, (1..=rows).map(put).collect());
+        flush(&storage);
+        let used = storage.used_bytes();
+        storage.fit_space(Space { quota_bytes: Some(used * 100 / percent), is_disk_tight: false });
+        let delete = |txn: &mut WriteTxn<'_>| {
+            (1..=rows / 5).for_each(|at| txn.delete(Table::Rows, &row_key(5 * at)))
+        };
+        storage.maintenance(delete).expect("written");
+        repack(&storage, false);
+        let left = storage.used_bytes();
+        assert_eq!(
+            left < used * 85 / 100,
+            is_freed,
+            "{words} words: {left} of {used} bytes are left"
+        );
+    }
+}
+
+#[test]
+fn a_conversion_waits_while_the_disk_is_nearly_full() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = super::open(dir.path());
+    let write = |numbers: std::ops::Range<u64>| {
+        apply(
+            &storage,
+            numbers.map(|at| Write::put(Table::Rows, row_key(at), row(at, 1))).collect(),
+        );
+        flush(&storage);
+    };
+    write(1..2000);
+    let file = storage.file_bytes();
+    storage.pack();
+    for is_disk_tight in [true, false] {
+        storage.fit_space(Space { quota_bytes: None, is_disk_tight });
+        write(if is_disk_tight { 2000..2010 } else { 2010..2020 });
+        storage.maintenance(|_| ()).expect("written");
+        assert_eq!(
+            (storage.is_converting(), storage.used_bytes() > file / 2),
+            (is_disk_tight, is_disk_tight)
+        );
+    }
+}
+
+/// The file shows the dirty pages, because a transaction can reuse only pages that earlier ones
+/// have freed.
+#[test]
+fn a_large_batch_does_not_make_the_whole_index_dirty() {
+    const KEYS: u32 = 60_000;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = packed(dir.path());
+    storage.fit_caches(1 << 20);
+    let key = |number: u32| Bytes::from(format!("{:08}{:40}", number % KEYS, 0));
+    let put = |number| Write::put(Table::Keys, key(number), vec![7; 80]);
+    apply(&storage, (0..KEYS).map(put).collect());
+    flush(&storage);
+    for batch in 0..30u32 {
+        apply(
+            &storage,
+            (0..100).map(|at| put(crc32c::crc32c(&(batch << 16 | at).to_le_bytes()))).collect(),
+        );
+        flush(&storage);
+    }
+    let file = storage.file_bytes();
+    apply(
+        &storage,
+        (0..6000).map(|at| Write { table: Table::Keys, key: key(at), value: None }).collect(),
+    );
+    flush(&storage);
+    assert!(
+        storage.file_bytes() < file + (1 << 20),
+        "{file} bytes became {}",
+        storage.file_bytes()
+    );
+    assert_eq!(
+        storage.view().scan(Table::Keys, Bound::Unbounded, Bound::Unbounded).count(),
+        54_000
+    );
+}
+
+#[test]
+fn the_change_buffer_and_its_journal_stay_small() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = packed(dir.path());
+    storage.fit_caches(1 << 20);
+    let put =
+        |number: u32| Write::put(Table::Keys, format!("{:040}", number % 50_000), vec![7; 20]);
+    apply(&storage, (0..50_000).map(put).collect());
+    flush(&storage);
+    let (used, mut most) = (storage.used_bytes(), 0);
+    // Random keys, and then a few hot ones beside those that still wait.
+    for batch in 0..400u32 {
+        let number = |at: u32| {
+            crc32c::crc32c(&(batch << 16 | at).to_le_bytes())
+                % if batch < 200 { 50_000 } else { 100 }
+        };
+        apply(&storage, (0..200).map(number).map(put).collect());
+        flush(&storage);
+        most = most.max(storage.cache_bytes());
+        assert!(storage.used_bytes() < used + (1 << 20), "the journal grows in batch {batch}");
+    }
+    assert!((100_000..512 << 10).contains(&most), "the buffer had {most} bytes");
+    assert!(storage.cache_bytes() < 20_000, "old changes stay in the buffer");
+}
+
+#[test]
+fn damage_of_a_block_is_not_written_anew() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = open(dir.path());
+    storage.pack();
+    apply(&storage, (1..100).map(|at| Write::put(Table::Rows, row_key(at), row(at, 3))).collect());
+    flush(&storage);
+    storage.maintenance(|txn| txn.delete(Table::Rows, &row_key(1))).expect("written");
+    storage.close().wait();
+    let path = dir.path().join("data.mdb");
+    let (mut file, row) = (std::fs::read(&path).expect("a store"), row(2, 3));
+    let at = file.windows(row.len()).position(|it| it == row).expect("the row is not compressed");
+    file[at + 50] ^= 1;
+    std::fs::write(&path, file).expect("written");
+    let repacked = open(dir.path()).maintenance(|txn| txn.repack(&RowKey::default(), true));
+    assert!(matches!(repacked, Err(StorageError::Corruption(_))), "{repacked:?}");
+}
+
+/// Returns a directory with a copy of a compressed store.
+fn old_store(name: &str) -> tempfile::TempDir {
+    let (dir, file) =
+        (tempfile::tempdir().expect("a directory"), std::fs::File::open(fixture(name)));
+    let data = zstd::decode_all(file.expect("the fixture is there")).expect("it is compressed");
+    std::fs::write(dir.path().join("data.mdb"), data).expect("copied");
+    dir
+}
+
+/// The store has blocks with all kinds of rows, deleted rows, plain rows and a journal.
+#[test]
+fn a_packed_store_of_release_0_2_0_still_opens() {
+    let (name, first_kind) = ("store_v4.mdb.zst", 20);
+    let write = |number: u64| {
+        let (table, key) = index_key(number as u16);
+        [
+            (Table::Rows, row_key(number), row(number, first_kind + (number / 3) as u8)),
+            (table, key, row(number, 0)),
+        ]
+    };
+    if std::env::var_os("UPDATE_GOLDENFILES").is_some() && !fixture(name).exists() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let storage = open(dir.path());
+        storage.pack();
+        for number in 1..=100 {
+            apply(
+                &storage,
+                write(number).map(|(table, key, value)| Write::put(table, key, value)).into(),
+            );
+            flush(&storage);
+        }
+        storage.maintenance(|txn| txn.delete(Table::Rows, &row_key(7))).expect("written");
+        let file = std::fs::File::open(dir.path().join("data.mdb")).expect("a store");
+        std::fs::write(fixture(name), zstd::encode_all(file, 19).expect("compressed"))
+            .expect("saved");
+    }
+    let dir = old_store(name);
+    let storage = open(dir.path());
+    assert!(storage.cache_bytes() > 100, "the journal is empty");
+    let mut mirror = Mirror::from_iter(
+        (1..=100).flat_map(write).map(|(table, key, value)| ((table, key), value)),
+    );
+    mirror.remove(&(Table::Rows, row_key(7)));
+    for _ in 0..10 {
+        for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
+            compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+        }
+        storage.maintenance(|_| ()).expect("written");
+    }
+    assert!(!storage.is_converting());
+}
+
+/// Returns a key of few letters. Some are prefixes of others, and some are about as long as a key
+/// block allows.
+fn similar_key() -> impl Strategy<Value = Bytes> {
+    let letters = prop::collection::vec(prop::sample::select(&[0, b'a', b'b', 0xff][..]), 1..5);
+    let stem = prop_oneof![8 => Just(0), 1 => Just(253), 1 => Just(509)];
+    (stem, letters).prop_map(|(stem, letters)| [vec![b'a'; stem], letters].concat().into())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
+
+    #[test]
+    fn key_blocks_tell_similar_keys_apart(
+        batches in prop::collection::vec(prop::collection::vec((similar_key(),
+            prop::option::weighted(0.7, 0..200usize)), 0..80), 2..8),
+        probes in prop::collection::vec(similar_key(), 30),
+    ) {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (storage, mut mirror) = (open(dir.path()), Mirror::new());
+        for (number, batch) in batches.into_iter().enumerate() {
+            if number == 1 {
+                storage.pack();
+            }
+            let writes = batch.into_iter().map(|(key, len)| {
+                let value = len.map(|len| Bytes::from(vec![number as u8; len * len / 200]));
+                match &value {
+                    Some(value) => mirror.insert((Table::Keys, key.clone()), value.clone()),
+                    None => mirror.remove(&(Table::Keys, key.clone())),
+                };
+                Write { table: Table::Keys, key, value }
+            });
+            apply(&storage, writes.collect());
+            flush(&storage);
+            for (from, to) in probes.iter().zip(&probes[1..]) {
+                let found = storage.view().get(Table::Keys, from).map(|it| it.to_bytes());
+                prop_assert_eq!(found.as_ref(), mirror.get(&(Table::Keys, from.clone())));
+                compare(&storage, &mirror, Table::Keys,
+                    (Bound::Excluded(from), Bound::Included(to)));
+                compare(&storage, &mirror, Table::Keys,
+                    (Bound::Included(from), Bound::Excluded(to)));
+            }
+        }
+    }
+}
+
+#[test]
+fn damage_of_a_key_block_hides_no_key() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = packed(dir.path());
+    apply(&storage, ["a", "mmmmmm", "z"].map(|key| Write::put(Table::Keys, key, "value")).into());
+    flush(&storage);
+    storage.close().wait();
+    let path = dir.path().join("data.mdb");
+    let mut file = std::fs::read(&path).expect("a store");
+    let at = file.windows(6).position(|it| it == b"mmmmmm").expect("the key is not compressed");
+    file[at + 3] ^= 1;
+    std::fs::write(&path, file).expect("written");
+    let found = open(dir.path()).maintenance(|txn| txn.get(Table::Keys, b"mmmmmm").is_some());
+    assert!(matches!(found, Err(StorageError::Corruption(_))), "{found:?}");
+}

@@ -1,0 +1,202 @@
+//! A part of the history, in which each watcher finds its events by binary search. The hub is not
+//! locked for any of this.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use mainstay_command::Event;
+use mainstay_runtime::buggify;
+use mainstay_types::Revision;
+
+use super::bulk::Bulk;
+use super::event::Encoded;
+use super::queue::{Events, Portion};
+use super::spec::WatchSpec;
+
+/// A revision with at least this many events is encoded as one `Bulk`.
+const MANY_EVENTS: usize = 2000;
+
+/// Returns the event count from which a revision is too large to queue for watchers directly. They
+/// read it from the store's history instead, as a [`Bulk`].
+pub(super) fn many_events() -> usize {
+    buggify!("hub_has_many_events", 1, MANY_EVENTS)
+}
+
+/// A part of the history. It contains all changes from the requested revision up to but not
+/// including `next`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CatchUpBatch {
+    /// The changes in their order. The revisions are complete.
+    changes: Vec<(Revision, Change)>,
+    /// The single events with their indexes in `changes`, ordered by key.
+    by_key: Vec<(Arc<Encoded>, usize)>,
+    /// The indexes of the `Change::Many` items in `changes`.
+    bulks: Vec<usize>,
+    /// The memory of the events in bytes.
+    pub(super) cost: usize,
+    /// The first revision that is not covered.
+    pub(super) next: Revision,
+    /// The store's compact revision. A watcher that needs older events is cancelled, unless it
+    /// holds a history guard (`guards.rs`).
+    pub(super) compact: Revision,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Change {
+    One(Arc<Encoded>),
+    Many(Arc<Bulk>),
+}
+
+/// The limits for [`CatchUpBatch::select`], which decrements `room` and `steps`.
+pub(super) struct Allowance {
+    /// The bytes that may still be selected. At 0, selection stops at the next revision boundary.
+    pub room: usize,
+    /// Once a `Portion` (one queue item) has this many bytes, the next revision starts a new one.
+    pub portion_bytes: usize,
+    /// The number of events that may still be examined. It is checked only between watchers, so it
+    /// is a soft limit.
+    pub steps: usize,
+}
+
+/// Builds a `CatchUpBatch`. It encodes events as they are read, so that a huge revision is never
+/// held as a `Vec<Event>`.
+pub struct BatchBuilder {
+    batch: CatchUpBatch,
+    /// The event count from which a revision is encoded as one `Bulk`.
+    many: usize,
+    /// The revision being added. Its events collect in `few`, and move to `bulk` when their number
+    /// reaches the threshold `many`.
+    revision: Revision,
+    few: Vec<Event>,
+    bulk: Option<Bulk<BytesMut>>,
+}
+
+impl Default for BatchBuilder {
+    fn default() -> Self {
+        Self {
+            batch: CatchUpBatch::default(),
+            many: many_events(),
+            revision: Revision(0),
+            few: Vec::new(),
+            bulk: None,
+        }
+    }
+}
+
+impl BatchBuilder {
+    /// Adds the next event of the history.
+    pub fn push(&mut self, event: Event) {
+        if event.revision() != self.revision {
+            self.end_revision();
+            self.revision = event.revision();
+        }
+        self.few.push(event);
+        if self.bulk.is_some() || self.few.len() >= self.many {
+            let bulk = self.bulk.get_or_insert_default();
+            self.few.drain(..).for_each(|event| bulk.push(&event));
+        }
+    }
+
+    /// Moves the events of the current revision into the batch.
+    fn end_revision(&mut self) {
+        let batch = &mut self.batch;
+        if let Some(bulk) = self.bulk.take().map(Bulk::finish) {
+            batch.cost += bulk.cost();
+            batch.bulks.push(batch.changes.len());
+            batch.changes.push((self.revision, Change::Many(bulk)));
+        }
+        for event in self.few.drain(..) {
+            let event = Arc::new(Encoded::new(&event));
+            batch.cost += event.cost();
+            batch.by_key.push((event.clone(), batch.changes.len()));
+            batch.changes.push((self.revision, Change::One(event)));
+        }
+    }
+
+    /// Returns the batch, which ends before the revision `next`.
+    pub fn finish(mut self, next: Revision) -> CatchUpBatch {
+        self.end_revision();
+        self.batch.by_key.sort_by(|a, b| a.0.event().key().cmp(b.0.event().key()));
+        CatchUpBatch { next, ..self.batch }
+    }
+}
+
+impl CatchUpBatch {
+    /// Makes a batch from whole revisions.
+    pub fn new(revisions: Vec<(Revision, Vec<Event>)>, next: Revision) -> Self {
+        let mut builder = BatchBuilder::default();
+        revisions.into_iter().flat_map(|(_, events)| events).for_each(|event| builder.push(event));
+        builder.finish(next)
+    }
+
+    /// Records the store's compact revision. The batch may start below it if the compacted rows
+    /// have not been deleted yet.
+    #[must_use]
+    pub fn compacted_at(self, compact: Revision) -> Self {
+        Self { compact, ..self }
+    }
+
+    /// Selects the events that match `spec` from the revision `from` on, until `allowance` runs
+    /// out. Returns them grouped into queue items, and the revision at which the watcher continues.
+    pub(super) fn select(
+        &self,
+        spec: &WatchSpec,
+        from: Revision,
+        allowance: &mut Allowance,
+    ) -> (Vec<Portion>, Revision) {
+        // Find the events in the watched range by binary search, then restore revision order.
+        let later = self.by_key.partition_point(|(it, _)| it.event().key() < spec.range.start());
+        let later = &self.by_key[later..];
+        let within =
+            &later[..later.partition_point(|(it, _)| spec.range.contains(it.event().key()))];
+        let mut steps = within.len() + self.bulks.len();
+        let wanted = within.iter().filter(|(it, _)| spec.wants(it.event())).map(|(_, at)| *at);
+        let mut places: Vec<_> = wanted.chain(self.bulks.iter().copied()).collect();
+        places.sort_unstable();
+
+        let (mut portions, mut last, mut next) = (Vec::<Portion>::new(), None, self.next);
+        let known = Revision(self.next.0 - 1);
+        for (revision, change) in
+            places.iter().map(|at| &self.changes[*at]).filter(|it| it.0 >= from)
+        {
+            let (first, begins) = (*revision, last.replace(*revision) != Some(*revision));
+            if begins && allowance.room == 0 {
+                next = first;
+                break;
+            }
+            let cost = match (change, portions.last_mut()) {
+                // Extend the last portion, unless it is full and a new revision begins.
+                (Change::One(event), Some(Portion { events: Events::Few(events), cost, .. }))
+                    if !begins || *cost < allowance.portion_bytes =>
+                {
+                    events.push(event.clone());
+                    *cost += event.charged(spec.prev_kv);
+                    event.charged(spec.prev_kv)
+                }
+                (Change::One(event), _) => {
+                    let events = Events::Few(vec![event.clone()]);
+                    portions.push(Portion {
+                        events,
+                        first,
+                        known,
+                        cost: event.charged(spec.prev_kv),
+                    });
+                    event.charged(spec.prev_kv)
+                }
+                (Change::Many(bulk), _) => {
+                    let part = bulk.part(spec, &mut steps);
+                    let cost = part.cost();
+
+                    if !part.is_empty() {
+                        portions.push(Portion { events: Events::Many(part), first, known, cost });
+                    }
+                    cost
+                }
+            };
+            allowance.room = allowance.room.saturating_sub(cost);
+        }
+        mainstay_runtime::work::count(steps);
+        allowance.steps = allowance.steps.saturating_sub(steps);
+        (portions, next)
+    }
+}

@@ -1,0 +1,67 @@
+//! Asserts the hub's invariants, in tests and in the simulator.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Hub, State, Watcher};
+use crate::index::WatcherKey;
+
+impl Hub {
+    /// Asserts the invariants of the module.
+    pub fn check(&self) {
+        let (mut references, mut synced) = (BTreeMap::new(), BTreeSet::new());
+        self.synced.check(&mut |range, key| {
+            assert!(synced.insert(key), "watcher {key} is filed twice");
+            assert_eq!(range, self.watchers.0[&key].spec.range, "watcher {key}: wrong range");
+        });
+        for (id, stream) in &self.streams {
+            stream.queue.check(&mut references);
+            let head = stream.queue.oldest_live(&self.ring);
+            assert_eq!(stream.head, head, "{id:?}: wrong head");
+            assert_eq!(head.is_some_and(|head| self.heads.contains(&(head, *id))), head.is_some());
+            assert_eq!(stream.turn.is_some(), stream.waits(), "{id:?}: wrong turn");
+            let mut last = BTreeMap::new();
+            for item in stream.queue.items() {
+                let Some((key, revision)) = item.watcher().zip(item.revision(&self.ring)) else {
+                    continue;
+                };
+                let Some(watcher) = self.watchers.0.get(&key) else { continue };
+                let before = last.insert(key, revision);
+                assert!(before.is_none_or(|before| before <= revision), "watcher {key}: {item:?}");
+                assert!(watcher.stream == *id, "watcher {key} is queued on another stream");
+                assert!(
+                    watcher.state != State::Unsynced || revision < watcher.next,
+                    "watcher {key} lacks {} and has {revision} queued",
+                    watcher.next
+                );
+            }
+            for (watch_id, key) in &stream.watchers {
+                let watcher = &self.watchers.0[key];
+                assert_eq!(
+                    (watcher.stream, watcher.spec.id),
+                    (*id, *watch_id),
+                    "{key} is misfiled"
+                );
+                self.check_watcher(*key, watcher, synced.contains(key));
+            }
+        }
+        assert_eq!(self.heads.len(), self.streams.values().filter(|s| s.head.is_some()).count());
+        self.ring.check(&references);
+        self.awaited.check(self.watchers.0.iter().map(|(key, watcher)| (*key, &watcher.spec)));
+        let watchers: usize = self.streams.values().map(|stream| stream.watchers.len()).sum();
+        assert_eq!(watchers, self.watchers.0.len(), "a watcher has no stream");
+    }
+
+    fn check_watcher(&self, key: WatcherKey, watcher: &Watcher, is_indexed: bool) {
+        let stream = &self.streams[&watcher.stream];
+        assert_eq!(is_indexed, watcher.state == State::Synced, "watcher {key}: synced index");
+        let waits = stream.unsynced.contains(&(watcher.next, key));
+        assert_eq!(waits, watcher.state == State::Unsynced, "watcher {key}: unsynced set");
+        assert!(waits || watcher.guard.is_none(), "watcher {key} needs no guard");
+        assert!(!waits || watcher.next <= self.revision, "watcher {key} lacks a future revision");
+        let first = watcher.first_report();
+        assert!(
+            !is_indexed || first <= self.revision || stream.ahead.contains(&(first, key)),
+            "watcher {key} would get a wrong progress report"
+        );
+    }
+}
