@@ -7,7 +7,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use mainstay_server::Translator;
+use mainstay_api::http::gateway::plain::Translator;
 
 /// The maximum size of a message's JSON text under etcd's default request limit.
 const TEXT_BYTES_MAX: usize = 4 << 20;

@@ -4,11 +4,11 @@
 //! can produce must survive an encode/decode round trip unchanged.
 
 use bytes::Bytes;
+use mainstay_api::grpc::convert;
 use mainstay_command::{Command, Op, RequestId};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::compare::TargetUnion;
 use mainstay_proto::etcdserverpb::request_op::Request;
-use mainstay_server::convert;
 use prost::Message;
 
 /// etcd's default for `--max-txn-ops`.

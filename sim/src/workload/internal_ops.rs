@@ -9,7 +9,8 @@
 use std::time::Duration;
 
 use mainstay_command::{AlarmAction, Op, Outcome, Rejection};
-use mainstay_server::{LocalMember, ServeError};
+use mainstay_member::common::ServeError;
+use mainstay_member::frontend::LocalMember;
 use mainstay_types::{LeaseId, NodeId};
 
 use crate::runtime::rng::Rng;

@@ -29,8 +29,8 @@ use std::time::Duration;
 use madsim::runtime::Handle;
 use madsim::task::NodeId;
 use madsim::time::TimeHandle;
+use mainstay_member::frontend::LocalMember;
 use mainstay_runtime::Runtime;
-use mainstay_server::LocalMember;
 use mainstay_types::FormatLevel;
 use tokio::sync::oneshot;
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use madsim::runtime::NodeHandle;
 use mainstay_config as config;
+use mainstay_member::common::StopReason;
 use mainstay_runtime::{Executor, Runtime};
-use mainstay_server::{StartError, StopReason};
+use mainstay_server::StartError;
 use tokio::sync::oneshot;
 
 use super::endpoint::{CLIENT_PORT, PROBE_PORT};

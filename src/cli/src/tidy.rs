@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 /// The layers within a crate. A module may import only from those after it.
 const LAYERS: &[(&str, &str)] = &[
+    ("api", "http grpc"),
     ("cli", "manuals utl ctl"),
+    ("member", "maintenance frontend driver transport common"),
     ("net", "listener grpc channel silence http1_client options caller http2 tls"),
-    ("server", "start http api maintenance frontend driver transport common"),
     ("store", "datadir codec machine auth cluster lease mvcc"),
 ];
 

@@ -326,8 +326,8 @@ mod tests {
             Arc::new(Sink::new(LogFormat::Json, LogLevel::Warn, &[], None).expect("no file"));
         let subscriber = tracing_subscriber::registry().with(Lines::new(sink));
         tracing::subscriber::with_default(subscriber, || {
-            assert!(tracing::enabled!(target: "mainstay_server::driver", Level::WARN));
-            assert!(!tracing::enabled!(target: "mainstay_server::driver", Level::INFO));
+            assert!(tracing::enabled!(target: "mainstay_member::driver", Level::WARN));
+            assert!(!tracing::enabled!(target: "mainstay_member::driver", Level::INFO));
             // The HTTP/2 library has dozens of these per request.
             assert!(!tracing::enabled!(target: "h2::proto", Level::TRACE));
             assert!(!tracing::enabled!(target: "h2::proto", Level::ERROR));

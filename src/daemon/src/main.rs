@@ -23,10 +23,11 @@ use std::sync::Arc;
 
 use mainstay_config::{self as config, ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput};
 use mainstay_gateway as gateway;
+use mainstay_member::common::StopReason;
 use mainstay_runtime::Runtime;
 use mainstay_runtime::files::Files;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
-use mainstay_server::{StartError, StopReason, start};
+use mainstay_server::{StartError, start};
 use mainstay_store::datadir::DataDirPaths;
 
 #[global_allocator]

@@ -1,12 +1,12 @@
 //! The shared structures of the server.
 
-#[path = "../../../../src/server/src/common/fair_queue.rs"]
+#[path = "../../../../src/member/src/common/fair_queue.rs"]
 mod fair_queue;
-#[path = "../../../../src/server/src/common/request_ids.rs"]
+#[path = "../../../../src/member/src/common/request_ids.rs"]
 pub(crate) mod request_ids;
-#[path = "../../../../src/server/src/frontend/stream_waker.rs"]
+#[path = "../../../../src/member/src/frontend/stream_waker.rs"]
 pub(crate) mod stream_waker;
-#[path = "../../../../src/server/src/common/worker_pool.rs"]
+#[path = "../../../../src/member/src/common/worker_pool.rs"]
 pub(crate) mod worker_pool;
 
 mod error {

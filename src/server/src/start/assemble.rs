@@ -5,9 +5,20 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_api::grpc::METHODS;
+use mainstay_api::grpc::forward::Forward;
 use mainstay_budget::Budget;
 use mainstay_command::Rejection;
 use mainstay_config::{Config, Feature, texts};
+use mainstay_member::common::{
+    Authentication, DiskSpace, NodeStatus, Repairs, Shares, TokenKind, disk_space,
+};
+use mainstay_member::driver::{Driver, Event, PeerInbox, Settings};
+use mainstay_member::frontend::{
+    ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls,
+};
+use mainstay_member::transport::grpc::Silence;
+use mainstay_member::transport::{Hello, Inbox, Transport};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
 use mainstay_store::cluster::identity::token_hash;
@@ -19,15 +30,6 @@ use mainstay_watch::{BatchBuilder, CatchUpBatch, Hub, catch_up};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{Certificates, StartError};
-use crate::api::METHODS;
-use crate::api::forward::Forward;
-use crate::common::{
-    Authentication, DiskSpace, NodeStatus, Repairs, Shares, TokenKind, disk_space,
-};
-use crate::driver::{Driver, Event, PeerInbox, Settings};
-use crate::frontend::{ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls};
-use crate::transport::grpc::Silence;
-use crate::transport::{Hello, Inbox, Transport};
 
 /// The number of random bits appended to the boot number, which distinguishes the request ids of
 /// different starts. Every log entry carries that number, so more bits would make the log larger.
@@ -99,7 +101,7 @@ pub(super) fn assemble(
     transport
         .watermarks()
         .restore(restored.entries.last().map_or(restored.base.index, |it| it.index));
-    transport.set_peers(crate::driver::peer_addresses(&reader.members(), id));
+    transport.set_peers(mainstay_member::driver::peer_addresses(&reader.members(), id));
     let unsynced = Arc::new(Notify::new());
     let mut hub = Hub::with_budget(reader.store().revision(), &budget, unsynced.clone());
     let history = reader.clone();

@@ -9,13 +9,13 @@
 
 use std::time::Duration;
 
+use mainstay_member::frontend::{HashOf, LocalMember};
+use mainstay_member::maintenance::{corruption, repair};
 use mainstay_metrics::stats::Verdict;
 use mainstay_types::Origin;
 use tracing::{info, warn};
 
 use super::{StartError, hex};
-use crate::frontend::{HashOf, LocalMember};
-use crate::maintenance::{corruption, repair};
 
 /// How long to wait for a peer's hash. The value is etcd's.
 const PEER_TIMEOUT: Duration = Duration::from_secs(7);

@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_config::{Config, texts};
+use mainstay_member::transport::grpc::describe;
 use mainstay_runtime::{Runtime, timeout};
 use mainstay_store::cluster::Membership;
 use mainstay_types::NodeId;
 
 use super::{Certificates, StartError};
-use crate::transport::grpc::describe;
 
 /// How long to wait for a response at one URL. An unreachable old address delays the start by this
 /// much.

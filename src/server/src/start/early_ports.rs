@@ -13,6 +13,8 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use http::{Response, StatusCode};
+use mainstay_member::common::{ImportStage, Repairs};
+use mainstay_member::transport::{IMPORT_HEADER, STORE_HEADER};
 use mainstay_net::grpc::{Grpc, Split};
 use mainstay_net::{Options, Protocols, Serving, serve};
 use mainstay_proto::internal::PeerBatch;
@@ -21,8 +23,6 @@ use tonic::codec::Codec as _;
 use tonic::{Status, Streaming};
 
 use super::services::http_service;
-use crate::common::{ImportStage, Repairs};
-use crate::transport::{IMPORT_HEADER, STORE_HEADER};
 
 /// The size limit for the first message of a peer's stream, which carries its `Hello`.
 const HELLO_BYTES_MAX: usize = 16 << 10;
@@ -62,7 +62,7 @@ impl Port {
         self.early.get_or_insert_with(|| {
             let mut options = self.options.clone();
             options.protocols = Protocols::Http1;
-            let service = http_service(runtime, crate::http::repair_routes(repairs.clone()));
+            let service = http_service(runtime, mainstay_api::http::repair_routes(repairs.clone()));
             serve(runtime, Box::new(self.socket.clone()), options, service)
         });
     }

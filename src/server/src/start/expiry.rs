@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_config::Config;
+use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::Periodic;
 use mainstay_metrics::Metrics;
 use mainstay_net::tls::{Platform, ServerTls, Validity};
 use mainstay_runtime::{Executor, LogLimit, Runtime, timestamp};
 use tracing::warn;
 
 use super::Certificates;
-use crate::frontend::LocalMember;
-use crate::maintenance::Periodic;
 
 /// The time between two reads of the files.
 const INTERVAL: Duration = Duration::from_secs(5);

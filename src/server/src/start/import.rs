@@ -15,6 +15,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use mainstay_config::texts;
+use mainstay_member::common::{ImportStage, StopReason};
+use mainstay_member::transport::IMPORT_HEADER;
+use mainstay_member::transport::grpc::describe;
 use mainstay_runtime::{LogLimit, timeout};
 use mainstay_store::datadir;
 use mainstay_store::datadir::import::{Import, Options};
@@ -25,9 +28,6 @@ use tracing::{info, warn};
 
 use super::recovery::Recovery;
 use super::{StartError, hex};
-use crate::common::{ImportStage, StopReason};
-use crate::transport::IMPORT_HEADER;
-use crate::transport::grpc::describe;
 
 /// The pause between two polls of the peers. A call from a peer shortens it.
 const PAUSE: Duration = Duration::from_secs(1);

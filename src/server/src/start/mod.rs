@@ -17,7 +17,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_api::grpc::Api;
+use mainstay_api::http;
 use mainstay_config::{AutoCompaction, Config, ETCD_VERSION, Feature, Url, texts};
+use mainstay_member::common::{CHOOSE_HISTORY, NodeStatus, Repairs, StopReason};
+use mainstay_member::driver::{Event, log_changes};
+use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::auto_compaction::{self, Retention};
+use mainstay_member::maintenance::corruption::{self, Check};
+use mainstay_member::maintenance::scrub::Scrubber;
+use mainstay_member::maintenance::{
+    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, log_folder, repair,
+};
 use mainstay_net::grpc::Split;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_net::tls::TlsError;
@@ -46,17 +57,6 @@ use self::publish::publish;
 use self::recovery::Recovery;
 use self::services::{client_grpc, client_http, http_service, peer_service};
 use self::tokens::token_kind;
-use crate::api::Api;
-use crate::common::{CHOOSE_HISTORY, NodeStatus, Repairs, StopReason};
-use crate::driver::{Event, log_changes};
-use crate::frontend::LocalMember;
-use crate::http;
-use crate::maintenance::auto_compaction::{self, Retention};
-use crate::maintenance::corruption::{self, Check};
-use crate::maintenance::scrub::Scrubber;
-use crate::maintenance::{
-    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, log_folder, repair,
-};
 
 mod addresses;
 mod assemble;

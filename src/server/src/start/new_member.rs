@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt, join_all};
 use mainstay_config::{ClusterState, Config, PROGRAM, texts};
+use mainstay_member::transport::grpc::{describe, target};
 use mainstay_net::fetch;
 use mainstay_net::tls::ClientTls;
 use mainstay_proto::internal::DescribeResponse;
@@ -49,7 +50,6 @@ use super::StartError;
 use super::addresses::look_up;
 use super::discovery::join;
 use super::recovery::Recovery;
-use crate::transport::grpc::{describe, target};
 
 /// The default of `--initial-cluster-token`.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
@@ -253,7 +253,7 @@ fn started(id: NodeId) -> StartError {
         "member {:x} has already been bootstrapped. Start it with its data directory. If that is \
          lost, {}",
         id.0,
-        crate::common::REPLACE
+        mainstay_member::common::REPLACE
     ))
 }
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use mainstay_command::{Op, Outcome, Rejection};
 use mainstay_config::{Config, texts};
+use mainstay_member::common::ServeError;
+use mainstay_member::frontend::LocalMember;
 use mainstay_runtime::BoxFuture;
 use mainstay_store::cluster::Version;
 use tracing::{info, warn};
 
 use super::hex;
-use crate::common::ServeError;
-use crate::frontend::LocalMember;
 
 /// The cluster version that this release sets.
 const CLUSTER_VERSION: Version = Version::new(3, 7, 0);

@@ -9,6 +9,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mainstay_member::common::Shares;
+use mainstay_member::driver::{Destination, Incoming, Label};
+use mainstay_member::transport::grpc::{client_at, show_life};
+use mainstay_member::transport::{PARTS_HEADER, STALL_MAX, TRANSFER_HEADER, number_in};
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_proto::internal::{CopyStateRequest, PeerMember};
 use mainstay_runtime::timeout;
@@ -25,10 +29,6 @@ use tracing::{info, warn};
 use super::assemble::budget_bytes;
 use super::recovery::{Obstacle, Recovery};
 use super::{StartError, hex};
-use crate::common::Shares;
-use crate::driver::{Destination, Incoming, Label};
-use crate::transport::grpc::{client_at, show_life};
-use crate::transport::{PARTS_HEADER, STALL_MAX, TRANSFER_HEADER, number_in};
 
 /// How long to wait for the beginning of a copy.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);

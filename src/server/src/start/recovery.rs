@@ -16,6 +16,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_config::{Config, texts};
+use mainstay_member::common::{ImportStage, Repairs, Shares};
+use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::corruption::clear_alarm;
+use mainstay_member::transport::grpc::{REDIAL, describe};
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Lock, Runtime};
 use mainstay_storage::generations;
@@ -32,10 +36,6 @@ use super::early_ports::Port;
 use super::new_member::new_member;
 use super::remedy::remedy;
 use super::{Origin, StartError, hex};
-use crate::common::{ImportStage, Repairs, Shares};
-use crate::frontend::LocalMember;
-use crate::maintenance::corruption::clear_alarm;
-use crate::transport::grpc::{REDIAL, describe};
 
 /// The default of `--initial-advertise-peer-urls`.
 const DEFAULT_URL: &str = "http://localhost:2380";

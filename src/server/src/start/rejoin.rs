@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use mainstay_config::{ClusterState, texts};
+use mainstay_member::transport::grpc::client_at;
 use mainstay_proto::internal::{DescribeResponse, PeerMember, RejoinRequest};
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::level;
@@ -22,7 +23,6 @@ use tracing::warn;
 
 use super::recovery::{Obstacle, Recovery};
 use super::{StartError, hex};
-use crate::transport::grpc::client_at;
 
 /// The timeout of a `Rejoin` call. In that time, the leader calls this member back to verify its
 /// address, and commits the replacement.

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_config::{Config, texts};
+use mainstay_member::common::REPLACE;
 use mainstay_store::datadir::salvage::Loss;
 
 use super::StartError;
-use crate::common::REPLACE;
 
 /// Adds the remedy to an error that reports lost data.
 pub(super) fn add(error: StartError, config: &Config, has_store: bool) -> StartError {

@@ -2,7 +2,13 @@
 
 use std::sync::Arc;
 
+use mainstay_api::grpc::Api;
+use mainstay_api::grpc::peer::PeerApi;
+use mainstay_api::grpc::txn::KvService;
+use mainstay_api::http;
 use mainstay_config::{Config, LogLevel};
+use mainstay_member::frontend::{Handle, LocalMember};
+use mainstay_member::transport::grpc::PEER_MESSAGE_BYTES_MAX;
 use mainstay_net::grpc::fast_path::FastPath;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_net::grpc::{Grpc, Split};
@@ -18,12 +24,6 @@ use mainstay_runtime::{LogLimit, Runtime};
 use tonic::codec::CompressionEncoding;
 
 use super::assemble::Assembled;
-use crate::api::Api;
-use crate::api::peer::PeerApi;
-use crate::api::txn::KvService;
-use crate::frontend::{Handle, LocalMember};
-use crate::http;
-use crate::transport::grpc::PEER_MESSAGE_BYTES_MAX;
 
 /// How far a client's gRPC message may exceed `--max-request-bytes`. The number is etcd's.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;

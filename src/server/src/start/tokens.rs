@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use mainstay_config::cli::read_duration;
 use mainstay_config::{AuthToken, Config};
+use mainstay_member::common::TokenKind;
 use mainstay_net::tls::Platform;
 use mainstay_runtime::Runtime;
 use mainstay_store::auth::jwt::Jwt;
 use tracing::{error, warn};
 
 use super::StartError;
-use crate::common::TokenKind;
 
 /// The time to live of a signed token if its options do not set one.
 const SIGNED_TTL: Duration = Duration::from_secs(300);

@@ -139,7 +139,7 @@ fn methods() -> BTreeMap<String, MethodDescriptor> {
 /// Returns the paths of a method in the gateway. They come from the source, because the table is
 /// private.
 fn gateway_paths(method: &MethodDescriptor) -> Vec<&'static str> {
-    let source = include_str!("../../src/http/gateway/paths.rs");
+    let source = include_str!("../../../api/src/http/gateway/paths.rs");
     let Some((_, rows)) = source.split_once(&format!("{:?}", method.parent_service().full_name()))
     else {
         return Vec::new();
@@ -284,7 +284,7 @@ fn every_method_and_page_has_a_row() {
     assert_eq!(rows, methods().into_keys().collect());
     // A router cannot list its routes, so they come from the source.
     let mut routes = BTreeSet::new();
-    let mut paths = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http")];
+    let mut paths = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/src/http")];
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             paths.extend(path.read_dir().expect("listed").map(|it| it.expect("listed").path()));

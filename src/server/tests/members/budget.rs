@@ -103,10 +103,10 @@ fn the_check_of_a_transaction_does_not_compare_each_put_with_each_delete() {
     });
     deletes.success.extend(tree(&[2, 30, 30, 30], &mut || Op::RequestPut(put(key(), 0))).success);
     // That would be three billion comparisons.
-    assert!(mainstay_server::convert::txn(deletes.clone(), 128).is_ok());
+    assert!(mainstay_api::grpc::convert::txn(deletes.clone(), 128).is_ok());
     let deleted = put(40_000_u32.to_be_bytes().to_vec(), 0);
     deletes.success.push(pb::RequestOp { request: Some(Op::RequestPut(deleted)) });
-    assert!(mainstay_server::convert::txn(deletes, 128).is_err());
+    assert!(mainstay_api::grpc::convert::txn(deletes, 128).is_err());
 }
 
 #[test]

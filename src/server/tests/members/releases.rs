@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use mainstay_member::common::StopReason;
 use mainstay_proto::internal::peer_client::PeerClient;
 use mainstay_proto::internal::raft_envelope::Kind;
 use mainstay_proto::internal::snapshot_chunk::Part;
 use mainstay_proto::{internal as wire, raftpb};
 use mainstay_runtime::Address;
-use mainstay_server::StopReason;
 
 use super::*;
 

@@ -1,0 +1,237 @@
+//! The calls that a member makes to other members for its clients. Most of them go to the leader.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
+use mainstay_member::common::ServeError;
+use mainstay_member::frontend::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
+use mainstay_member::transport::grpc::{Client, Transport};
+use mainstay_proto::internal as wire;
+use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime};
+use mainstay_store::auth::Principal;
+use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision, Term};
+use tokio::sync::{Semaphore, oneshot};
+use tonic::{Code, Response, Status};
+
+use super::status::read_back;
+
+/// The limit on concurrent `PushProgress` calls to one peer. Further pushes are skipped.
+const PUSHES_MAX: usize = 16;
+
+/// Implements `PeerCalls` with gRPC calls to the other members.
+pub struct Forward {
+    transport: Transport,
+    /// The permits for `PushProgress` calls to each peer.
+    pushes: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+}
+
+impl Forward {
+    /// Makes a service that passes calls on over `transport`.
+    pub fn new(transport: Transport) -> Self {
+        Self { transport, pushes: Mutex::default() }
+    }
+}
+
+/// Maps the status of a failed call to the leader to the error for this member's client.
+fn forwarded(status: &Status) -> ServeError {
+    match status.code() {
+        Code::FailedPrecondition => ServeError::NotLeader,
+        Code::DeadlineExceeded => ServeError::Timeout,
+        _ => ServeError::NoLeader,
+    }
+}
+
+/// Asks another member for the hash of its keys.
+async fn keyspace_hash(
+    mut client: Client,
+    cluster_id: ClusterId,
+    of: HashOf,
+) -> Result<PeerHash, Status> {
+    let (HashOf::Revision(revision) | HashOf::Compaction(revision)) = of;
+    let request = wire::KeyspaceHashRequest {
+        cluster_id: cluster_id.0,
+        revision,
+        of_compaction: matches!(of, HashOf::Compaction(_)),
+    };
+    let response = client.keyspace_hash(request).await?.into_inner();
+    let wire::KeyspaceHashResponse { hash, compact_revision, is_independent, .. } = response;
+    Ok(PeerHash { hash: (!response.behind).then_some(hash), compact_revision, is_independent })
+}
+
+/// Sends a batch of lease renewals to the leader. The results may arrive in any order, so each
+/// carries its position in the request.
+async fn renew_leases(
+    mut client: Client,
+    request: wire::RenewLeasesRequest,
+) -> Result<BoxStream<'static, Result<wire::RenewedLease, Status>>, Status> {
+    match client.renew_leases(request.clone()).await {
+        // Release 0.2.0 lacks the batch call, so fall back to one call per lease.
+        Err(status) if status.code() == Code::Unimplemented => {}
+        results => return Ok(results?.into_inner().boxed()),
+    }
+    let calls = (0..).zip(request.ids).map(|(position, id)| {
+        let mut client = client.clone();
+        let request = wire::ForwardLeaseKeepAliveRequest { cluster_id: request.cluster_id, id };
+        async move {
+            let ttl = client.forward_lease_keep_alive(request).await?.into_inner().ttl;
+            Ok(wire::RenewedLease { position, ttl })
+        }
+    });
+    Ok(FuturesUnordered::from_iter(calls).boxed())
+}
+
+/// Completes when all `callers` have dropped their receivers. A `None` is a caller that already has
+/// its response.
+async fn abandoned<T>(callers: &mut [Option<oneshot::Sender<T>>]) {
+    for caller in callers.iter_mut().flatten() {
+        caller.closed().await;
+    }
+}
+
+impl PeerCalls for Forward {
+    fn renew_leases(&self, leader: NodeId, (member, term): (NodeId, Term), renewals: Vec<Renewal>) {
+        let transport = self.transport.clone();
+        drop(self.transport.runtime().spawn(Executor::Serve, "renew leases", async move {
+            let Some(client) = transport.client(leader) else { return };
+            let (ids, mut callers): (_, Vec<_>) =
+                renewals.into_iter().map(|(id, caller)| (id.0, Some(caller))).unzip();
+            let request = wire::RenewLeasesRequest {
+                cluster_id: transport.cluster_id().0,
+                member_id: member.0,
+                term: term.0,
+                ids,
+            };
+            let call = async {
+                let mut results = pin!(stream::once(renew_leases(client, request)).try_flatten());
+                while let Some(renewed) = tokio::select! {
+                    biased;
+                    next = results.try_next() => next?,
+                    () = abandoned(&mut callers) => None,
+                } {
+                    if let Some(caller) =
+                        callers.get_mut(renewed.position as usize).and_then(Option::take)
+                    {
+                        // An error means that the caller has given up.
+                        let _ = caller.send(Ok(renewed.ttl));
+                    }
+                }
+                Ok(Response::new(()))
+            };
+            if let Err(status) = transport.call(call).await {
+                callers.into_iter().flatten().for_each(|it| drop(it.send(Err(forwarded(&status)))));
+            }
+        }));
+    }
+
+    fn push_progress(&self, runtime: &Runtime, key: &Bytes, revision: Revision) {
+        let connected = self.transport.connected();
+        let mut pushes = self.pushes.lock().expect("a panic with this lock held ends the process");
+        pushes.retain(|peer, _| connected.contains_key(peer));
+        for peer in connected.into_keys() {
+            let permits =
+                pushes.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(PUSHES_MAX)));
+            let (Ok(permit), Some(mut client)) =
+                (permits.clone().try_acquire_owned(), self.transport.client(peer))
+            else {
+                continue;
+            };
+            let transport = self.transport.clone();
+            // Copy the key, because a shared slice would keep the client's whole request in memory.
+            let key = Bytes::copy_from_slice(key);
+            let request = wire::PushProgressRequest {
+                cluster_id: transport.cluster_id().0,
+                key,
+                revision: revision.0,
+            };
+            drop(runtime.spawn(Executor::Serve, "push progress", async move {
+                // Ignore errors: without the push, the client requests a progress report itself.
+                // The permit is released only when the call has ended.
+                drop((transport.call(client.push_progress(request)).await, permit));
+            }));
+        }
+    }
+
+    fn lease_remaining(
+        &self,
+        leader: NodeId,
+        id: LeaseId,
+    ) -> BoxFuture<'static, Result<Option<u64>, ServeError>> {
+        let transport = self.transport.clone();
+        Box::pin(async move {
+            let mut client = transport.client(leader).ok_or(ServeError::NoLeader)?;
+            let request = wire::ForwardLeaseTimeToLiveRequest {
+                cluster_id: transport.cluster_id().0,
+                id: id.0,
+                keys: false,
+            };
+            let call = client.forward_lease_time_to_live(request);
+            let response = transport.call(call).await.map_err(|status| forwarded(&status))?;
+            Ok(u64::try_from(response.ttl).ok().map(|seconds| seconds * 1000))
+        })
+    }
+
+    fn levels(&self, member: NodeId) -> BoxFuture<'static, Result<Levels, String>> {
+        let transport = self.transport.clone();
+        Box::pin(async move {
+            let mut client = transport.client(member).ok_or("there is no connection")?;
+            let request =
+                wire::DescribeRequest { cluster_id: transport.cluster_id().0, subject_id: 0 };
+            let found = transport.call(client.describe(request)).await;
+            let found = found.map_err(|status| status.message().to_owned())?;
+            if found.member_id != member.0 {
+                return Err("another member responds at its address".to_owned());
+            }
+            Ok(Levels {
+                supported: FormatLevel::new(found.supported_level),
+                store: FormatLevel::new(found.store_level),
+                is_converting: found.is_converting,
+            })
+        })
+    }
+
+    fn keyspace_hash(
+        &self,
+        member: NodeId,
+        of: HashOf,
+    ) -> BoxFuture<'static, Result<PeerHash, String>> {
+        let transport = self.transport.clone();
+        Box::pin(async move {
+            // Dial if there is no connection yet, as is the case just after a start.
+            let dial = || transport.dial_again(member).ok();
+            let client = transport.client(member).or_else(dial).ok_or("there is no connection")?;
+            let response = keyspace_hash(client, transport.cluster_id(), of).await;
+            response.map_err(|status| status.message().to_owned())
+        })
+    }
+
+    fn promote(
+        &self,
+        leader: NodeId,
+        id: NodeId,
+        by: Principal,
+    ) -> BoxFuture<'static, Result<(), ServeError>> {
+        let transport = self.transport.clone();
+        Box::pin(async move {
+            let mut client = transport.client(leader).ok_or(ServeError::NoLeader)?;
+            let request = wire::ForwardMemberPromoteRequest {
+                cluster_id: transport.cluster_id().0,
+                id: id.0,
+                user: by.user,
+                credential: Some(by.credential),
+            };
+            let call = client.forward_member_promote(request);
+            transport
+                .call(call)
+                .await
+                .map(drop)
+                .map_err(|status| read_back(&status).unwrap_or_else(|| forwarded(&status)))
+        })
+    }
+
+    fn connected(&self) -> BTreeMap<NodeId, Instant> {
+        self.transport.connected()
+    }
+}

@@ -1,0 +1,227 @@
+//! The gRPC services. They validate requests, convert them, and map errors.
+//!
+//! [`mainstay_member::frontend::Handle`] executes the requests, and `net` transports the bytes.
+//!
+//! - [`admission`] decides who pays for the memory of a request.
+//! - [`convert`] turns requests into commands and outcomes into responses.
+//! - [`status`] contains every error code and message.
+//! - Each service has one file: [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`],
+//!   [`auth`], [`lock`], [`election`], [`health`], [`upgrade`].
+//!
+//! Left out: server reflection, as in etcd.
+
+mod admission;
+pub(crate) mod auth;
+mod backup;
+pub(crate) mod cluster;
+mod concurrency;
+pub mod convert;
+pub(crate) mod election;
+pub mod forward;
+pub(crate) mod health;
+pub(crate) mod kv;
+mod large_response;
+pub(crate) mod lease;
+pub(crate) mod lock;
+pub(crate) mod maintenance;
+pub mod peer;
+mod rejoin;
+mod send_timeout;
+mod snapshot;
+mod state_copy;
+pub(crate) mod status;
+pub mod txn;
+pub(crate) mod upgrade;
+pub(crate) mod watch;
+
+use std::future::Future;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue};
+use mainstay_budget::{Claim, Pool};
+use mainstay_command::Secret;
+use mainstay_member::common::{Credentials, ServeError};
+use mainstay_member::frontend::{Admin, Admission, Caller, Handle};
+use mainstay_metrics::Streams;
+use mainstay_net as net;
+use mainstay_net::tls::PeerIdentity;
+use mainstay_proto::etcdserverpb::ResponseHeader;
+use mainstay_types::Revision;
+use tonic::{Request, Status};
+
+/// Every method of the client port, for the metrics.
+pub const METHODS: &[(&str, &str, Streams)] = &[
+    ("etcdserverpb.KV", "Range", Streams::Unary),
+    ("etcdserverpb.KV", "RangeStream", Streams::Server),
+    ("etcdserverpb.KV", "Put", Streams::Unary),
+    ("etcdserverpb.KV", "DeleteRange", Streams::Unary),
+    ("etcdserverpb.KV", "Txn", Streams::Unary),
+    ("etcdserverpb.KV", "Compact", Streams::Unary),
+    ("etcdserverpb.Watch", "Watch", Streams::Both),
+    ("etcdserverpb.Lease", "LeaseGrant", Streams::Unary),
+    ("etcdserverpb.Lease", "LeaseRevoke", Streams::Unary),
+    ("etcdserverpb.Lease", "LeaseKeepAlive", Streams::Both),
+    ("etcdserverpb.Lease", "LeaseTimeToLive", Streams::Unary),
+    ("etcdserverpb.Lease", "LeaseLeases", Streams::Unary),
+    ("etcdserverpb.Cluster", "MemberAdd", Streams::Unary),
+    ("etcdserverpb.Cluster", "MemberRemove", Streams::Unary),
+    ("etcdserverpb.Cluster", "MemberUpdate", Streams::Unary),
+    ("etcdserverpb.Cluster", "MemberList", Streams::Unary),
+    ("etcdserverpb.Cluster", "MemberPromote", Streams::Unary),
+    ("etcdserverpb.Maintenance", "Alarm", Streams::Unary),
+    ("etcdserverpb.Maintenance", "Status", Streams::Unary),
+    ("etcdserverpb.Maintenance", "Defragment", Streams::Unary),
+    ("etcdserverpb.Maintenance", "Hash", Streams::Unary),
+    ("etcdserverpb.Maintenance", "HashKV", Streams::Unary),
+    ("etcdserverpb.Maintenance", "Snapshot", Streams::Server),
+    ("etcdserverpb.Maintenance", "MoveLeader", Streams::Unary),
+    ("etcdserverpb.Maintenance", "Downgrade", Streams::Unary),
+    ("etcdserverpb.Auth", "AuthEnable", Streams::Unary),
+    ("etcdserverpb.Auth", "AuthDisable", Streams::Unary),
+    ("etcdserverpb.Auth", "AuthStatus", Streams::Unary),
+    ("etcdserverpb.Auth", "Authenticate", Streams::Unary),
+    ("etcdserverpb.Auth", "UserAdd", Streams::Unary),
+    ("etcdserverpb.Auth", "UserGet", Streams::Unary),
+    ("etcdserverpb.Auth", "UserList", Streams::Unary),
+    ("etcdserverpb.Auth", "UserDelete", Streams::Unary),
+    ("etcdserverpb.Auth", "UserChangePassword", Streams::Unary),
+    ("etcdserverpb.Auth", "UserGrantRole", Streams::Unary),
+    ("etcdserverpb.Auth", "UserRevokeRole", Streams::Unary),
+    ("etcdserverpb.Auth", "RoleAdd", Streams::Unary),
+    ("etcdserverpb.Auth", "RoleGet", Streams::Unary),
+    ("etcdserverpb.Auth", "RoleList", Streams::Unary),
+    ("etcdserverpb.Auth", "RoleDelete", Streams::Unary),
+    ("etcdserverpb.Auth", "RoleGrantPermission", Streams::Unary),
+    ("etcdserverpb.Auth", "RoleRevokePermission", Streams::Unary),
+    ("v3lockpb.Lock", "Lock", Streams::Unary),
+    ("v3lockpb.Lock", "Unlock", Streams::Unary),
+    ("v3electionpb.Election", "Campaign", Streams::Unary),
+    ("v3electionpb.Election", "Proclaim", Streams::Unary),
+    ("v3electionpb.Election", "Leader", Streams::Unary),
+    ("v3electionpb.Election", "Observe", Streams::Server),
+    ("v3electionpb.Election", "Resign", Streams::Unary),
+    ("mainstay.admin.Upgrade", "UpgradeStatus", Streams::Unary),
+    ("mainstay.admin.Upgrade", "FinalizeUpgrade", Streams::Unary),
+    ("mainstay.admin.Upgrade", "ChangeFence", Streams::Unary),
+    ("grpc.health.v1.Health", "Check", Streams::Unary),
+    ("grpc.health.v1.Health", "Watch", Streams::Server),
+];
+
+/// The implementation of all gRPC services for clients.
+#[derive(Clone)]
+pub struct Api {
+    handle: Handle,
+    /// Whether the common name in a client's certificate is the name of its user.
+    certificates_authenticate: bool,
+}
+
+/// The members that may serve a method. This is checked before everything else.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ServedBy {
+    /// Only voters and read replicas serve the method.
+    Voter,
+    /// Learners serve the method, too.
+    Anyone,
+}
+
+impl Api {
+    /// Creates the services. If `certificates_authenticate` is true, the common name in a client's
+    /// certificate is its user name.
+    pub fn new(handle: Handle, certificates_authenticate: bool) -> Self {
+        Self { handle, certificates_authenticate }
+    }
+
+    fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        Some(ResponseHeader {
+            cluster_id: self.handle.cluster_id().0,
+            member_id: self.handle.id().0,
+            revision: revision.0,
+            raft_term: self.handle.applied_term().0,
+        })
+    }
+
+    /// Returns a response header with the store's current revision.
+    fn header_now(&self) -> Option<ResponseHeader> {
+        self.header(self.handle.revision())
+    }
+
+    /// Runs the checks that precede every request, such as whether a learner may serve it. Returns
+    /// the [`Caller`] that all data methods of the handle require.
+    fn admit<'a, T>(
+        &'a self,
+        request: &Request<T>,
+        kind: ServedBy,
+    ) -> impl Future<Output = Result<Caller, Status>> + use<'a, T> {
+        let version = request.metadata().get("client-api-version");
+        let admission = Admission {
+            voters_only: kind == ServedBy::Voter,
+            garbled_version: version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()),
+            wants_leader: wants_leader(request),
+            credentials: credentials(
+                request.metadata().as_ref(),
+                request.extensions().get(),
+                self.certificates_authenticate,
+            ),
+            claim: request.extensions().get::<Claim>().cloned().unwrap_or_default(),
+            origin: net::origin(request.extensions()),
+        };
+        // A request whose token this member does not know yet is charged to the unauthenticated
+        // pool. `Handle::admit` waits until the token is known. Keep a copy of the headers, so that
+        // the request's memory can then be moved to the user's account.
+        let unknown = (admission.claim.pool() == Some(Pool::Unauthenticated))
+            .then(|| Box::new((request.metadata().clone(), request.extensions().clone())));
+        self.finish_admission(admission, unknown)
+    }
+
+    /// The non-generic part of [`Api::admit`]. `unknown` holds the request's headers and extensions
+    /// if its memory is still charged to the unauthenticated pool.
+    async fn finish_admission(
+        &self,
+        admission: Admission,
+        unknown: Option<Box<(tonic::metadata::MetadataMap, http::Extensions)>>,
+    ) -> Result<Caller, Status> {
+        let caller = self.handle.admit(admission).await.map_err(fail)?;
+        if let Some(head) = unknown {
+            self.recognise(&caller.claim, head.0.as_ref(), &head.1);
+        }
+        Ok(caller)
+    }
+
+    /// Returns the interface for administrative operations. Fails unless the caller is an
+    /// administrator.
+    fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, Status> {
+        self.handle.admin(caller).map_err(fail)
+    }
+}
+
+/// Returns the header with the client's token.
+fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION))
+}
+
+/// Returns the client's credentials: its token, or otherwise the name in its certificate.
+fn credentials(
+    headers: &HeaderMap,
+    certificate: Option<&PeerIdentity>,
+    certificates_authenticate: bool,
+) -> Credentials {
+    if let Some(token) = token(headers).map(HeaderValue::as_bytes) {
+        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+        return Credentials::Token(Secret(Bytes::copy_from_slice(token)));
+    }
+    // Ignore the certificate on calls from a JSON gateway. Such a proxy presents its own
+    // certificate for all its clients, so the certificate does not identify the caller.
+    let certificate = certificate
+        .filter(|_| certificates_authenticate && !headers.contains_key("grpcgateway-accept"));
+    certificate
+        .map_or(Credentials::Nothing, |it| Credentials::Certificate(it.common_name().to_owned()))
+}
+
+/// Tells whether the caller wants an error if this member has no leader.
+fn wants_leader<T>(request: &Request<T>) -> bool {
+    request.metadata().get("hasleader").is_some_and(|value| value.as_bytes() == b"true")
+}
+
+fn fail(error: ServeError) -> Status {
+    status::status(&error)
+}

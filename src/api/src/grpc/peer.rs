@@ -1,0 +1,319 @@
+//! `mainstay.internal.Peer`: the calls between members.
+//!
+//! - Raft messages go to the inbox of the transport.
+//! - Snapshots go to [`Arrivals`].
+//! - Calls that only a leader can serve use the same [`mainstay_member::frontend::LocalMember`] as this
+//!   member's own clients.
+
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::stream::{self, StreamExt};
+use mainstay_config::ETCD_VERSION;
+use mainstay_member::common::ServeError;
+use mainstay_member::driver::Event;
+use mainstay_member::frontend::{HashOf, Levels, LocalMember, PeerHash};
+use mainstay_member::maintenance::corruption::clear_alarm;
+use mainstay_member::transport::grpc::{Back, Transport, serve_exchange};
+use mainstay_member::transport::{
+    CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in,
+};
+use mainstay_proto::internal as wire;
+use mainstay_proto::internal::peer_server::Peer;
+use mainstay_runtime::Executor;
+use mainstay_store::auth::Principal;
+use mainstay_store::cluster::UnsafeChange;
+use mainstay_types::{Index, LeaseId, NodeId, Revision, Term};
+use tokio::sync::{mpsc, oneshot};
+use tonic::codegen::tokio_stream::Stream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::snapshot::{Arrivals, Target};
+use super::watch::Receiver;
+use super::{rejoin, state_copy, status};
+
+/// How many renewals of one `RenewLeases` call run concurrently.
+const RENEWALS_MAX: usize = 1024;
+
+/// The gRPC service on the peer ports.
+pub struct PeerApi {
+    local: LocalMember,
+    transport: Transport,
+    arrivals: Arrivals,
+    copies: state_copy::Copies,
+}
+
+impl PeerApi {
+    /// Makes the service.
+    pub fn new(
+        local: LocalMember,
+        transport: Transport,
+        inbox: Arc<dyn Inbox>,
+        events: mpsc::UnboundedSender<Event>,
+        stores: PathBuf,
+    ) -> Self {
+        let arrivals = Arrivals::new(Target { local: local.clone(), inbox, events, stores });
+        Self { local, transport, arrivals, copies: state_copy::Copies::default() }
+    }
+
+    /// Rejects a request that is meant for another cluster. An id of 0 matches any cluster.
+    fn same_cluster(&self, cluster_id: u64) -> Result<(), Status> {
+        if cluster_id != 0 && cluster_id != self.local.cluster_id().0 {
+            return Err(Status::failed_precondition("etcdserver: cluster ID mismatch"));
+        }
+        Ok(())
+    }
+}
+
+fn fail(error: &ServeError) -> Status {
+    status::status(error)
+}
+
+#[tonic::async_trait]
+impl Peer for PeerApi {
+    type ExchangeStream = Back;
+
+    async fn exchange(
+        &self,
+        request: Request<Streaming<wire::PeerBatch>>,
+    ) -> Result<Response<Back>, Status> {
+        serve_exchange(&self.transport, request).await
+    }
+
+    type TransferSnapshotStream =
+        Pin<Box<dyn Stream<Item = Result<wire::SnapshotProgress, Status>> + Send>>;
+
+    async fn transfer_snapshot(
+        &self,
+        request: Request<Streaming<wire::SnapshotChunk>>,
+    ) -> Result<Response<Self::TransferSnapshotStream>, Status> {
+        let number = |name| number_in(request.metadata(), name);
+        // NB: Reject a snapshot that is meant for another data directory (store id). After an
+        // operator has restored this member, the old cluster's leader still sends snapshots to this
+        // address.
+        let own = self.transport.store_of(self.local.id());
+        if number(STORE_HEADER).is_some_and(|expected| Some(expected) != own) {
+            return Err(Status::failed_precondition("the snapshot is for another data directory"));
+        }
+        let id = number(TRANSFER_HEADER);
+        let id = id.ok_or_else(|| Status::invalid_argument("the transfer has no id"))?;
+        let reports = Receiver(self.arrivals.receive(id, request.into_inner()));
+        let mut response = Response::<Self::TransferSnapshotStream>::new(Box::pin(reports));
+        // Tell the sender that this transfer can resume after a restart. That is only the case
+        // during a repair.
+        if self.local.repairs().progress().is_some() {
+            response.metadata_mut().insert(CHECKPOINTS_HEADER, 1_u64.into());
+        }
+        Ok(response)
+    }
+
+    /// Reports this member's view of the cluster. `subject_id` names a member of which the caller
+    /// wants to know whether it was removed.
+    async fn describe(
+        &self,
+        request: Request<wire::DescribeRequest>,
+    ) -> Result<Response<wire::DescribeResponse>, Status> {
+        let request = request.into_inner();
+        self.same_cluster(request.cluster_id)?;
+        let subject = NodeId(request.subject_id);
+        let (reader, state) = (self.local.reader(), self.local.status());
+        let (membership, levels) = (reader.members(), Levels::of(&self.local));
+        let members = membership.members().map(|member| wire::PeerMember {
+            id: member.id.0,
+            name: member.name.clone(),
+            peer_urls: member.peer_urls.clone(),
+            client_urls: member.client_urls.clone(),
+            is_learner: member.learner,
+            store_id: membership.store_of(member.id).unwrap_or(0),
+        });
+        let replaced = membership.replaced().map(|(id, store_id)| wire::PeerMember {
+            id: id.0,
+            store_id,
+            ..Default::default()
+        });
+        Ok(Response::new(wire::DescribeResponse {
+            cluster_id: self.local.cluster_id().0,
+            member_id: self.local.id().0,
+            leader_id: state.leader.map_or(0, |leader| leader.0),
+            applied_index: state.applied.index.0,
+            version: ETCD_VERSION.to_owned(),
+            cluster_version: membership.version().map(|v| v.to_string()).unwrap_or_default(),
+            members: members.collect(),
+            cluster_level: membership.level().get(),
+            supported_level: levels.supported.get(),
+            store_level: levels.store.get(),
+            is_converting: levels.is_converting,
+            is_subject_removed: membership.is_removed(subject),
+            replaced: replaced.collect(),
+            token_hash: self.local.limits().token_hash,
+            is_damaged: self.local.is_damaged(),
+            is_leaving: self.local.repairs().is_leaving.load(Ordering::SeqCst),
+        }))
+    }
+
+    async fn keyspace_hash(
+        &self,
+        request: Request<wire::KeyspaceHashRequest>,
+    ) -> Result<Response<wire::KeyspaceHashResponse>, Status> {
+        let request = request.into_inner();
+        self.same_cluster(request.cluster_id)?;
+        let revision = request.revision;
+        let of = if request.of_compaction {
+            HashOf::Compaction(revision)
+        } else {
+            HashOf::Revision(revision)
+        };
+        let response = self.local.hash_for_peer(of).await.map_err(|error| fail(&error))?;
+        let PeerHash { hash, compact_revision, is_independent } =
+            response.ok_or_else(|| Status::out_of_range(status::COMPACTED))?;
+        Ok(Response::new(wire::KeyspaceHashResponse {
+            hash: hash.unwrap_or(0),
+            compact_revision,
+            exact: true,
+            behind: hash.is_none(),
+            is_independent,
+        }))
+    }
+
+    async fn rejoin(
+        &self,
+        request: Request<wire::RejoinRequest>,
+    ) -> Result<Response<wire::RejoinResponse>, Status> {
+        let request = request.into_inner();
+        self.same_cluster(request.cluster_id)?;
+        let member_id = rejoin::replace(&self.local, &request).await?.0;
+        Ok(Response::new(wire::RejoinResponse { member_id }))
+    }
+
+    type CopyStateStream = Pin<Box<dyn Stream<Item = Result<wire::SnapshotChunk, Status>> + Send>>;
+
+    /// Streams this member's state to a peer. Resumes an interrupted transfer if the request's
+    /// headers identify one that still exists.
+    async fn copy_state(
+        &self,
+        request: Request<wire::CopyStateRequest>,
+    ) -> Result<Response<Self::CopyStateStream>, Status> {
+        let number = |name| number_in(request.metadata(), name);
+        let interrupted = number(TRANSFER_HEADER).zip(number(PARTS_HEADER));
+        let respond = |(id, parts): (u64, _)| {
+            let mut response = Response::<Self::CopyStateStream>::new(Box::pin(Receiver(parts)));
+            response.metadata_mut().insert(TRANSFER_HEADER, id.into());
+            response
+        };
+        let request = request.into_inner();
+        self.same_cluster(request.cluster_id)?;
+        let (own, to) = (self.local.id(), NodeId(request.member_id));
+        if !self.local.reader().members().members().any(|member| member.id == to) {
+            return Err(fail(&ServeError::UnsafeChange(UnsafeChange::Unknown)));
+        }
+        if request.from_leader && self.local.status().leader != Some(own) {
+            return Err(fail(&ServeError::NotLeader));
+        }
+        if self.local.status().leader.is_some() {
+            // The peer is replacing its store with this copy, so clear its CORRUPT alarm to let
+            // writes resume. If this fails, the peer clears the alarm itself once it has the copy.
+            let _ = clear_alarm(&self.local, to).await;
+        }
+        if let Some(at @ (id, _)) = interrupted.filter(|_| !self.local.is_damaged())
+            && let Some(parts) = self.copies.resume(to, at, Index(request.least_index)).await
+        {
+            return Ok(respond((id, parts)));
+        }
+        let copy = self.local.driver().copy_state(to).await.map_err(|error| fail(&error))?;
+        if copy.sender.header().position.index < Index(request.least_index) {
+            return Err(Status::failed_precondition("this member is behind the one that asks"));
+        }
+        Ok(respond(self.copies.begin(&self.local, self.transport.clone(), copy, to)))
+    }
+
+    type RenewLeasesStream = Pin<Box<dyn Stream<Item = Result<wire::RenewedLease, Status>> + Send>>;
+
+    async fn renew_leases(
+        &self,
+        request: Request<wire::RenewLeasesRequest>,
+    ) -> Result<Response<Self::RenewLeasesStream>, Status> {
+        let wire::RenewLeasesRequest { cluster_id, member_id, term, ids } = request.into_inner();
+        self.same_cluster(cluster_id)?;
+        let (local, via) = (self.local.clone(), Some((NodeId(member_id), Term(term))));
+        let renewals = stream::iter((0..).zip(ids)).map(move |(position, id)| {
+            let local = local.clone();
+            async move {
+                let ttl = local.cluster().lease_renew_here(LeaseId(id), via).await;
+                ttl.map(|ttl| wire::RenewedLease { position, ttl }).map_err(|error| fail(&error))
+            }
+        });
+        // Wait for the first result before sending the headers, so that one packet usually carries
+        // the whole response.
+        let (first, rest) = renewals.buffer_unordered(RENEWALS_MAX).into_future().await;
+        Ok(Response::new(Box::pin(stream::iter(first).chain(rest))))
+    }
+
+    async fn forward_lease_keep_alive(
+        &self,
+        request: Request<wire::ForwardLeaseKeepAliveRequest>,
+    ) -> Result<Response<wire::ForwardLeaseKeepAliveResponse>, Status> {
+        let request = request.into_inner();
+        self.same_cluster(request.cluster_id)?;
+        let ttl = self.local.cluster().lease_renew_here(LeaseId(request.id), None).await;
+        let ttl = ttl.map_err(|error| fail(&error))?;
+        Ok(Response::new(wire::ForwardLeaseKeepAliveResponse { ttl }))
+    }
+
+    async fn forward_lease_time_to_live(
+        &self,
+        request: Request<wire::ForwardLeaseTimeToLiveRequest>,
+    ) -> Result<Response<wire::ForwardLeaseTimeToLiveResponse>, Status> {
+        let request = request.into_inner();
+        self.same_cluster(request.cluster_id)?;
+        let id = LeaseId(request.id);
+        let millis =
+            self.local.cluster().lease_remaining_here(id).await.map_err(|error| fail(&error))?;
+        let found = millis.and_then(|ms| self.local.reader().lease(id).map(|l| (ms, l)));
+        let (ttl, granted_ttl) = found.map_or((-1, 0), |(millis, lease)| {
+            (i64::try_from(millis / 1000).unwrap_or(i64::MAX), lease.granted_seconds)
+        });
+        let reader = self.local.reader();
+        let keys = if request.keys && ttl >= 0 { reader.lease_keys(id) } else { Ok(Vec::new()) };
+        let keys = keys.map_err(|damage| Status::data_loss(damage.to_string()))?;
+        Ok(Response::new(wire::ForwardLeaseTimeToLiveResponse { ttl, granted_ttl, keys }))
+    }
+
+    async fn push_progress(
+        &self,
+        request: Request<wire::PushProgressRequest>,
+    ) -> Result<Response<wire::PushProgressResponse>, Status> {
+        let wire::PushProgressRequest { cluster_id, key, revision } = request.into_inner();
+        self.same_cluster(cluster_id)?;
+        let (local, (done, pushed)) = (self.local.clone(), oneshot::channel::<()>());
+        // Lock the watch hub in a task on a serving thread. Peer calls run on the driver's thread,
+        // which handles heartbeats and must not block.
+        drop(self.local.runtime().spawn(Executor::Serve, "push progress", async move {
+            local.resources().hub().push_progress(&key, Revision(revision));
+            drop(done);
+        }));
+        // Respond only when the task is done, so that the sender's limit on open calls also bounds
+        // the number of these tasks.
+        drop(pushed.await);
+        Ok(Response::new(wire::PushProgressResponse {}))
+    }
+
+    async fn forward_member_promote(
+        &self,
+        request: Request<wire::ForwardMemberPromoteRequest>,
+    ) -> Result<Response<wire::ForwardMemberPromoteResponse>, Status> {
+        let request = request.into_inner();
+        self.same_cluster(request.cluster_id)?;
+        let by =
+            Principal { user: request.user, credential: request.credential.unwrap_or_default() };
+        self.local
+            .cluster()
+            .promote_here(NodeId(request.id), &by)
+            .await
+            .map_err(|error| fail(&error))?;
+        Ok(Response::new(wire::ForwardMemberPromoteResponse {
+            applied_index: self.local.status().applied.index.0,
+        }))
+    }
+}

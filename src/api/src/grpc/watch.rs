@@ -1,0 +1,739 @@
+//! `etcdserverpb.Watch`: many watchers on one bidirectional stream.
+//!
+//! Each stream has one task, which reads the requests and writes the responses. So the responses
+//! have the order in which the task made its decisions. A watcher's `created` response comes before
+//! its events, and nothing follows its `canceled` response.
+//!
+//! The task takes events from the [`Hub`](mainstay_watch::Hub) in batches, and takes the
+//! next batch once the connection has consumed the last. It serves the client's requests between
+//! batches, so they never wait behind a backlog. Each response carries the charge for its memory.
+//!
+//! The path of an event: the hub notifies `Session::due`, `deliver` takes a batch, `deliver_one`
+//! queues a response, and `write_in_parts` hands its bytes to the connection.
+//!
+//! NB: When the client closes its side of the stream, the server continues to send events. curl and
+//! the JSON gateway rely on this. A stream ends in these cases:
+//! - The client is gone.
+//! - The member stops, or the alarm CORRUPT names it. The client then continues at another member.
+//! - The client asked for `hasleader`, and the member has had no leader for three election
+//!   timeouts.
+
+use std::collections::VecDeque;
+use std::iter::Peekable;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{Bytes, BytesMut};
+use mainstay_budget::Charge;
+use mainstay_command::{KeyRange, KeyValue};
+use mainstay_member::common::ServeError;
+use mainstay_member::frontend::{WatchError, WatchStream};
+use mainstay_metrics::WatchResponses;
+use mainstay_net as net;
+use mainstay_net::grpc::zero_copy::{Messages, Parts};
+use mainstay_proto::etcdserverpb::watch_create_request::FilterType;
+use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
+use mainstay_proto::watch_server::Watch;
+use mainstay_proto::{EVENTS_FIELD, EncodedWatchResponse, WatchHead, etcdserverpb as pb, mvccpb};
+use mainstay_runtime::{Executor, Instant, yield_now};
+use mainstay_types::Revision;
+use mainstay_watch::{Delivery, Encoded, RegisterError, WatchSpec};
+use prost::Message as _;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use tokio::sync::{Notify, mpsc};
+use tonic::codegen::tokio_stream::Stream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{Api, ServedBy, convert, fail, status, wants_leader};
+
+/// The number of responses that may wait for a slow client.
+const RESPONSES_MAX: usize = 16;
+
+/// The size of one batch of events that a stream takes from the watch hub.
+const TAKE_BYTES: usize = 256 << 10;
+
+/// After this many requests, the session delivers pending events and yields to other tasks.
+const REQUESTS_PER_TURN: usize = 128;
+
+/// A response references at most this many of the hub's event buffers without copying them. Further
+/// events are copied into one buffer, which the connection writes faster than many small ones.
+const SHARED_EVENTS_MAX: usize = 2048;
+
+/// The memory overhead of an event in a response, in addition to its encoded bytes.
+const EVENT_BYTES: usize = 2 * size_of::<Bytes>();
+
+/// How many events the session encodes before it yields. A single revision may have far more.
+const EVENTS_PER_TURN: usize = 256;
+
+/// A stream that requires a leader ends after this number of election timeouts without a leader.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+type Responses = mpsc::Sender<Result<(Box<EncodedWatchResponse>, Charge), Status>>;
+
+/// Turns the receiver of a channel into the stream type that tonic needs.
+pub(super) struct Receiver<T>(pub(super) mpsc::Receiver<T>);
+
+impl<T> Stream for Receiver<T> {
+    type Item = T;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
+        self.0.poll_recv(cx)
+    }
+}
+
+#[tonic::async_trait]
+impl Watch for Api {
+    type WatchStream = Pin<Box<dyn Stream<Item = Result<EncodedWatchResponse, Status>> + Send>>;
+
+    async fn watch(
+        &self,
+        request: Request<Streaming<pb::WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let caller = self.admit(&request, ServedBy::Voter).await?;
+        self.handle.check_serves_keys().map_err(fail)?;
+        let wants_leader = wants_leader(&request);
+        let (responses, stream) = mpsc::channel(RESPONSES_MAX);
+        let due = Arc::new(Notify::new());
+        let watchers = self.handle.open_watch(caller, due.clone());
+        let session = Session { api: self.clone(), watchers, responses, due };
+        let connection = request.extensions().get().cloned();
+        self.start_session(connection, session.run(request.into_inner(), wants_leader));
+        let messages = Messages::new(stream);
+        let zero_copy = messages.zero_copy(write_in_parts);
+        let mut response = Response::new(Box::pin(messages) as Self::WatchStream);
+        response.extensions_mut().insert(zero_copy);
+        Ok(response)
+    }
+}
+
+/// Encodes a response without copying its events.
+fn write_in_parts(mut response: EncodedWatchResponse, parts: &mut Parts) {
+    let events = std::mem::take(&mut response.events);
+    let fields = std::mem::take(&mut response.fields);
+    response.encode(parts.buffer()).expect("the buffer grows as needed");
+    for event in events {
+        encode_key(EVENTS_FIELD, WireType::LengthDelimited, parts.buffer());
+        encode_varint(event.len() as u64, parts.buffer());
+        parts.push(event);
+    }
+    parts.push(fields);
+}
+
+impl Api {
+    /// Runs a watch session inside its connection's task if the connection supports that, and
+    /// spawns it otherwise. Sharing the task saves each message two trips through the thread's run
+    /// queue.
+    fn start_session(
+        &self,
+        connection: Option<Arc<net::ConnectionInfo>>,
+        session: impl Future<Output = ()> + Send + 'static,
+    ) {
+        match connection.and_then(|it| it.starter.clone()) {
+            Some(starter) => starter.start(Box::pin(session)),
+            None => drop(self.handle.runtime().spawn(Executor::Serve, "watch", Box::pin(session))),
+        }
+    }
+
+    /// Tells whether a request stream failed because of an invalid message, and if so, counts that
+    /// in the metrics. Connection errors have the code `Unknown`, and mean that the client is gone.
+    pub(super) fn is_invalid(&self, status: &Status, api: &'static str) -> bool {
+        let is_invalid = status.code() != tonic::Code::Unknown;
+        if is_invalid {
+            self.handle.metrics().streams_failed.of(api).inc();
+        }
+        is_invalid
+    }
+
+    /// Completes once this member has had no leader for `LEADERLESS_TIMEOUTS` election timeouts.
+    pub(super) async fn leaderless(&self) {
+        let leaderless_max = self.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
+        let clock = self.handle.runtime();
+        let mut member = self.handle.watch_status();
+        let mut since: Option<Instant> = None;
+        loop {
+            let (now, leaderless) = (clock.now(), member.borrow_and_update().leader.is_none());
+            since = leaderless.then(|| since.unwrap_or(now));
+            let left = since.map(|since| (since + leaderless_max).saturating_since(now));
+            tokio::select! {
+                biased;
+                () = clock.sleep(left.unwrap_or_default()), if left.is_some() => return,
+                changed = member.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+}
+
+/// The server's side of one watch stream. Dropping it cancels the stream's watchers.
+struct Session {
+    api: Api,
+    watchers: WatchStream,
+    responses: Responses,
+    /// Notified when the hub has something to deliver to this stream.
+    due: Arc<Notify>,
+}
+
+/// The session must end: the client is gone, or has been sent a final error.
+struct Gone;
+
+/// The work of a session that is not done yet.
+#[derive(Default)]
+struct Backlog {
+    /// The deliveries that were taken from the hub and are not sent yet.
+    deliveries: VecDeque<Delivery>,
+    /// Pays for the events in `deliveries`.
+    charge: Charge,
+    /// Whether events or progress reports are waiting, either in `deliveries` or in the hub.
+    is_due: bool,
+    /// Whether the hub had more deliveries than fitted into the last batch.
+    more: bool,
+    /// How many bytes the current `deliver` call has encoded for `prev_kv` watchers. The call stops
+    /// when this reaches `TAKE_BYTES`.
+    encoded: usize,
+    /// Counts the client's requests, so that the session yields after every `REQUESTS_PER_TURN`.
+    requests: usize,
+}
+
+impl Backlog {
+    /// Drops the deliveries for one watcher, or with `None`, the stream-wide progress reports.
+    /// Returns how many were dropped.
+    fn forget(&mut self, watch_id: Option<i64>) -> usize {
+        let before = self.deliveries.len();
+        self.deliveries.retain(|delivery| delivery.watch_id() != watch_id);
+        before - self.deliveries.len()
+    }
+}
+
+/// A response that is being filled with events.
+struct Draft {
+    head: WatchHead,
+    events: Vec<Bytes>,
+    /// The events beyond `SHARED_EVENTS_MAX`, copied and encoded as protobuf fields.
+    fields: BytesMut,
+    count: usize,
+    /// The approximate length of the encoded response, used to decide where to fragment it.
+    bytes: usize,
+    charge: Charge,
+}
+
+impl Draft {
+    fn new(head: WatchHead, charge: Charge) -> Self {
+        let bytes = head.encoded_len() + 2;
+        Self { head, events: Vec::new(), fields: BytesMut::new(), count: 0, bytes, charge }
+    }
+
+    /// Appends an encoded event, and takes over the charge for its memory.
+    fn push(&mut self, event: Bytes, charge: Charge) {
+        self.charge.merge(charge);
+        self.count += 1;
+        self.bytes += event.len() + 8;
+        if self.events.len() < SHARED_EVENTS_MAX {
+            self.events.push(event);
+        } else {
+            prost::encoding::bytes::encode(EVENTS_FIELD, &event, &mut self.fields);
+        }
+    }
+}
+
+impl Session {
+    /// Serves the stream until it ends. In order of priority, it handles the client's requests,
+    /// changes of the member's status, the progress timer, and events.
+    async fn run(self, mut requests: Streaming<pb::WatchRequest>, wants_leader: bool) {
+        let clock = self.api.handle.runtime().clone();
+        let interval = self.api.handle.limits().watch_progress_interval;
+        // Add up to 10% of jitter, so that streams opened together do not all report progress at
+        // once.
+        let spread = clock.random_u64() % 1000;
+        let interval = interval + interval.mul_f64(spread_fraction(spread));
+        let mut next_progress = clock.now() + interval;
+        let mut reading = true;
+        let mut backlog = Backlog::default();
+        let mut member = self.api.handle.watch_status();
+        let mut leaderless_since: Option<Instant> = None;
+        let leaderless_max = self.api.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
+        loop {
+            let now = clock.now();
+            let mut wake = next_progress;
+            if wants_leader {
+                // NB: Do not use `borrow_and_update`. The `member.changed()` branch below must see
+                // every change.
+                let leaderless = member.borrow().leader.is_none();
+                leaderless_since = leaderless.then(|| leaderless_since.unwrap_or(now));
+                if let Some(since) = leaderless_since {
+                    if now - since >= leaderless_max {
+                        let lost = Err(fail(ServeError::NoLeader));
+                        let _ = self.responses.send(lost).await;
+                        return;
+                    }
+                    wake = wake.min(since + leaderless_max);
+                }
+            }
+            let done = tokio::select! {
+                biased;
+                () = self.responses.closed() => Err(Gone),
+                request = requests.message(), if reading => match request {
+                    Ok(Some(request)) => self.on_request(request, &mut backlog).await,
+                    // The client has closed its sending side, but still receives events.
+                    Ok(None) => {
+                        reading = false;
+                        Ok(())
+                    }
+                    Err(status) => {
+                        if self.api.is_invalid(&status, "watch") {
+                            let _ = self.responses.send(Err(status)).await;
+                        }
+                        Err(Gone)
+                    }
+                },
+
+                changed = member.changed() => {
+                    let end =
+                        changed.map_err(|_| ServeError::Stopped).and_then(|()| self.may_continue());
+                    self.end_on(end).await
+                }
+                () = clock.sleep(wake - now) => {
+                    let began = clock.now();
+                    if began >= next_progress {
+                        next_progress = began + interval;
+                        self.watchers.progress_tick().await;
+                        self.responses_took().progress.observe(clock.now() - began);
+                    }
+                    Ok(())
+                }
+                () = self.ready(&mut backlog.is_due) => self.deliver(&mut backlog).await,
+            };
+            if done.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn send(&self, head: WatchHead) -> Result<(), Gone> {
+        self.send_charged(head.into(), Charge::default()).await
+    }
+
+    async fn send_charged(
+        &self,
+        response: EncodedWatchResponse,
+        charge: Charge,
+    ) -> Result<(), Gone> {
+        self.responses.send(Ok((Box::new(response), charge))).await.map_err(|_| Gone)
+    }
+
+    /// Waits until there is something to deliver and the connection has consumed all earlier
+    /// responses. `is_due` remembers the notification if `select!` cancels this future.
+    async fn ready(&self, is_due: &mut bool) {
+        if !*is_due {
+            self.due.notified().await;
+            *is_due = true;
+        }
+        self.drained().await;
+    }
+
+    /// Waits until the response channel is empty.
+    async fn drained(&self) {
+        if self.responses.capacity() < RESPONSES_MAX {
+            // Reserving every slot succeeds only when the channel is empty. An error means that the
+            // client is gone, which `run` notices anyway.
+            drop(self.responses.reserve_many(RESPONSES_MAX).await);
+        }
+    }
+
+    /// Fails if the stream must end: the member is stopping or may not serve keys, or the user's
+    /// password has changed.
+    fn may_continue(&self) -> Result<(), ServeError> {
+        if self.api.handle.is_ending() {
+            Err(ServeError::Stopped)
+        } else {
+            self.watchers.check_password()?;
+            self.api.handle.check_serves_keys()
+        }
+    }
+
+    /// If `result` is an error, sends it to the client and ends the session.
+    async fn end_on(&self, result: Result<(), ServeError>) -> Result<(), Gone> {
+        let Err(error) = result else { return Ok(()) };
+        let _ = self.responses.send(Err(fail(error))).await;
+        Err(Gone)
+    }
+
+    /// Sends a response about a created or cancelled watcher.
+    async fn send_control(&self, response: WatchHead) -> Result<(), Gone> {
+        let clock = self.api.handle.runtime();
+        let began = clock.now();
+        self.send(response).await?;
+        self.responses_took().control.observe(clock.now() - began);
+        Ok(())
+    }
+
+    /// Returns the histograms of how long it takes to send watch responses.
+    fn responses_took(&self) -> &WatchResponses {
+        &self.api.handle.metrics().watch_responses
+    }
+
+    /// Returns a response without events for one watcher, or for the whole stream if the id is -1.
+    fn head(&self, watch_id: i64, revision: Revision) -> WatchHead {
+        WatchHead { header: self.api.header(revision), watch_id, ..WatchHead::default() }
+    }
+
+    /// Awaits `wait`, but gives up if the client disconnects first.
+    async fn unless_gone<T>(&self, wait: impl Future<Output = T>) -> Result<T, Gone> {
+        tokio::select! {
+            biased;
+            () = self.responses.closed() => Err(Gone),
+            result = wait => Ok(result),
+        }
+    }
+
+    /// Handles one create, cancel or progress request.
+    async fn on_request(
+        &self,
+        request: pb::WatchRequest,
+        backlog: &mut Backlog,
+    ) -> Result<(), Gone> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(create, backlog).await?,
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                self.cancel(cancel.watch_id, String::new(), backlog).await?
+            }
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.watchers.request_progress();
+                // The hub queues only a few progress reports per stream. So deliver this one at
+                // once, unless the channel is full or other deliveries are already waiting.
+                if self.responses.capacity() > 0 && !backlog.is_due {
+                    self.deliver(backlog).await?;
+                }
+            }
+            None => tracing::info!("ignored a watch request of no known kind"),
+        }
+        backlog.requests += 1;
+        if backlog.requests >= REQUESTS_PER_TURN {
+            backlog.requests = 0;
+            // Requests have priority in `run`, so a flood of them could starve the events. Wait
+            // until the client has read its responses, and deliver one batch.
+            self.drained().await;
+            self.deliver(backlog).await?;
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Registers a watcher and sends its `created` response. A failure is reported as a response
+    /// that is both `created` and `canceled`, and the stream stays open.
+    async fn create(
+        &self,
+        create: pb::WatchCreateRequest,
+        backlog: &mut Backlog,
+    ) -> Result<(), Gone> {
+        let has = |filter: FilterType| create.filters.contains(&(filter as i32));
+        let (no_put, no_delete) = (has(FilterType::Noput), has(FilterType::Nodelete));
+        // An empty key means the smallest key. Only watch requests have this rule.
+        let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key };
+        let spec = WatchSpec {
+            range: KeyRange::from_wire(key, create.range_end),
+            start: create.start_revision,
+            id: create.watch_id,
+            no_put,
+            no_delete,
+            progress_notify: create.progress_notify,
+            prev_kv: create.prev_kv,
+            fragment: create.fragment,
+        };
+        let (registered, revision) = self.watchers.register(spec);
+        // NB: The client would apply a pending stream-wide progress report to the new watcher too,
+        // which may not have caught up. So drop those reports and request them again.
+        (0..backlog.forget(None)).for_each(|_| self.watchers.request_progress());
+        let response = match registered {
+            Ok(registered) => {
+                WatchHead { created: true, ..self.head(registered.watch_id, registered.revision) }
+            }
+            Err(error) => WatchHead {
+                created: true,
+                canceled: true,
+                cancel_reason: match error {
+                    WatchError::Denied(error) => status::as_message(&fail(error)),
+                    WatchError::Unusable(error @ RegisterError::NoMemory) => error.to_string(),
+                    WatchError::Unusable(RegisterError::EmptyRange) => {
+                        "mvcc: watcher range is empty".to_owned()
+                    }
+                    WatchError::Unusable(RegisterError::NegativeStart) => {
+                        status::COMPACTED.to_owned()
+                    }
+                    WatchError::Unusable(RegisterError::DuplicateId) => {
+                        "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
+                    }
+                },
+                ..self.head(-1, revision)
+            },
+        };
+        self.send_control(response).await
+    }
+
+    /// Cancels a watcher, drops its unsent events and tells the client. An unknown id is ignored.
+    async fn cancel(
+        &self,
+        watch_id: i64,
+        cancel_reason: String,
+        backlog: &mut Backlog,
+    ) -> Result<(), Gone> {
+        let Some(revision) = self.watchers.cancel(watch_id) else { return Ok(()) };
+        backlog.forget(Some(watch_id));
+        self.send_control(WatchHead {
+            canceled: true,
+            cancel_reason,
+            ..self.head(watch_id, revision)
+        })
+        .await
+    }
+
+    /// Sends one batch of events and progress reports. If the backlog is empty, refills it from the
+    /// hub first.
+    async fn deliver(&self, backlog: &mut Backlog) -> Result<(), Gone> {
+        if backlog.deliveries.is_empty() {
+            let most = mainstay_runtime::buggify!("watch_takes_little", 1, TAKE_BYTES);
+            let (taken, ended) = self.watchers.take(most).await;
+            (backlog.deliveries, backlog.charge) = (taken.deliveries.into(), taken.charge);
+            backlog.more = taken.more;
+            // Check again before sending events: the member's status may have changed since `run`
+            // last saw it.
+            self.end_on(self.may_continue()).await?;
+            for (watch_id, error) in ended {
+                self.send(WatchHead {
+                    canceled: true,
+                    cancel_reason: status::as_message(&fail(error)),
+                    ..self.head(watch_id, self.api.handle.revision())
+                })
+                .await?;
+            }
+        }
+        // Limit the encoded bytes too, because previous values can make a batch much larger than it
+        // was in the hub.
+        backlog.encoded = 0;
+        while backlog.encoded < TAKE_BYTES
+            && let Some(delivery) = backlog.deliveries.pop_front()
+        {
+            self.deliver_one(delivery, backlog).await?;
+        }
+        if backlog.deliveries.is_empty() {
+            (backlog.deliveries, backlog.charge) = Default::default();
+        }
+        backlog.is_due = backlog.more || !backlog.deliveries.is_empty();
+        if backlog.is_due {
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Sends one delivery. Events that exceed the batch's size limit go back to the front of the
+    /// backlog.
+    async fn deliver_one(&self, delivery: Delivery, backlog: &mut Backlog) -> Result<(), Gone> {
+        match delivery {
+            // Fast path: send the events as the hub encoded them. `backlog.charge` already covers
+            // their memory, and they are few enough to send without yielding.
+            Delivery::Events { watch_id, revision, events, prev_kv: false, fragment: false }
+                if events.len() <= EVENTS_PER_TURN =>
+            {
+                let (began, count) = (self.api.handle.runtime().now(), events.len());
+                let charge =
+                    backlog.charge.split(events.iter().map(|event| event.charged(false)).sum());
+                let (head, events) = (
+                    self.head(watch_id, revision),
+                    events.iter().map(|event| event.wire().clone()).collect(),
+                );
+                self.send_charged(
+                    EncodedWatchResponse { head, events, fields: Bytes::new() },
+                    charge,
+                )
+                .await?;
+                self.sent_events(count, began);
+                Ok(())
+            }
+            Delivery::Events { watch_id, revision, events, prev_kv, fragment } => {
+                let (head, mut events) =
+                    (self.head(watch_id, revision), events.into_iter().peekable());
+                self.send_events(
+                    head,
+                    &mut events,
+                    /* are_charged */ true,
+                    prev_kv,
+                    fragment,
+                    backlog,
+                )
+                .await?;
+                if events.peek().is_some() {
+                    let events = events.collect();
+                    backlog.deliveries.push_front(Delivery::Events {
+                        watch_id,
+                        revision,
+                        events,
+                        prev_kv,
+                        fragment,
+                    });
+                }
+                Ok(())
+            }
+            // A single revision with many events.
+            Delivery::Bulk { watch_id, revision, part, prev_kv, fragment } => {
+                let (head, charge) =
+                    (self.head(watch_id, revision), backlog.charge.split(part.cost()));
+                if prev_kv || fragment {
+                    let mut events = part.events().peekable();
+                    return self
+                        .send_events(
+                            head,
+                            &mut events,
+                            /* are_charged */ false,
+                            prev_kv,
+                            fragment,
+                            backlog,
+                        )
+                        .await;
+                }
+                let began = self.api.handle.runtime().now();
+                let (fields, events) = (part.wire(), Vec::new());
+                self.send_charged(EncodedWatchResponse { head, fields, events }, charge).await?;
+                self.sent_events(part.len(), began);
+                Ok(())
+            }
+            Delivery::Progress { watch_id, revision } => {
+                self.send(self.head(watch_id, revision)).await
+            }
+            Delivery::StreamProgress { revision } => self.send(self.head(-1, revision)).await,
+            Delivery::Compacted { watch_id, compact_revision } => {
+                self.send(WatchHead {
+                    canceled: true,
+                    compact_revision: compact_revision.0,
+                    ..self.head(watch_id, Revision(0))
+                })
+                .await
+            }
+        }
+    }
+
+    /// Sends events in one response, or in fragments if they are large and `fragment` is set.
+    ///
+    /// With `prev_kv`, stops at a revision boundary once the batch has reached `TAKE_BYTES`, and
+    /// leaves the rest in `events`.
+    ///
+    /// `are_charged` is true if `backlog.charge` has a share for each event. It is false for a
+    /// `Delivery::Bulk`, which is charged as a whole.
+    async fn send_events(
+        &self,
+        head: WatchHead,
+        events: &mut Peekable<impl Iterator<Item = Arc<Encoded>>>,
+        are_charged: bool,
+        prev_kv: bool,
+        fragment: bool,
+        backlog: &mut Backlog,
+    ) -> Result<(), Gone> {
+        let began = self.api.handle.runtime().now();
+        let most = self.api.handle.limits().request_bytes_max + (512 << 10);
+        let most = mainstay_runtime::buggify!("watch_sends_each_event", 1, most);
+        let mut draft = Draft::new(head, backlog.charge.split(0));
+        let (mut count, mut work) = (0, 0);
+        while let Some(event) = events.next() {
+            let mut charge =
+                backlog.charge.split(if are_charged { event.charged(prev_kv) } else { 0 });
+            let bytes = match self.encode(&event, prev_kv, &mut charge).await? {
+                Ok(bytes) => bytes,
+                Err(error) => {
+                    // The watcher is being cancelled, so discard its remaining events. Otherwise,
+                    // `deliver_one` would requeue them. That is unnecessary for a `Delivery::Bulk`
+                    // (`!are_charged`), which is never requeued.
+                    while events.next().is_some() && are_charged {}
+                    let reason = status::as_message(&fail(error));
+                    return self.cancel(draft.head.watch_id, reason, backlog).await;
+                }
+            };
+            if fragment && draft.count > 0 && draft.bytes + bytes.len() + 8 >= most {
+                let next = Draft::new(draft.head.clone(), charge.split(0));
+                self.send_draft(std::mem::replace(&mut draft, next), true).await?;
+                self.drained().await;
+            }
+            backlog.encoded += if prev_kv { bytes.len() } else { 0 };
+            // For deciding when to yield, each 4 KiB counts as one more event.
+            (count, work) = (count + 1, work + 1 + bytes.len() / 4096);
+            draft.push(bytes, charge);
+            let revision = event.event().revision();
+            if backlog.encoded >= TAKE_BYTES
+                && events.peek().is_some_and(|next| next.event().revision() > revision)
+            {
+                break;
+            }
+            if work >= EVENTS_PER_TURN {
+                work = 0;
+                self.unless_gone(yield_now()).await?;
+            }
+        }
+        self.send_draft(draft, /* fragment */ false).await?;
+        self.sent_events(count, began);
+        Ok(())
+    }
+
+    /// Returns an encoded event, with its previous value if `prev_kv` is set, and grows `charge` to
+    /// cover it. If memory is short, drops the previous value, waits, and reads it again.
+    ///
+    /// The inner error cancels the watcher, and the outer one ends the session.
+    async fn encode(
+        &self,
+        event: &Encoded,
+        prev_kv: bool,
+        charge: &mut Charge,
+    ) -> Result<Result<Bytes, ServeError>, Gone> {
+        loop {
+            let mut failed = None;
+            // Like etcd, leave out a previous value that a compaction has deleted in the meantime.
+            let mut previous =
+                || self.watchers.previous(event.event()).map_err(|it| failed = Some(it)).ok()?;
+            let extend = || previous().map(|previous| with_previous(event.wire(), previous));
+            let extended = prev_kv.then(|| event.extended(extend)).flatten();
+            if let Some(error) = failed {
+                return Ok(Err(error));
+            }
+            let bytes = extended.unwrap_or_else(|| event.wire().clone());
+            let needed = bytes.len() + EVENT_BYTES;
+            if charge.try_cover(needed) {
+                return Ok(Ok(bytes));
+            }
+            drop(bytes);
+            match Box::pin(self.unless_gone(self.watchers.reserve_rest(needed - charge.bytes())))
+                .await?
+            {
+                Ok(more) => charge.merge(more),
+                Err(shortage) => return Ok(Err(shortage.into())),
+            }
+        }
+    }
+
+    /// Sends `draft` as one response. `fragment` tells the client that more fragments follow.
+    async fn send_draft(&self, draft: Draft, fragment: bool) -> Result<(), Gone> {
+        let Draft { head, events, fields, charge, .. } = draft;
+        let (head, fields) = (WatchHead { fragment, ..head }, fields.freeze());
+        self.send_charged(EncodedWatchResponse { head, events, fields }, charge).await
+    }
+
+    /// Records in the metrics how many events were sent, and how long that took.
+    fn sent_events(&self, count: usize, began: Instant) {
+        self.api.handle.metrics().events.add_len(count);
+        let took = self.api.handle.runtime().now() - began;
+        self.responses_took().events.observe(took);
+        let count = u32::try_from(count.max(1)).unwrap_or(u32::MAX);
+        self.responses_took().per_event.observe(took / count);
+    }
+}
+
+/// Adds the previous key-value pair to an encoded event. In protobuf, fields that are appended to
+/// an encoded message become part of the message.
+fn with_previous(event: &Bytes, previous: KeyValue) -> Bytes {
+    let prev_kv = Some(convert::key_value(previous));
+    let field = mvccpb::Event { prev_kv, ..mvccpb::Event::default() };
+    let mut bytes = BytesMut::with_capacity(event.len() + field.encoded_len());
+    bytes.extend_from_slice(event);
+    field.encode(&mut bytes).expect("the buffer grows as needed");
+    bytes.freeze()
+}
+
+/// Converts a random number below 1000 into a fraction between 0 and 0.1.
+fn spread_fraction(draw: u64) -> f64 {
+    f64::from(u16::try_from(draw).unwrap_or(0)) / 10_000.0
+}

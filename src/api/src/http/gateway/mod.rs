@@ -1,0 +1,214 @@
+//! The JSON gateway. Clients without gRPC send JSON objects to the paths below `/v3/`.
+//!
+//! The gateway turns the JSON of a request into protobuf and calls the gRPC services in this
+//! process. So the services treat the call like any other one. They check the caller, apply the
+//! limits and count the call. Then the gateway turns the response into JSON.
+//!
+//! - [`paths`] has the table of the paths. All other facts about methods and messages come from the
+//!   [descriptors](mainstay_proto::descriptors).
+//! - [`request`] and [`response`] translate the bodies. [`reader`] reads the JSON of a message, and
+//!   [`writer`] writes it piece by piece.
+//!
+//! The JSON has protobuf's standard form. 64-bit integers are strings, bytes are base64, and zeros
+//! are left out. The names are those of the .proto files, but the client may also write them in
+//! camel case. A stream has one line for each message.
+//!
+//! [`websocket`] serves the same paths to browsers that need a stream in both directions.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use self::request::Offload;
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
+use axum::response::Response;
+use axum::routing::any;
+use bytes::Bytes;
+use mainstay_budget::Claim;
+use mainstay_member::frontend::LocalMember;
+use mainstay_net::grpc::parse_timeout;
+use mainstay_runtime::BoxFuture;
+use prost_reflect::MethodDescriptor;
+use tonic::Status;
+use tower_service::Service;
+
+use self::request::Requests;
+use self::response::{Messages, Pieces, copy_headers, error, json};
+use crate::grpc::status::status;
+
+mod paths;
+pub mod plain;
+mod reader;
+mod request;
+mod response;
+#[cfg(test)]
+mod tests;
+mod websocket;
+mod writer;
+
+/// The prefixes of the paths. The second one is older.
+const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
+
+/// The length of the header of a gRPC message: a flag for compression, and the length of the
+/// message.
+const HEAD_BYTES: usize = 5;
+
+/// The prefix of HTTP headers that are passed to the service as gRPC metadata.
+const METADATA_PREFIX: &str = "grpc-metadata-";
+
+/// Passes calls to gRPC services.
+#[derive(Clone)]
+struct JsonGateway<G> {
+    grpc: G,
+    methods: Arc<BTreeMap<&'static str, MethodDescriptor>>,
+    text_bytes_max: usize,
+    local: LocalMember,
+}
+
+/// Returns the routes of a JSON gateway to `grpc`. `message_bytes_max` limits the size of a gRPC
+/// message.
+pub fn routes<G, B>(grpc: G, local: &LocalMember, message_bytes_max: usize) -> Router
+where
+    G: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
+    G: Clone + Send + Sync + 'static,
+    G::Future: Send,
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<axum::BoxError>,
+{
+    // Allow twice the gRPC limit for JSON: base64 adds a third, and the rest is for field names and
+    // white space.
+    let text_bytes_max = message_bytes_max.saturating_mul(2);
+    let gateway = JsonGateway {
+        grpc,
+        methods: Arc::new(paths::methods()),
+        text_bytes_max,
+        local: local.clone(),
+    };
+    let mut routes = Router::new();
+    for prefix in PREFIXES {
+        for path in [prefix.to_owned(), format!("{prefix}{{*path}}")] {
+            let (gateway, local) = (gateway.clone(), local.clone());
+            let serve = move |request: Request| {
+                let (gateway, local) = (gateway.clone(), local.clone());
+                async move {
+                    if !websocket::is_upgrade(&request) {
+                        return gateway.respond(request).await;
+                    }
+                    let most = gateway.text_bytes_max;
+                    let respond = move |request| Box::pin(gateway.respond(request)) as BoxFuture<_>;
+                    websocket::accept(request, &local, most, respond)
+                }
+            };
+            routes = routes.route(&path, any(serve));
+        }
+    }
+    routes
+}
+
+impl<G, B> JsonGateway<G>
+where
+    G: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<axum::BoxError>,
+{
+    /// Serves one HTTP request by calling the gRPC method that its path maps to.
+    async fn respond(self, request: Request) -> Response {
+        let path = request.uri().path();
+        let path = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
+        let Some(method) = path.and_then(|path| self.methods.get(path)).cloned() else {
+            return error(&Status::not_found("Not Found"), /* streams */ false);
+        };
+        if request.method() != Method::POST {
+            return error(&Status::unimplemented("Method Not Allowed"), /* streams */ false);
+        }
+        let mut headers = HeaderMap::new();
+        let streams = method.is_server_streaming();
+        match self.call(&method, request, &mut headers).await {
+            Ok(mut response) => {
+                copy_headers(&headers, response.headers_mut());
+                response
+            }
+            // Copy no headers: in a failed gRPC response, they only carry the status.
+            Err(status) => error(&status, streams),
+        }
+    }
+
+    /// Calls the gRPC `method` in this process, translating the request from JSON and the response
+    /// to JSON. Stores the gRPC response's headers in `headers`.
+    async fn call(
+        mut self,
+        method: &MethodDescriptor,
+        request: Request,
+        headers: &mut HeaderMap,
+    ) -> Result<Response, Status> {
+        let (parts, body) = request.into_parts();
+        let (body, failed) = Requests::new(body, method, self.text_bytes_max);
+        let (of, local) = (mainstay_net::origin(&parts.extensions), self.local.clone());
+        let offload: Offload = Arc::new(move |work| {
+            let local = local.clone();
+            Box::pin(async move { local.job(of, work).await.map_err(|error| status(&error))? })
+        });
+        let claim = parts.extensions.get::<Claim>().cloned().unwrap_or_default();
+        let body = body.within(&claim, offload);
+        let mut call = http::Request::new(Body::new(body));
+        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+        *call.uri_mut() = path.parse().expect("the names of services and methods are plain");
+        *call.method_mut() = Method::POST;
+        *call.version_mut() = Version::HTTP_2;
+        *call.headers_mut() = metadata(&parts.headers)?;
+        // The services read the caller from the extensions.
+        *call.extensions_mut() = parts.extensions;
+
+        let Ok(()) = poll_fn(|cx| self.grpc.poll_ready(cx)).await;
+        let Ok(response) = self.grpc.call(call).await;
+        *headers = response.headers().clone();
+        let mut messages = Messages::new(response.map(Body::new), method, failed)?;
+        messages.claim = claim;
+        let first = poll_fn(|cx| messages.poll_next(cx)).await?;
+        let streams = method.is_server_streaming();
+        Ok(match first {
+            None if streams => json(Body::empty()),
+            None => return Err(Status::internal("the response has no message")),
+            Some(first) if first.is_last && !streams => {
+                // Read the trailers too, because a call can still fail after its message.
+                poll_fn(|cx| messages.poll_next(cx)).await?;
+                json(first.text)
+            }
+            Some(first) => json(Body::new(Pieces::new(messages, first))),
+        })
+    }
+}
+
+/// Converts the headers of an HTTP request into the headers of the gRPC call.
+fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
+    let mut metadata = HeaderMap::new();
+    for (name, value) in headers {
+        let name = name.as_str().strip_prefix(METADATA_PREFIX);
+        // Drop names that gRPC reserves.
+        let name = name.filter(|name| !name.starts_with("grpc-"));
+        if let Some(name) = name.and_then(|name| HeaderName::try_from(name).ok()) {
+            metadata.append(name, value.clone());
+        }
+    }
+    if let Some(timeout) = headers.get("grpc-timeout") {
+        if parse_timeout(timeout).is_none() {
+            let text = String::from_utf8_lossy(timeout.as_bytes());
+            return Err(Status::invalid_argument(format!("invalid grpc-timeout: {text}")));
+        }
+        metadata.insert("grpc-timeout", timeout.clone());
+    }
+    if let Some(token) = headers.get(AUTHORIZATION) {
+        metadata.insert(AUTHORIZATION, token.clone());
+    }
+    metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    metadata.insert("te", HeaderValue::from_static("trailers"));
+    // Mark the call as coming from the JSON gateway, so that the services do not identify the
+    // caller by its certificate.
+    metadata.insert("grpcgateway-accept", HeaderValue::from_static("application/json"));
+    Ok(metadata)
+}

@@ -1,0 +1,44 @@
+//! The metrics of repairs. A member has them even while it has no store.
+
+use mainstay_member::common::{ImportStage, Repairs};
+use mainstay_store::datadir::repair::Repair;
+
+use super::page::Page;
+
+pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
+    let (record, progress) = (repairs.record(), repairs.progress());
+    page.family(
+        ("mainstay_repairs_total", "counter", "The repairs of this data directory."),
+        Repair::ALL.map(|it| ([("kind", it.name())], record.counts[it as usize].into())),
+    );
+    let help = "When this data directory was last repaired, or 0.";
+    page.gauge("mainstay_repair_last_timestamp_seconds", help, record.times[0]);
+    let help = "1 while this member is being repaired, or waits for its repair.";
+    page.gauge("mainstay_repair_in_progress", help, u8::from(progress.is_some()));
+    let Some(progress) = progress else { return };
+    let obstacle = progress.obstacle.as_deref().unwrap_or_default();
+    page.family(
+        ("mainstay_repair_info", "gauge", "The current repair, and why it waits if it does."),
+        [([("kind", progress.repair.name()), ("obstacle", obstacle)], 1)],
+    );
+    let help = "The bytes that the current repair has received.";
+    page.gauge("mainstay_repair_received_bytes", help, progress.received_bytes);
+    let help = "The size of the store that the current repair copies, or 0 if it is not known.";
+    page.gauge("mainstay_repair_expected_bytes", help, progress.expected_bytes);
+}
+
+/// Returns the metrics of a member that does not serve yet.
+pub(in crate::http) fn text(state: &Repairs) -> String {
+    let mut page = Page::default();
+    repairs(&mut page, state);
+    if let Some(stage) = state.import() {
+        let stage = match stage {
+            ImportStage::Converting => "converting",
+            ImportStage::Waiting(_) => "waiting",
+            ImportStage::Joining => "joining",
+        };
+        let help = "How far the import from etcd has come.";
+        page.family(("mainstay_import_info", "gauge", help), [([("stage", stage)], 1)]);
+    }
+    page.into_text()
+}

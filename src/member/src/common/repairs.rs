@@ -1,0 +1,223 @@
+//! The state of this member's repairs, which the start, the driver and the periodic tasks share.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use std::{fmt, io};
+
+use mainstay_net::tls::ClientTls;
+use mainstay_runtime::{LogLimit, Runtime};
+use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::repair::{Finding, Record, Repair};
+use mainstay_store::machine::snapshot::Chunk;
+use tracing::{error, info};
+
+/// How often the log repeats the progress of a repair, or why it waits.
+const LOG_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The maximum number of URLs that `note_caller` keeps. Anybody who can reach the peer port can
+/// supply URLs, so the set must be bounded.
+const CALLERS_MAX: usize = 32;
+
+/// The repair record of the data directory, and the progress of the current repair or import.
+pub struct Repairs {
+    runtime: Runtime,
+    pub paths: DataDirPaths,
+    /// The value of `--auto-repair`.
+    pub(crate) is_automatic: bool,
+    /// The settings with which a repair dials its peers.
+    pub tls: Option<Arc<ClientTls>>,
+    /// Tells peers that this member is about to stop for a rebuild, so that they do not count on it
+    /// for a quorum. It is already set while the member checks whether stopping is safe.
+    pub is_leaving: AtomicBool,
+    /// Held while the record is written.
+    writing: tokio::sync::Mutex<()>,
+    state: Mutex<State>,
+    log: LogLimit,
+}
+
+#[derive(Default)]
+struct State {
+    record: Record,
+    progress: Option<Progress>,
+    callers: BTreeSet<String>,
+    import: Option<ImportStage>,
+}
+
+/// The progress of a member that is taking over etcd's data directory and does not serve yet.
+#[derive(Clone, Debug)]
+pub enum ImportStage {
+    /// It converts etcd's data.
+    Converting,
+    /// It waits for a majority. The string tells its peers who it is.
+    Waiting(String),
+    /// It has locked etcd out, and may still need the state of another member.
+    Joining,
+}
+
+/// A repair that runs or waits.
+#[derive(Clone, Debug)]
+pub struct Progress {
+    pub repair: Repair,
+    /// The reason why the repair cannot go on at the moment.
+    pub obstacle: Option<String>,
+    /// The bytes of rows that have arrived.
+    pub received_bytes: u64,
+    /// The size of the sender's store, or 0. It includes the index, which is not sent.
+    pub expected_bytes: u64,
+}
+
+impl Repairs {
+    pub fn new(
+        runtime: &Runtime,
+        paths: &DataDirPaths,
+        is_automatic: bool,
+        tls: Option<Arc<ClientTls>>,
+    ) -> Self {
+        Self {
+            runtime: runtime.clone(),
+            paths: paths.clone(),
+            is_automatic,
+            tls,
+            is_leaving: AtomicBool::new(false),
+            writing: tokio::sync::Mutex::default(),
+            state: Mutex::default(),
+            log: LogLimit::new(runtime, LOG_INTERVAL),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("a panic with this lock held ends the process")
+    }
+
+    /// Reads the record from the disk. The caller must have locked the directory.
+    pub fn load(&self) {
+        self.state().record = Record::read(&*self.runtime.disk(), &self.paths);
+    }
+
+    pub fn record(&self) -> Record {
+        self.state().record.clone()
+    }
+
+    pub fn finding(&self) -> Option<Finding> {
+        self.state().record.finding
+    }
+
+    /// Changes the record and makes it durable. After an error, only this process knows the change.
+    pub async fn update(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+        let _writing = self.writing.lock().await;
+        change(&mut self.state().record);
+        let (record, disk, paths) = (self.record(), self.runtime.disk(), self.paths.clone());
+        let worker = self.runtime.worker("repair");
+        let written = worker.ask(move || record.write(&*disk, &paths)).await;
+        written
+            .unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
+            .inspect_err(|error| error!(%error, "the file member/repair cannot be written"))
+    }
+
+    /// Clears the recorded fault after the store has proved to be intact. A fault more severe than
+    /// `Finding::Damaged` is kept.
+    pub(crate) async fn clear_store_finding(&self) {
+        let is_remaining = |finding: &Finding| *finding > Finding::Damaged;
+        if self.finding().is_some() {
+            // Ignore a write error: the next start then just verifies the store again.
+            let _ = self.update(|it| it.finding = it.finding.filter(is_remaining)).await;
+        }
+    }
+
+    /// Returns the reason why this member must not begin a repair by itself, if there is one.
+    pub fn refusal(&self) -> Option<&'static str> {
+        if !self.is_automatic {
+            return Some("--auto-repair is off");
+        }
+        let text = "this member was repaired three times in a day, so check its disk and memory";
+        self.state().record.is_exhausted(self.runtime.wall().as_secs()).then_some(text)
+    }
+
+    pub fn progress(&self) -> Option<Progress> {
+        self.state().progress.clone()
+    }
+
+    pub fn import(&self) -> Option<ImportStage> {
+        self.state().import.clone()
+    }
+
+    pub fn show_import(&self, stage: ImportStage) {
+        self.state().import = Some(stage);
+    }
+
+    /// Publishes which repair is running, if any, and resets its progress.
+    pub fn show(&self, repair: Option<Repair>) {
+        let new =
+            |repair| Progress { repair, obstacle: None, received_bytes: 0, expected_bytes: 0 };
+        self.state().progress = repair.map(new);
+    }
+
+    /// Publishes and logs why a repair waits. `error` says what is wrong with this member.
+    pub fn show_obstacle(&self, repair: Repair, obstacle: &str, error: &str) {
+        self.log.log("obstacle", obstacle, |since, left_out| {
+            let repair = repair.name();
+            error!(
+                repair,
+                obstacle, error, since, left_out, "the repair of this member is waiting"
+            );
+        });
+        self.wait_for(repair, obstacle);
+    }
+
+    /// Like [`Repairs::show_obstacle`], for a blank member with `--join`. It is normal that such a
+    /// member starts before its cluster, so this is no error.
+    pub fn show_join_obstacle(&self, obstacle: &str) {
+        self.log.log("obstacle", obstacle, |since, left_out| {
+            tracing::warn!(obstacle, since, left_out, "this member has no data, and waits to join");
+        });
+        self.wait_for(Repair::Rejoin, obstacle);
+    }
+
+    fn wait_for(&self, repair: Repair, obstacle: &str) {
+        let obstacle = Some(obstacle.to_owned());
+        self.state().progress =
+            Some(Progress { repair, obstacle, received_bytes: 0, expected_bytes: 0 });
+    }
+
+    /// Adds a received snapshot chunk to the progress of the current repair, if there is one.
+    pub fn show_received(&self, chunk: &Chunk) {
+        let mut state = self.state();
+        let Some(progress) = &mut state.progress else { return };
+        progress.obstacle = None;
+        match chunk {
+            Chunk::Header(header) => {
+                (progress.received_bytes, progress.expected_bytes) = (0, header.store_bytes)
+            }
+            Chunk::Rows(rows) => {
+                progress.received_bytes +=
+                    rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>()
+            }
+            Chunk::Tables(_) | Chunk::Trailer(_) => {}
+        }
+        let Progress { received_bytes, expected_bytes, .. } = *progress;
+        self.log.log("progress", "", |_, _| {
+            info!(received_bytes, expected_bytes, "receiving the state for the repair")
+        });
+    }
+
+    /// Remembers the URLs of a peer that expects a different member or data directory at this
+    /// address, so that the peer can be queried later.
+    pub fn note_caller(&self, urls: impl IntoIterator<Item = String>) {
+        let callers = &mut self.state().callers;
+        let room = CALLERS_MAX - callers.len();
+        callers.extend(urls.into_iter().take(room));
+    }
+
+    /// Takes the URLs that `note_caller` has collected.
+    pub fn take_callers(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.state().callers)
+    }
+}
+
+impl fmt::Debug for Repairs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.record().fmt(f)
+    }
+}

@@ -1,0 +1,729 @@
+//! The driver is one loop that passes inputs to the parts of a member and carries out the Raft
+//! node's requests. One iteration of the loop is called a turn.
+//!
+//! ```text
+//!            Event                     Input                 Ready
+//!  clients ─┐        ┌────────────┐  ─────────→ ┌────────┐ ─────────→ messages → transport
+//!  peers   ─┼──────→ │   driver   │             │  node  │            log      → WAL worker
+//!  workers ─┘        └────────────┘ ←────────── └────────┘            committed → machine → hub, waiters
+//! ```
+//!
+//! The driver has the loop, the timers and the order of effects. Each part has its own state:
+//! - [`Consensus`] steps the node, writes the log, and keeps promises until they are durable.
+//! - [`Applier`] applies entries, publishes their events, and writes the store's file.
+//! - [`PendingRequests`] keeps the callers that wait for a response.
+//!
+//! The loop never waits for a disk, a peer or a long computation. Their results arrive as events.
+//! It shares its thread with the connections to the peers, and lets them run between two turns.
+//!
+//! Invariants:
+//! - The driver processes the fields of a [`raft::Ready`] in their order.
+//! - The node never counts an entry as applied before the machine has applied it.
+//! - While the machine applies entries, every linearizable read asks the driver
+//!   ([`NodeStatus::barrier_is_open`]).
+//! - The driver publishes the member's status before it responds. So a client's next request sees
+//!   at least that status.
+//! - After a failure, the driver carries out nothing more, and ends after the turn.
+//! - After an orderly stop, the store's file has everything that was applied.
+//!
+//! # Parts
+//!
+//! This file has the loop. [`dispatch`] handles its events, and [`installing`], [`importing`] and
+//! [`ending`] have its rare paths.
+//!
+//! - [`consensus`] steps the Raft node. [`wal_writer`] has the queue in front of the write-ahead
+//!   log.
+//! - [`requests`] lets proposals wait until [`log_memory`] finds room for them.
+//! - [`applying`] applies entries and publishes events. [`store_writer`] writes the changes to the
+//!   store's file.
+//! - [`pending_requests`] keeps the callers that wait. [`replies`] delivers their responses.
+//! - [`retention`] decides which entries stay on disk for lagging peers.
+//! - [`transfer`] hands leadership over. [`member_state`] knows why a member ends.
+//! - [`stalls`] lets a leader give way if it applies nothing.
+//! - [`snapshots`] transfers snapshots between members. [`defragment`] replaces the store with a
+//!   compact copy.
+//! - [`transfer_pause`] keeps those transfers from filling the store.
+//! - [`imported`] brings members that were taken over from etcd to one state.
+
+mod applying;
+mod checkpoints;
+mod consensus;
+mod defragment;
+mod dispatch;
+mod ending;
+pub mod event;
+mod file_check;
+mod imported;
+mod importing;
+mod installing;
+pub(crate) mod leases;
+mod log_memory;
+mod member_state;
+mod membership_changes;
+mod membership_logging;
+mod peer_inbox;
+mod pending_requests;
+mod proposals;
+mod reads;
+pub(crate) mod replies;
+mod requests;
+mod retention;
+mod settings;
+mod snapshots;
+mod stalls;
+mod store_writer;
+mod sync_pacer;
+mod transfer;
+mod transfer_pause;
+mod wal_writer;
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+pub use checkpoints::Label;
+pub use event::Event;
+use mainstay_budget::Pool;
+use mainstay_command::Op;
+use mainstay_raft::{self as raft, Entry, Role};
+use mainstay_runtime::{Instant, Runtime, buggify, latest};
+use mainstay_store::auth;
+use mainstay_store::datadir::repair::Finding;
+use mainstay_store::machine::{Applied, Machine};
+use mainstay_types::Index;
+use mainstay_wal::Wal;
+use mainstay_watch::Hub;
+pub use membership_logging::log_changes;
+pub use peer_inbox::PeerInbox;
+pub(crate) use pending_requests::CHANGE_TIMEOUT;
+pub(crate) use requests::Proposed;
+pub use settings::{Settings, peer_addresses};
+pub use snapshots::{Destination, Incoming, IncomingError};
+use tokio::sync::mpsc;
+use tracing::error;
+
+use self::applying::{Applier, Task};
+use self::consensus::Consensus;
+use self::defragment::Defragmentation;
+use self::file_check::FileCheck;
+use self::imported::Imported;
+use self::log_memory::LogMemory;
+use self::member_state::MemberState;
+use self::pending_requests::PendingRequests;
+use self::requests::{Admitted, Load};
+use self::snapshots::Snapshots;
+use self::stalls::Handover;
+use self::store_writer::StoreWriter;
+use self::transfer::Transfers;
+use self::wal_writer::WalWriter;
+use crate::common::StopReason;
+use crate::common::disk_space::has_space;
+use crate::common::error::ServeError;
+use crate::common::request_ids::RequestIds;
+use crate::common::status::NodeStatus;
+use crate::common::timeout_cause::TimeoutCause;
+use crate::transport::Transport;
+
+/// The maximum number of events handled per turn. The Raft node's output is processed only after
+/// all of them, so this bounds the delay for the first event.
+const EVENTS_PER_TURN_MAX: usize = 1024;
+
+/// The maximum number of clients' requests that the driver sorts into their queues in one turn.
+const REQUESTS_PER_TURN: usize = 4096;
+
+/// The maximum number of committed entries in one batch (a "page"). The driver checks the time only
+/// between batches, and applying a full one takes a few milliseconds.
+pub(super) const ENTRIES_PER_PAGE_MAX: usize = 512;
+
+/// The transport shares the driver's thread, so it cannot send while entries are being applied.
+/// Before applying more entries than this, the driver lets it send, so that the peers can work in
+/// parallel.
+const ENTRIES_BEFORE_SEND_MAX: usize = 16;
+
+/// How long the driver carries out the node's requests before it handles events and ticks again.
+const PUMP_TIME: Duration = Duration::from_millis(5);
+
+/// The main loop of a member. It owns the Raft node and the state machine.
+pub struct Driver {
+    runtime: Runtime,
+    settings: Settings,
+    inbox: mpsc::UnboundedReceiver<Event>,
+    /// Client requests. They have a lower priority than the events in `inbox`.
+    requests: mpsc::UnboundedReceiver<Event>,
+    consensus: Consensus,
+    applier: Applier,
+    pending_requests: PendingRequests,
+    snapshots: Snapshots,
+    defragmentation: Defragmentation,
+    file_check: FileCheck,
+    /// Set after an import from etcd, until this member has adopted the one state that all members
+    /// continue from.
+    imported: Option<Imported>,
+    transfers: Transfers,
+    handover: Handover,
+    member: MemberState,
+    next_tick: Instant,
+    /// Whether applying is postponed to the next turn, so that the transport can first send the
+    /// queued Raft messages.
+    sends_first: bool,
+}
+
+impl Driver {
+    /// Creates the driver. It does nothing before [`Driver::run`].
+    #[expect(clippy::too_many_arguments, reason = "each is one part, and there is one caller")]
+    pub fn new(
+        runtime: &Runtime,
+        settings: Settings,
+        transport: Transport,
+        machine: Machine,
+        restored: raft::Restored,
+        (wal, stores): (Wal, std::path::PathBuf),
+        hub: Arc<Mutex<Hub>>,
+        (events, inbox): (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
+        requests: mpsc::UnboundedReceiver<Event>,
+        status: latest::Sender<NodeStatus>,
+    ) -> Result<Self, raft::RestoreError> {
+        let log_bytes = settings.budget.limit(Pool::Log);
+        let memory = LogMemory::new(log_bytes, settings.election_ticks);
+        let defaults = raft::Config::new(settings.id);
+        let config = raft::Config {
+            election_ticks: settings.election_ticks,
+            pre_vote: settings.pre_vote,
+            initial_election_tick_advance: settings.initial_election_tick_advance,
+            committed_entries_max: ENTRIES_PER_PAGE_MAX,
+            uncommitted_bytes_max: log_bytes as u64,
+            inflight_bytes_max: transport.window_bytes().min(log_bytes / 2) as u64,
+            committed_bytes_max: defaults.committed_bytes_max.min(log_bytes as u64 / 8),
+            ..defaults
+        };
+        let node = raft::Node::new(config, restored)?;
+        let reports = events.clone();
+        let (disk_space, metrics) = (settings.disk_space.clone(), settings.metrics.clone());
+        let wal = WalWriter::new(runtime, wal, disk_space, metrics.clone(), move |report| {
+            // An error means that the driver has ended, so nobody needs the report.
+            let _ = reports.send(Event::Wal(report));
+        });
+        let (disk, dir) = (runtime.disk(), stores.clone());
+        let store_writer = StoreWriter::new(
+            runtime.worker("store"),
+            events.clone(),
+            &settings,
+            Arc::new(move |bytes| disk.free_bytes(&dir).is_ok_and(|free| !has_space(free, bytes))),
+            {
+                let clock = runtime.clone();
+                Arc::new(move || clock.now())
+            },
+        );
+        let pending_requests = PendingRequests::new(runtime, &settings);
+        let reading = runtime.worker("read snapshot");
+        Ok(Self {
+            runtime: runtime.clone(),
+            inbox,
+            requests,
+            pending_requests,
+            file_check: FileCheck::new(runtime, &stores, events.clone()),
+            defragmentation: Defragmentation::new(
+                runtime,
+                [store_writer.worker(), reading.clone()],
+                stores.clone(),
+                events.clone(),
+                &settings,
+            ),
+            snapshots: Snapshots::new(runtime, stores, reading, events.clone(), metrics.clone()),
+            consensus: Consensus::new(node, wal, transport, metrics, memory),
+            imported: Imported::of(&machine),
+            transfers: Transfers::default(),
+            handover: Handover::new(settings.election_ticks, events.clone()),
+            member: MemberState::new(settings.id, &machine.reader(), status),
+            next_tick: runtime.now(),
+            sends_first: false,
+            applier: Applier::new(runtime, machine, hub, store_writer, events, &settings),
+            settings,
+        })
+    }
+
+    /// Returns the generator of request ids.
+    pub fn ids(&self) -> Arc<RequestIds> {
+        self.pending_requests.ids()
+    }
+
+    /// Runs until this member is stopped, fails, or is removed from the cluster. Returns the
+    /// reason.
+    pub async fn run(mut self) -> StopReason {
+        self.alarms_changed();
+        self.end_if_removed();
+        let mut is_done = self.turn();
+        // Creating a timer may cost a system call, so reuse this one until the deadline changes.
+        let mut timer = (Instant::default(), self.runtime.sleep(Duration::ZERO));
+        let reason = loop {
+            if let Some(reason) = self.finished() {
+                break reason;
+            }
+            let now = self.runtime.now();
+            let (wake, load) = (self.wake_at(), self.load());
+            let is_idle = is_done && self.inbox.is_empty() && self.requests.is_empty();
+            if wake > now && is_idle && !self.pending_requests.requests().has_next(load) {
+                if timer.0 != wake {
+                    timer = (wake, self.runtime.sleep(wake - now));
+                }
+                tokio::select! {
+                    biased;
+                    event = self.inbox.recv() => match event {
+                        Some(event) => self.on(event),
+                        None => break StopReason::Stopped,
+                    },
+                    Some(request) = self.requests.recv() => self.on(request),
+                    () = &mut timer.1 => timer.0 = Instant::default(),
+                }
+            } else {
+                self.runtime.yield_to_io().await;
+            }
+            self.sends_first = false;
+            // If leases may expire in this turn, drain the whole inbox first, so that the lease
+            // clock sees every renewal that has arrived.
+            let leases_due = self.pending_requests.leases().wake_at().is_some_and(|at| at <= now);
+            let queued = if leases_due { self.inbox.len() } else { 0 };
+            for _ in 0..buggify!("driver_one_event_a_turn", 1, EVENTS_PER_TURN_MAX).max(queued) {
+                let Ok(event) = self.inbox.try_recv() else { break };
+                self.on(event);
+            }
+            self.serve_clients();
+            is_done = self.turn();
+        };
+        let reason = self.record_finding(reason).await;
+        self.end(&reason);
+        if matches!(reason, StopReason::Stopped | StopReason::Removed) {
+            self.store_everything().await;
+        }
+        self.transfers.stopped();
+        reason
+    }
+
+    /// Returns the earliest time at which the driver has work without a new event.
+    fn wake_at(&self) -> Instant {
+        let (store, pending_requests) = (
+            self.applier.wake_at(self.consensus.node().persisted()),
+            self.pending_requests.wake_at(),
+        );
+        let others = [store, pending_requests, self.member.ends_at(), self.release_at()];
+        others.into_iter().flatten().fold(self.next_tick, Instant::min)
+    }
+
+    /// Returns the deadline for sending the membership responses that a removed leader holds back
+    /// while it waits for a successor. Returns `None` if no response is held back.
+    fn release_at(&self) -> Option<Instant> {
+        self.member.release_at().filter(|_| self.pending_requests.holds_responses())
+    }
+
+    /// Runs the expired timers, and processes the Raft node's output. Returns `false` if work
+    /// remains, in which case the loop must not sleep.
+    fn turn(&mut self) -> bool {
+        let now = self.runtime.now();
+        if now >= self.next_tick {
+            self.tick(now);
+        }
+        if !buggify!("driver_asks_for_reads_later")
+            && let Some(id) = self.pending_requests.ask_for_read(now)
+        {
+            self.consensus.ask_for_read(id);
+        }
+        self.pump();
+        // A leader that removed itself holds its response back until another member leads. Stepping
+        // down is not enough, because the candidate may still need this member's vote.
+        let follows =
+            self.consensus.node().leader().is_some_and(|leader| leader != self.settings.id);
+        // If only one voter remains, hold the response until the deadline. That voter may lead
+        // without knowing that the removal is committed, and then still needs this member's
+        // acknowledgement.
+        let may_release = || follows && self.consensus.node().conf_state().voters.len() > 1;
+        if self.release_at().is_some_and(|at| now >= at || may_release()) {
+            self.pending_requests.release_responses();
+        }
+        if !buggify!("driver_polls_leases_later") {
+            for op in self.pending_requests.leases().poll(now) {
+                self.propose_own(op);
+            }
+        }
+        let mut is_done = self.pump();
+        if self.write_store(now) {
+            is_done = self.pump();
+        }
+        self.pending_requests.count();
+        is_done &= !self.pending_requests.leases().needs_quorum();
+
+        if cfg!(debug_assertions) && is_done && self.member.failure().is_none() {
+            self.check();
+        }
+        is_done
+    }
+
+    /// Starts a flush or a compaction step if one is due, and trims the log. Returns whether the
+    /// log was trimmed, so that the node may have new requests.
+    fn write_store(&mut self, now: Instant) -> bool {
+        let below = self.applier.write_store(now, self.consensus.node().persisted());
+        let trimmed = below.is_some_and(|below| {
+            self.consensus.trim(below, self.applier.applied().index, &self.settings)
+        });
+        let forwarded = self.pending_requests.requests().forwarded_bytes();
+        let trimmed = self.consensus.trim_excess(forwarded) || trimmed;
+        let entries = log_memory::bytes_after(self.consensus.node(), Index(0));
+        self.settings.budget.report(Pool::Log, entries + forwarded);
+        trimmed
+    }
+
+    /// Runs the periodic work of all parts, once per heartbeat interval.
+    fn tick(&mut self, now: Instant) {
+        let interval = self.settings.heartbeat_interval;
+        self.consensus.note_late_heartbeats(now - self.next_tick, interval);
+        // After a pause, the node gets only one tick. With more ticks, a member that was suspended
+        // would immediately believe that all other members had been silent.
+        let late = buggify!("driver_ticks_late", 2, 1);
+        self.next_tick = now + interval * late;
+        self.consensus.tick(now);
+        self.pending_requests.expire(now, || TimeoutCause {
+            own: self.settings.id,
+            leader: self.consensus.node().leader(),
+            leader_since: self.member.leader_since(),
+            election_timeout: self.settings.election_timeout(),
+            voters: self.member.members().voters().collect(),
+            connected: self.consensus.transport().connected(),
+        });
+        self.transfers.expire(now);
+        self.member.tick(self.consensus.node(), &self.settings);
+        if self.imported.is_none() {
+            self.handover.tick(&self.consensus, self.applier.reader());
+        }
+        self.snapshots.tick(&mut self.applier, &self.settings);
+        self.snapshots.keep_entries_for_copies(&mut self.consensus);
+        self.seek_state(now);
+        if self.file_check.start_if_due(now) {
+            self.consensus.wal().check_files();
+        }
+        let (reader, tokens) =
+            (self.applier.reader(), self.settings.authentication.token_bytes(None));
+        self.settings
+            .budget
+            .report(Pool::Tables, reader.lease_bytes() + reader.auth_bytes() + tokens);
+        let store = reader.store();
+        store.storage().fit_read_ahead(self.settings.cache_bytes);
+        store.storage().fit_caches(self.settings.budget.cache_bytes());
+        self.settings.budget.tick();
+        if cfg!(debug_assertions) {
+            self.settings.budget.check();
+        }
+        if let Some(why) = store.storage().poisoned() {
+            self.fail(why);
+        }
+        self.propose_again();
+    }
+
+    /// Asserts the invariants of all parts at the end of a turn.
+    fn check(&self) {
+        let (node, applied) = (self.consensus.node(), self.applier.applied().index);
+        self.consensus.check();
+        self.applier.check();
+        self.pending_requests.check(node);
+        self.snapshots.check();
+        self.defragmentation.check();
+        self.transfers.check(node);
+        if let Some(imported) = &self.imported {
+            imported.check(applied);
+        }
+        if !self.applier.is_lent() {
+            self.member.check(self.applier.reader());
+        }
+        assert!(
+            !self.pending_requests.holds_responses() || self.member.ends_at().is_some(),
+            "responses are held back, and nobody releases them"
+        );
+        let known = node.applied();
+        assert!(
+            known <= applied,
+            "the node counts {known} as applied, and the machine has {applied}"
+        );
+    }
+
+    /// Handles newly arrived client requests. Then passes queued proposals to the Raft node, as far
+    /// as flow control allows.
+    fn serve_clients(&mut self) {
+        let mut left = buggify!("driver_one_request_a_turn", 1, REQUESTS_PER_TURN);
+        while left > 0
+            && let Ok(request) = self.requests.try_recv()
+        {
+            left = left.saturating_sub(request.count());
+            self.on(request);
+        }
+
+        loop {
+            let load = self.load();
+            match self.pending_requests.requests().next(load) {
+                Some(Admitted::Own(proposed)) => self.propose_for(proposed, self.runtime.now()),
+                Some(Admitted::Forwarded(message)) => self.consensus.receive([message]),
+                None => break,
+            }
+        }
+        self.pending_requests.requests().end_turn();
+    }
+
+    /// Returns the inputs for admitting proposals: the room in the log, and the bytes in flight.
+    fn load(&mut self) -> Load {
+        let room = self.consensus.memory().room(self.consensus.node());
+        Load { room, proposed: self.pending_requests.proposals().proposed() }
+    }
+
+    /// Passes a caller's proposal to the node, or rejects it if the member is stopping.
+    fn propose_for(&mut self, proposed: Proposed, now: Instant) {
+        if self.transfers.is_stopping() {
+            proposed.reply.send(Err(ServeError::Stopped));
+            return;
+        }
+        let term = self.consensus.node().term();
+        self.consensus.propose(self.pending_requests.propose(proposed, now, term));
+    }
+
+    /// Proposes an operation that no client waits for.
+    fn propose_own(&mut self, op: Op) {
+        self.consensus.propose([self.pending_requests.propose_own(op)]);
+    }
+
+    /// Repeats the proposals that were lost.
+    fn propose_again(&mut self) {
+        let term = self.consensus.node().term();
+        self.consensus.propose(self.pending_requests.propose_again(term));
+    }
+
+    fn fail(&mut self, reason: &str) {
+        self.member.fail(reason, &self.settings.disk_space);
+    }
+
+    /// Runs the state machine's queued tasks, and processes the Raft node's `Ready`s. Stops after
+    /// about `PUMP_TIME`, so that events and ticks are not starved. Returns whether no work is
+    /// left.
+    fn pump(&mut self) -> bool {
+        let clock = self.runtime.clone();
+        let until = clock.now() + PUMP_TIME;
+        let enough = |long| buggify!("driver_pumps_once") || (long && clock.now() >= until);
+        self.work();
+        self.apply_parked(until);
+        self.pump_until(enough) && !self.has_parked_work() && !self.applier.has_work()
+    }
+
+    /// Processes `Ready`s until none is left or `enough` returns true. `enough` is called after
+    /// each one, with `true` if it contained a full batch of committed entries. Returns whether no
+    /// `Ready` is left.
+    fn pump_until(&mut self, enough: impl Fn(bool) -> bool) -> bool {
+        let mut done = false;
+        while self.member.failure().is_none() {
+            let Some(ready) = self.consensus.take_ready() else {
+                done = true;
+                break;
+            };
+            let long = ready.committed.len() >= ENTRIES_PER_PAGE_MAX;
+            self.carry_out(ready);
+            if buggify!("driver_responds_early") {
+                self.send_responses();
+            }
+            if enough(long) {
+                break;
+            }
+        }
+        self.send_responses();
+        done
+    }
+
+    /// Publishes the member's status, and then sends the collected responses.
+    fn send_responses(&mut self) {
+        self.publish_status();
+        self.pending_requests.send_responses();
+    }
+
+    fn publish_status(&self) {
+        self.member.publish(self.consensus.node(), self.applier.applied());
+    }
+
+    /// Handles the fields of one `Ready`, in the order that Raft requires.
+    fn carry_out(&mut self, mut ready: raft::Ready) {
+        let now = self.runtime.now();
+        let delivers = !ready.committed.is_empty();
+        assert!(ready.install.is_none() || !delivers, "entries come together with a snapshot");
+        if delivers {
+            self.member.close_barrier();
+        }
+        if let Some(soft) = ready.soft_state {
+            self.on_soft_state(soft, now);
+        }
+        let (reader, applied) = (self.applier.reader(), self.applier.applied().index);
+        self.pending_requests.leases().look_ahead(reader, self.consensus.node(), applied, now);
+        self.sends_first |= ready.committed.len()
+            > buggify!("driver_sends_first", 0, ENTRIES_BEFORE_SEND_MAX)
+            && !ready.messages_now.is_empty();
+        self.consensus.send_and_write(&mut ready);
+        if let Some(meta) = ready.install.take() {
+            match self.snapshots.take_staged(&meta) {
+                Some(state) => self.snapshots.switch_store(
+                    state,
+                    /* keeps_log */ false,
+                    &mut self.applier,
+                ),
+                None => self.fail("the core asked for a snapshot that is not staged"),
+            }
+        }
+        if delivers {
+            self.committed(std::mem::take(&mut ready.committed));
+        }
+        self.pending_requests.on_read_indexes(&ready, self.applier.applied().index, now);
+        for rejected in ready.rejected {
+            self.pending_requests.rejected(rejected, now);
+        }
+        for read in ready.log_reads {
+            self.consensus.read_log(read, self.snapshots.reading());
+        }
+        for request in ready.snapshots_to_send {
+            self.with_machine(Task::Send(request));
+        }
+        for violation in ready.violations {
+            self.on_violation(violation, now);
+        }
+    }
+
+    /// Stops this member if a violation shows that its log is lost or forked. Logs other
+    /// violations.
+    fn on_violation(&mut self, violation: raft::Violation, now: Instant) {
+        match violation {
+            raft::Violation::LostEntries { .. } => {
+                self.member.found(Finding::LostPromises, violation.to_string())
+            }
+            raft::Violation::TruncatesCommitted { from, index } => {
+                // A deposed leader may lack a later commit, but it steps down within two election
+                // timeouts. So report a fork only if the contradiction lasts longer.
+                let limit = self.settings.election_timeout() * 3;
+                if self.member.contradicted(self.consensus.node().term(), now) > limit {
+                    let text = format!("leader {:x} lacks the committed entry {}", from.0, index.0);
+                    self.member.found(Finding::Forked, text);
+                }
+            }
+            _ => error!(%violation, "a peer broke the protocol"),
+        }
+    }
+
+    /// Handles a change of term, leader or role. If this member is not the leader, stops the work
+    /// that only a leader does.
+    fn on_soft_state(&mut self, soft: raft::SoftState, now: Instant) {
+        if self.member.leader_changed(soft, now) {
+            self.pending_requests.reads().leader_found(now);
+        }
+        if soft.role != Role::Leader {
+            self.publish_status();
+            self.pending_requests.leases().follow();
+            self.snapshots.cancel_transfers();
+            self.transfers.lost_leadership_to(soft.leader, now, &self.settings);
+        }
+    }
+
+    /// Queues a task that needs the state machine, and runs the queue if the machine is available.
+    fn with_machine(&mut self, task: Task) {
+        self.applier.add(task);
+        self.work();
+    }
+
+    /// Runs the machine's queued tasks for up to `PUMP_TIME`. The rest waits for the next call.
+    fn work(&mut self) {
+        let mut until = None;
+        while self.member.failure().is_none() && self.applier.has_work() && !self.sends_first {
+            let now = self.runtime.now();
+            if now >= *until.get_or_insert(now + PUMP_TIME) {
+                break;
+            }
+            let Some(task) = self.applier.next_task() else { break };
+            match task {
+                Task::Apply(entries) => self.apply(entries),
+                Task::Install(opened) => self.install(opened),
+                Task::Send(_) | Task::Copy(..)
+                    if self.snapshots.yields(&self.applier, &self.settings) =>
+                {
+                    self.snapshots.defer(task);
+                }
+                Task::Send(request) => self.snapshots.send(
+                    request,
+                    self.member.is_corrupt(),
+                    &mut self.applier,
+                    &mut self.consensus,
+                ),
+                Task::Copy(to, reply) => {
+                    self.consensus.keep_entries_for_copy(to, self.applier.applied().index, now);
+                    self.snapshots.copy(to, reply, &mut self.applier);
+                }
+            }
+        }
+    }
+
+    /// Applies the cheap entries at the front of `entries` on this thread, and requeues the rest.
+    /// The apply worker takes over for an expensive entry, for a large batch, or if there are too
+    /// many watch events to publish here.
+    fn apply(&mut self, mut entries: VecDeque<Entry>) {
+        debug_assert!(!self.member.barrier_is_open(), "reads do not wait for committed entries");
+        let (done, applied, took) = self.applier.apply_inline(entries.make_contiguous());
+        if !applied.events.is_empty() {
+            return self.applier.publish_rest(entries, done, applied, took);
+        }
+        if done == 0 {
+            return self.applier.offload(entries);
+        }
+        self.finish(&entries.as_slices().0[..done], applied, took);
+        drop(entries.drain(..done));
+        self.applier.put_back(entries);
+    }
+
+    /// Passes the results of applied entries to the Raft node and to the waiting callers. Their
+    /// watch events must already be published.
+    fn finish(&mut self, entries: &[Entry], mut applied: Applied, took: Duration) {
+        let now = self.runtime.now();
+        self.applier.warn_if_slow(entries, &applied, took, self.settings.slow_apply);
+        let new_term = self.applier.finished(applied.position);
+        let last = entries.last().expect("the caller has entries").index;
+        assert!(last <= applied.position.index, "{last} is finished, and not applied");
+        self.consensus.applied(&applied.conf, last);
+        self.settings.authentication.on(&applied.auth, now);
+        if applied.auth.contains(&auth::Change::Permissions) {
+            // Each stream checks the permissions of its watchers again.
+            self.applier.wake_streams();
+        }
+        let node = self.consensus.node();
+        self.pending_requests.applied(entries, &mut applied, self.applier.reader(), node, now);
+        if new_term {
+            self.pending_requests.term_began(applied.position.term);
+            self.propose_again();
+        }
+        self.serve_wanted_states(&applied.states_wanted, last);
+        if applied.membership_changed {
+            self.members_changed();
+        }
+        if applied.alarms_changed {
+            self.alarms_changed();
+        }
+        self.applier.note_changes(entries, now);
+        self.pending_requests.open_reads(last);
+    }
+
+    fn members_changed(&mut self) {
+        let members = self.applier.reader().members();
+        self.member.members_changed(&members);
+        self.consensus.transport().set_peers(peer_addresses(&members, self.settings.id));
+        self.end_if_removed();
+    }
+
+    fn alarms_changed(&mut self) {
+        self.member.alarms_changed(self.applier.reader(), &self.settings.metrics);
+    }
+
+    /// Applies committed entries, or holds them back until an import from etcd is complete.
+    fn committed(&mut self, entries: Vec<Entry>) {
+        match &mut self.imported {
+            None => self.with_machine(Task::Apply(entries.into())),
+            Some(imported) => {
+                imported.park(entries);
+                self.use_arrived_state();
+            }
+        }
+    }
+}

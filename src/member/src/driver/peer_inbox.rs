@@ -1,0 +1,140 @@
+//! Receives messages and connection events from the transport, and passes them to the driver.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_raft::Envelope;
+use mainstay_runtime::{LogLimit, Runtime};
+use mainstay_store::datadir::repair::Finding;
+use mainstay_store::machine::Reader;
+use mainstay_types::{ClusterId, FormatLevel, NodeId};
+use tokio::sync::mpsc;
+use tracing::warn;
+
+use super::event::Event;
+use crate::common::Repairs;
+use crate::transport::{Hello, Inbox, OTHER_STORE, REMOVED};
+
+/// The message with which a member of another cluster is rejected.
+const OTHER_CLUSTER: &str = "cluster ID mismatch";
+
+/// How often the log says that this member rejects a peer. The peer may try again many times per
+/// second.
+const REJECTION_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The driver's inbox. It also decides which peers may connect to this member.
+pub struct PeerInbox {
+    id: NodeId,
+    cluster_id: ClusterId,
+    store_id: u64,
+    repairs: Arc<Repairs>,
+    events: mpsc::UnboundedSender<Event>,
+    reader: Reader,
+    rejections: LogLimit,
+    supported_level: FormatLevel,
+}
+
+impl PeerInbox {
+    /// Makes the inbox of a driver that reads `events`.
+    pub fn new(
+        runtime: &Runtime,
+        own: &Hello,
+        repairs: Arc<Repairs>,
+        events: mpsc::UnboundedSender<Event>,
+        reader: Reader,
+        supported_level: FormatLevel,
+    ) -> Self {
+        let rejections = LogLimit::new(runtime, REJECTION_INTERVAL);
+        let Hello { member_id: id, cluster_id, store_id, .. } = *own;
+        Self { id, cluster_id, store_id, repairs, events, reader, rejections, supported_level }
+    }
+
+    /// Returns the reason why a peer may not send messages to this member, if there is one.
+    fn rejection(&self, hello: &Hello) -> Option<&'static str> {
+        let mismatch = if hello.cluster_id != self.cluster_id {
+            Some(OTHER_CLUSTER)
+        } else if hello.to != self.id {
+            Some("the stream was meant for another member")
+        } else {
+            let is_other = hello.to_store_id.is_some_and(|expected| expected != self.store_id);
+            is_other.then_some("the stream was meant for another data directory of this member")
+        };
+        if mismatch.is_some() {
+            self.repairs.note_caller(hello.peer_urls.iter().cloned());
+            return mismatch;
+        }
+        let members = self.reader.members();
+        if members.is_replaced(hello.member_id) {
+            return Some(OTHER_STORE);
+        }
+        if members.is_removed(hello.member_id) {
+            return Some(REMOVED);
+        }
+        let known = members.store_of(hello.member_id);
+        known.filter(|known| *known != hello.store_id).map(|_| {
+            self.repairs.note_caller(hello.peer_urls.iter().cloned());
+            OTHER_STORE
+        })
+    }
+}
+
+impl Inbox for PeerInbox {
+    fn admit(&self, hello: &Hello) -> Result<(), &'static str> {
+        let Some(error) = self.rejection(hello) else { return Ok(()) };
+        let remote_peer_id = format!("{:x}", hello.member_id.0);
+        self.rejections.log(&remote_peer_id, error, |since, left_out| match error {
+            OTHER_CLUSTER => warn!(
+                remote_peer_id,
+                local_cluster_id = format!("{:x}", self.cluster_id.0),
+                remote_cluster_id = format!("{:x}", hello.cluster_id.0),
+                since,
+                left_out,
+                "request cluster ID mismatch"
+            ),
+            _ => warn!(remote_peer_id, error, since, left_out, "rejected stream from remote peer"),
+        });
+        Err(error)
+    }
+
+    fn supported_level(&self) -> FormatLevel {
+        self.supported_level
+    }
+
+    fn cluster_level(&self) -> FormatLevel {
+        self.reader.members().level()
+    }
+
+    fn messages(&self, messages: Vec<Envelope>) {
+        // An error means that the driver has ended, so nobody reads the event. The same holds
+        // below.
+        let _ = self.events.send(Event::Messages(messages));
+    }
+
+    fn unreachable(&self, peer: NodeId) {
+        let _ = self.events.send(Event::Unreachable(peer));
+    }
+
+    fn connection_lost(&self, peer: NodeId) {
+        let _ = self.events.send(Event::ConnectionLost(peer));
+    }
+
+    fn unreadable(&self, what: String) {
+        let _ = self.events.send(Event::Unreadable(what));
+    }
+
+    fn store_of(&self, member: NodeId) -> Option<u64> {
+        self.reader.members().store_of(member)
+    }
+
+    fn disputed(&self, url: &str) {
+        self.repairs.note_caller([url.to_owned()]);
+    }
+
+    fn rolled_back(&self, proof: String) {
+        let _ = self.events.send(Event::Found(Finding::LostPromises, proof));
+    }
+
+    fn removed(&self, peer: NodeId) {
+        let _ = self.events.send(Event::ToldRemoved(peer));
+    }
+}

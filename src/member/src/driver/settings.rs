@@ -1,0 +1,78 @@
+//! What the driver needs to know from the configuration and the membership.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_budget::Budget;
+use mainstay_metrics::Metrics;
+use mainstay_store::cluster::Membership;
+use mainstay_types::NodeId;
+
+use crate::common::{Authentication, DiskSpace, Repairs};
+use crate::transport::PeerAddress;
+
+/// The configuration values that the driver uses.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The id of this member.
+    pub id: NodeId,
+    /// The length of a tick.
+    pub heartbeat_interval: Duration,
+    /// The longest time that a request may wait.
+    pub request_timeout: Duration,
+    /// How many applied entries stay in memory for slow peers, as far as the budget allows.
+    pub catchup_entries: u64,
+    /// The number of applied entries after which the log in memory is trimmed again.
+    pub trim_every: u64,
+    /// About how much of the store's file the kernel can keep in memory.
+    pub cache_bytes: usize,
+    /// The store's quota, if it has one.
+    pub quota_bytes: Option<u64>,
+    /// Whether urgent proposals overtake others.
+    pub priority_requests: bool,
+    /// The number of ticks in an election timeout.
+    pub election_ticks: u32,
+    /// Whether this member runs a pre-vote before an election.
+    pub pre_vote: bool,
+    /// Whether the first wait for an election is shortened.
+    pub initial_election_tick_advance: bool,
+    /// The longest time before an applied entry reaches the store's file. `None` means the default.
+    pub flush_interval: Option<Duration>,
+    /// How many rows one step of physical compaction reads.
+    pub compaction_rows: usize,
+    /// The pause between two steps of physical compaction.
+    pub compaction_pause: Duration,
+    /// If applying entries takes longer than this, the driver logs a warning.
+    pub slow_apply: Duration,
+    /// The number of times that this member has started.
+    pub boot: u64,
+    /// The options of the leader's lease clock.
+    pub lease_clock: mainstay_store::lease::ClockOptions,
+    /// The state of the disk space. The WAL writer reports what it uses.
+    pub disk_space: Arc<DiskSpace>,
+    /// The record of faults found in this member's data, and of their repair.
+    pub repairs: Arc<Repairs>,
+    /// The memory budget.
+    pub budget: Budget,
+    /// The counters of this member.
+    pub metrics: Arc<Metrics>,
+    /// Identifies the callers.
+    pub authentication: Arc<Authentication>,
+}
+
+impl Settings {
+    /// Returns the election timeout, which is a multiple of the heartbeat interval.
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.heartbeat_interval * self.election_ticks
+    }
+}
+
+/// Returns the addresses of all other members.
+pub fn peer_addresses(membership: &Membership, own: NodeId) -> BTreeMap<NodeId, PeerAddress> {
+    membership
+        .members()
+        .filter(|member| member.id != own)
+        .map(|member| (member.id, PeerAddress { urls: member.peer_urls.clone() }))
+        .collect()
+}

@@ -1,0 +1,432 @@
+//! Writes applied changes to the store's file, and deletes compacted revisions from it. A request
+//! waits for this only if the disk cannot keep up.
+//!
+//! A batch is closed after [`Settings::flush_interval`](super::Settings), or when the changes in
+//! memory reach [`FLUSH_BYTES`]. The `store` worker writes the batch in one transaction, together
+//! with the applied index. The same worker runs physical compaction in steps of
+//! [`Settings::compaction_rows`](super::Settings), with a pause between them.
+//!
+//! The changes in memory and the dirty pages of their transaction share [`Pool::Store`]. A batch is
+//! also closed when it needs half of that. While the pool is full, the driver applies no entries,
+//! which slows the clients down.
+//!
+//! Invariants:
+//! - The worker runs one batch or compaction step at a time. All write transactions run on the
+//!   worker.
+//! - A batch is written only when its entries are durable in this member's log. So the store is
+//!   never ahead of the log.
+//! - A compaction step only deletes rows that are already in the file, so flushing comes first.
+//! - While the disk is full, nothing is written, because a failed write would stop the member. Only
+//!   if too much is in memory does the member try nevertheless.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_budget::{Budget, Pool};
+use mainstay_metrics::Metrics;
+use mainstay_runtime::{Instant, Worker, buggify};
+use mainstay_storage::{FlushJob, Space, Storage, StorageError, Unwritten};
+use mainstay_store::machine::{Machine, Reader};
+use mainstay_store::mvcc::{CompactionProgress, Corruption};
+use mainstay_types::{Index, Revision};
+use tokio::sync::mpsc;
+use tracing::warn;
+
+use super::Settings;
+use super::event::Event;
+
+/// The default for the longest time before an applied entry reaches the store's file. etcd's
+/// default is 100 ms. Here, no request waits for the file. With a longer interval, fewer pages are
+/// written twice.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The default flush interval for a store in the packed (compressed) format. It is longer, because
+/// each commit copies the buffer of pending index changes.
+const PACKED_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A flush starts early once the unflushed entries or their changes reach this size. That keeps
+/// commits short, and also the replay after a crash.
+const FLUSH_BYTES: usize = 8 << 20;
+
+/// The time before the next attempt on a full disk.
+const FULL_PAUSE: Duration = Duration::from_millis(500);
+
+/// Schedules the work of the `store` worker. See the module docs.
+pub(crate) struct StoreWriter {
+    worker: Worker,
+    events: mpsc::UnboundedSender<Event>,
+    /// Tells whether the disk is too full for a batch of this size. Only the worker may call it.
+    is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
+    /// Tells a store how much space it has, and returns whether the disk is nearly full. Only the
+    /// worker may call it.
+    fit_space: Arc<dyn Fn(&Storage) -> bool + Send + Sync>,
+    /// Whether the conversion of rows to the packed format lacked disk space in the last step.
+    is_waiting: bool,
+    /// The batch that waits until the WAL has its entries, or until the disk has space.
+    kept: Option<FlushJob>,
+    /// The worker gets nothing to do before this time, because the disk was full.
+    resume_at: Instant,
+    /// The configured flush interval, if any. It overrides the defaults in
+    /// [`Self::flush_interval`].
+    chosen_interval: Option<Duration>,
+    is_packed: bool,
+    compaction_rows: usize,
+    compaction_pause: Duration,
+    metrics: Arc<Metrics>,
+    clock: Arc<dyn Fn() -> Instant + Send + Sync>,
+    /// When the oldest change was applied that no flush has picked up yet.
+    dirty_since: Option<Instant>,
+    busy: bool,
+    /// When the next compaction step may run, if there are rows to delete.
+    compaction_at: Option<Instant>,
+    /// When the first step of the current compaction began.
+    compacting_since: Option<Instant>,
+    /// When a compaction step last made progress.
+    compaction_moved: Instant,
+    /// `Some` after a flush, when the log can be trimmed further. The index itself is unused.
+    trim: Option<Index>,
+    /// Whether the last job was a flush. If so, a due compaction step runs next, so that constant
+    /// writes cannot starve compaction.
+    has_flushed: bool,
+    /// The compact revision after the last applied entry.
+    compact_revision: Option<Revision>,
+    /// Whether `compact_revision` has changed since the last flush began.
+    awaits_compaction: bool,
+    budget: Budget,
+    /// The memory used by changes that are not in the file yet, as last measured.
+    unwritten: Unwritten,
+    /// The size of the applied entries that no flush has picked up yet. A restart would have to
+    /// replay them.
+    entry_bytes: u64,
+}
+
+/// A successful compaction step.
+#[derive(Debug)]
+pub struct CompactionStepDone {
+    progress: CompactionProgress,
+    took: Duration,
+    /// The number of rows that it has removed.
+    rows: u64,
+    /// Whether it was the last step of a compaction.
+    is_last: bool,
+    /// Whether rows remain to be converted to the packed format.
+    is_converting: bool,
+    is_disk_tight: bool,
+}
+
+/// Flattens the result of a compaction step. Corruption becomes `Idle`, so it ends the compaction
+/// without stopping the member.
+fn compaction_outcome(
+    done: Result<Result<CompactionProgress, Corruption>, StorageError>,
+) -> Result<CompactionProgress, String> {
+    match done {
+        Ok(Ok(progress)) => Ok(progress),
+        Ok(Err(_)) | Err(StorageError::Corruption(_)) => Ok(CompactionProgress::Idle),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Tells whether there are compacted rows to delete, or old rows to convert to the packed format. A
+/// compaction step does both.
+fn has_steps(reader: &Reader) -> bool {
+    let store = reader.store();
+    store.storage().damage().is_none()
+        && (store.compaction_pending() || store.storage().is_converting())
+}
+
+impl StoreWriter {
+    pub(crate) fn new(
+        worker: Worker,
+        events: mpsc::UnboundedSender<Event>,
+        settings: &Settings,
+        is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
+        clock: Arc<dyn Fn() -> Instant + Send + Sync>,
+    ) -> Self {
+        let (quota_bytes, disk_space, lacks) =
+            (settings.quota_bytes, settings.disk_space.clone(), is_full.clone());
+        let fit_space = Arc::new(move |storage: &Storage| {
+            // The disk is tight below about 1.25 times the reserve: `lacks` requires twice its
+            // argument, hence 5/8. The conversion to the packed format thus pauses before client
+            // writes are rejected.
+            let is_disk_tight = lacks(disk_space.reserve_bytes() as usize / 8 * 5);
+            storage.fit_space(Space { quota_bytes, is_disk_tight });
+            is_disk_tight
+        });
+        Self {
+            worker,
+            events,
+            is_full,
+            fit_space,
+            is_waiting: false,
+            kept: None,
+            resume_at: Instant::default(),
+            chosen_interval: settings.flush_interval,
+            is_packed: false,
+            compaction_rows: settings.compaction_rows,
+            compaction_pause: settings.compaction_pause,
+            metrics: settings.metrics.clone(),
+            clock,
+            dirty_since: None,
+            busy: false,
+            compaction_at: Some(Instant::default()),
+            compacting_since: None,
+            compaction_moved: Instant::default(),
+            trim: None,
+            has_flushed: false,
+            compact_revision: None,
+            awaits_compaction: false,
+            budget: settings.budget.clone(),
+            unwritten: Unwritten::default(),
+            entry_bytes: 0,
+        }
+    }
+
+    /// Tells whether unflushed changes use up their memory allowance. Applying must then wait for a
+    /// flush.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.unwritten.total >= self.budget.limit(Pool::Store)
+            || self.unwritten.deferred > self.budget.bytes() / 8
+    }
+
+    /// Returns how long an applied entry may wait before its flush begins.
+    fn flush_interval(&self) -> Duration {
+        // Physical compaction cannot begin until its revision is flushed, so use the shorter
+        // interval while one is waiting.
+        let is_patient = self.is_packed && !self.awaits_compaction;
+        self.chosen_interval.unwrap_or(if is_patient {
+            PACKED_FLUSH_INTERVAL
+        } else {
+            FLUSH_INTERVAL
+        })
+    }
+
+    /// Tells whether enough changes have accumulated to flush before the interval is over.
+    fn is_large(&self, storage: &Storage) -> bool {
+        let limit = self.budget.limit(Pool::Store);
+        self.is_behind()
+            || self.unwritten.next_batch >= limit / 2
+            || self.entry_bytes >= FLUSH_BYTES.min(limit / 2) as u64
+            || storage.overlay_bytes() >= FLUSH_BYTES
+    }
+
+    /// Records the memory used by unflushed changes, and reports it to the budget.
+    fn measure(&mut self, unwritten: Unwritten) {
+        self.unwritten = unwritten;
+        self.budget.report(Pool::Store, unwritten.total + unwritten.deferred);
+    }
+
+    /// Schedules the flush of newly applied entries, and any compaction work that they cause.
+    /// `entry_bytes` is their total size.
+    pub(crate) fn applied(&mut self, reader: &Reader, entry_bytes: u64, now: Instant) {
+        self.entry_bytes += entry_bytes;
+        let compact_revision = reader.store().compact_revision();
+        self.awaits_compaction |=
+            std::mem::replace(&mut self.compact_revision, compact_revision) != compact_revision;
+        self.measure(reader.store().storage().unwritten());
+        self.dirty_since.get_or_insert(now);
+        if self.compaction_at.is_none() && has_steps(reader) {
+            self.compaction_at = Some(now);
+        }
+    }
+
+    /// Notes that a snapshot replaced the store. The snapshot's file is complete, so there is
+    /// nothing to flush.
+    pub(crate) fn replaced(&mut self) {
+        self.measure(Unwritten::default());
+        self.kept = None;
+        self.dirty_since = None;
+        self.compaction_at = Some(Instant::default());
+    }
+
+    /// Notes that a batch is in the file.
+    pub(crate) fn flushed(&mut self, reader: &Reader) {
+        self.measure(reader.store().storage().unwritten());
+        self.has_flushed = true;
+        self.end_job();
+        self.trim = Some(Index(0)).filter(|_| !buggify!("store_forgets_to_trim"));
+        // A compaction may have become durable with this batch. Its rows can be deleted only now.
+        self.compaction_at = Some(Instant::default());
+    }
+
+    fn end_job(&mut self) {
+        assert!(self.busy, "the store's worker has ended a job that nobody began");
+        self.busy = false;
+    }
+
+    /// Schedules the retry of a job that the worker skipped because the disk is full. `batch` is
+    /// the unwritten batch, or `None` for a compaction step.
+    pub(crate) fn disk_full(&mut self, batch: Option<FlushJob>, now: Instant) {
+        self.end_job();
+        self.resume_at = now + FULL_PAUSE;
+        self.kept = batch;
+        if self.kept.is_none() {
+            self.compaction_at = Some(now);
+        }
+    }
+
+    /// Notes that a compaction step is done. Returns whether it was the last one of a compaction.
+    pub(crate) fn finished_compaction(&mut self, done: &CompactionStepDone, now: Instant) -> bool {
+        self.end_job();
+        let more = done.progress != CompactionProgress::Idle || done.is_converting;
+        let is_waiting = done.is_converting && done.is_disk_tight;
+        if !std::mem::replace(&mut self.is_waiting, is_waiting) && is_waiting {
+            warn!("the disk is nearly full; the conversion of the store waits until there is room");
+        }
+        let is_idle = is_waiting && done.progress == CompactionProgress::Idle;
+        self.compaction_at =
+            more.then_some(now + if is_idle { FULL_PAUSE } else { self.compaction_pause });
+        let compactions = &self.metrics.compactions;
+        compactions.rows.add(done.rows);
+        if done.is_last || done.progress == CompactionProgress::More {
+            compactions.step.observe(done.took);
+            self.compaction_moved = now;
+        }
+        if done.is_last
+            && let Some(since) = self.compacting_since.take()
+        {
+            compactions.total.observe(now - since);
+        }
+        done.is_last
+    }
+
+    /// Returns when a compaction step last made progress.
+    pub(crate) fn compaction_moved(&self) -> Instant {
+        self.compaction_moved
+    }
+
+    /// Returns when the next flush or compaction step is due, or `None` if no timer is needed.
+    /// `logged` is the WAL's durable index.
+    pub(crate) fn wake_at(&self, logged: Index) -> Option<Instant> {
+        if self.busy {
+            return None;
+        } else if let Some(job) = &self.kept {
+            // No timer is needed while the batch waits for the WAL, whose report wakes the driver.
+            return (job.position().index <= logged).then_some(self.resume_at);
+        }
+        let flush = self.dirty_since.map(|since| since + self.flush_interval());
+        flush.into_iter().chain(self.compaction_at).min().map(|at| at.max(self.resume_at))
+    }
+
+    /// Starts a batch or a compaction step if one is due. The log is durable up to `logged`.
+    /// Returns the index up to which the log may delete its entries, if there is one.
+    pub(crate) fn start_due_work(
+        &mut self,
+        now: Instant,
+        machine: &Machine,
+        logged: Index,
+    ) -> Option<Index> {
+        let storage = machine.storage();
+        self.is_packed = storage.is_packed();
+        let trimmed = self.trim.take().map(|_| storage.trim_floor());
+        let is_free = !self.busy && now >= self.resume_at;
+        let due = self.dirty_since.is_some_and(|since| now >= since + self.flush_interval())
+            || (self.dirty_since.is_some()
+                && (self.is_large(&storage) || buggify!("store_flushes_early")));
+        // After a flush, a due compaction step goes first, so that writes cannot starve it.
+        let compacts = is_free
+            && self.kept.is_none()
+            && std::mem::take(&mut self.has_flushed)
+            && self.compaction_at.is_some_and(|at| now >= at)
+            && has_steps(&machine.reader());
+        let due = due && !compacts;
+        if is_free && due && self.kept.is_none() {
+            self.dirty_since = buggify!("store_flushes_late").then_some(now);
+            if self.dirty_since.is_none() {
+                self.kept = storage.begin_flush();
+                (self.entry_bytes, self.unwritten.next_batch, self.awaits_compaction) =
+                    (0, 0, false);
+            }
+        }
+        if self.kept.is_some() {
+            if let Some(job) = self.kept.take_if(|job| is_free && job.position().index <= logged) {
+                self.write(job, storage.clone());
+            }
+        } else if is_free && self.compaction_at.is_some_and(|at| now >= at) {
+            self.compaction_at = buggify!("compaction_waits").then(|| now + self.flush_interval());
+            if self.compaction_at.is_none() && has_steps(&machine.reader()) {
+                self.compact(&machine.reader(), now);
+            }
+        }
+        trimmed
+    }
+
+    /// Flushes a batch on the worker. If the disk is full, the batch comes back in
+    /// `Event::DiskFull`, unless memory is too short to wait.
+    fn write(&mut self, job: FlushJob, storage: Storage) {
+        self.busy = true;
+        let (bytes, fit_space) = (storage.overlay_bytes(), self.fit_space.clone());
+        let (events, metrics) = (self.events.clone(), self.metrics.clone());
+        let (clock, is_full, may_wait) =
+            (self.clock.clone(), self.is_full.clone(), !self.is_behind());
+        self.worker.run(move || {
+            if may_wait && is_full(bytes) {
+                let _ = events.send(Event::DiskFull(Some(job)));
+                return;
+            }
+            fit_space(&storage);
+            drop(storage);
+            let began = clock();
+            let flushed = metrics.store_waits.during(|| clock().0, || job.run());
+            metrics.store_commit.observe(clock() - began);
+            // An error means that the driver has ended, so nobody needs the report.
+            let _ = events.send(Event::Flushed(flushed));
+        });
+    }
+
+    /// Runs one step of physical compaction on the worker. The step also converts rows to the
+    /// packed format.
+    fn compact(&mut self, reader: &Reader, now: Instant) {
+        self.busy = true;
+        let store = reader.store();
+        if store.compaction_pending() {
+            self.compacting_since.get_or_insert(now);
+        }
+        let rows = buggify!("compaction_takes_one_row", 1, self.compaction_rows);
+        let fit_space = self.fit_space.clone();
+        let (events, clock) = (self.events.clone(), self.clock.clone());
+        let (is_full, metrics) = (self.is_full.clone(), self.metrics.clone());
+        self.worker.run(move || {
+            if is_full(0) {
+                let _ = events.send(Event::DiskFull(None));
+                return;
+            }
+            let (began, before, storage) = (clock(), store.finished_compaction(), store.storage());
+            let is_disk_tight = fit_space(storage);
+            let step = || storage.maintenance(|txn| store.compaction_step(txn, rows));
+            let done = metrics.store_waits.during(|| clock().0, step);
+            let done = compaction_outcome(done).map(|progress| CompactionStepDone {
+                progress,
+                took: clock() - began,
+                rows: store.take_removed(),
+                is_last: store.finished_compaction() != before,
+                is_converting: storage.is_converting(),
+                is_disk_tight,
+            });
+            let _ = events.send(Event::CompactionStepDone(done));
+        });
+    }
+
+    /// Asserts the invariants of the module.
+    pub(crate) fn check(&self) {
+        assert!(
+            self.kept.is_none() || !self.busy,
+            "a batch waits while the worker has another one"
+        );
+    }
+
+    /// Takes the waiting batch, for the final flush when the member stops.
+    pub(crate) fn take_kept(&mut self) -> Option<FlushJob> {
+        self.kept.take()
+    }
+
+    /// Returns the store's worker.
+    pub(crate) fn worker(&self) -> Worker {
+        self.worker.clone()
+    }
+
+    /// Runs `job` on the store's worker, after the batches and compaction steps that are already
+    /// queued.
+    pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
+        self.worker.run(job);
+    }
+}

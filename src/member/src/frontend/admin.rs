@@ -1,0 +1,234 @@
+//! The operations for administrators.
+//!
+//! Invariant: only [`Handle::admin`](super::Handle::admin) gives a service an [`Admin`], and it
+//! checks the caller. If authentication is off, every caller is an administrator.
+//!
+//! Each operation is also authorised in log order, because this member may lag. The machine checks
+//! a replicated operation when it applies the entry. A local operation is checked behind a read
+//! barrier (`Handle::permit_local_admin`).
+
+use mainstay_command::{Fence, FenceChange, Op, Rejection};
+use mainstay_store::auth::{Auth, Principal};
+use mainstay_store::cluster::{self, Change, DowngradeError, Member, Membership, Version};
+use mainstay_store::machine::backup::FullHash;
+use mainstay_store::mvcc::HashKv;
+use mainstay_types::{FormatLevel, NodeId, Origin};
+
+use super::chunked::Chunked;
+use super::handle::{Caller, Handle};
+use super::local_member::LocalMember;
+use super::upgrade::UpgradeStatus;
+use crate::common::error::ServeError;
+
+/// The administrative operations, bound to the caller of one request.
+pub struct Admin<'a> {
+    handle: &'a Handle,
+    local: &'a LocalMember,
+    caller: &'a Caller,
+    /// The user of the caller.
+    by: Principal,
+    /// The connection of the caller.
+    of: Origin,
+}
+
+impl<'a> Admin<'a> {
+    pub(super) fn new(handle: &'a Handle, caller: &'a Caller, by: Principal) -> Self {
+        Self { handle, local: &handle.local, caller, by, of: caller.origin }
+    }
+
+    /// Hashes all keys at a revision, as etcd does.
+    ///
+    /// # Errors
+    /// When the store rejects the revision.
+    pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, ServeError> {
+        self.handle.permit_local_admin(self.caller).await?;
+        let store = self.local.reader().store();
+        let rejected = |rejection| ServeError::Rejected(rejection, store.revision());
+        let job = store.hash_job(revision).map_err(rejected)?;
+        self.local.hash(self.of, job).await?.map_err(rejected)
+    }
+
+    /// Hashes everything in this member's store, as etcd does.
+    ///
+    /// # Errors
+    /// When the store is damaged.
+    pub async fn hash(&self) -> Result<u32, ServeError> {
+        self.handle.permit_local_admin(self.caller).await?;
+        let local = self.local;
+        let reader = local.reader().clone();
+        let damaged = |_| ServeError::Rejected(Rejection::Damaged, local.reader().revision());
+        let began = local.runtime().now();
+        let hash =
+            local.resources().background().chunk(self.of, move || FullHash::begin(&reader)).await?;
+        let mut hash = Chunked::new(local, self.of, hash.map_err(damaged)?);
+        loop {
+            if let Some(hash) = hash.next(FullHash::step).await?.map_err(damaged)? {
+                local.metrics().whole_hash.observe(local.runtime().now() - began);
+                return Ok(hash);
+            }
+        }
+    }
+
+    /// Replaces this member's store with a compact copy, while the member serves.
+    ///
+    /// # Errors
+    /// When the disk has no space for the copy, a disk error occurs, or the member stops.
+    pub async fn defragment(&self) -> Result<(), ServeError> {
+        self.handle.permit_local_admin(self.caller).await?;
+        // Wait for a pending compaction first, because operators compact and then defragment to
+        // erase a value from the disk. Skip the wait if the disk is short of space: the compaction
+        // cannot proceed, and the defragmentation reports the shortage.
+        let (local, claim) = (self.local.clone(), self.caller.claim.clone());
+        if local.disk_space().is_short() || !local.reader().store().compaction_pending() {
+            return local.defragment().await;
+        }
+        // Use a separate task so that, as in etcd, the work continues if the client times out.
+        let (done, result) = tokio::sync::oneshot::channel();
+        self.local.runtime().spawn(
+            mainstay_runtime::Executor::Serve,
+            "defragment later",
+            async move {
+                let both = async {
+                    local.wait_for_compaction().await?;
+                    local.defragment().await
+                };
+                let _ = done.send(both.await);
+                drop(claim);
+            },
+        );
+        result.await.unwrap_or(Err(ServeError::Stopped))
+    }
+
+    /// Transfers leadership to another voter. This member must lead.
+    ///
+    /// # Errors
+    /// When this member does not lead, or when the other member does not take over in time.
+    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
+        self.handle.permit_local_admin(self.caller).await?;
+        self.local.driver().transfer_leader(to).await
+    }
+
+    /// Adds a member. Returns the new member and the updated member list.
+    ///
+    /// # Errors
+    /// When the change would endanger the quorum, or when it fails.
+    pub async fn member_add(
+        &self,
+        peer_urls: Vec<String>,
+        learner: bool,
+    ) -> Result<(Member, Vec<Member>), ServeError> {
+        let local = self.local;
+        let id = cluster::added_member_id(&peer_urls, local.runtime().wall().as_secs());
+        let mut member = Member::new(id, peer_urls);
+        member.learner = learner;
+        let learners_max = Some(local.limits().learners_max);
+        let change = Change::Add { member: member.clone(), learners_max };
+        let check =
+            |members: &Membership| cluster::may_add(members, learner, &local.cluster().reachable());
+        let members = local.cluster().change_members(&change, Some(&self.by), check).await?;
+        Ok((member, members))
+    }
+
+    /// Removes a member. Returns the remaining members.
+    ///
+    /// # Errors
+    /// As for [`Admin::member_add`].
+    pub async fn member_remove(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
+        let local = self.local;
+        let check =
+            |members: &Membership| cluster::may_remove(members, id, &local.cluster().reachable());
+        local.cluster().change_members(&Change::Remove(id), Some(&self.by), check).await
+    }
+
+    /// Changes the peer URLs of a member. Returns all members.
+    ///
+    /// # Errors
+    /// As for [`Admin::member_add`].
+    pub async fn member_update(
+        &self,
+        id: NodeId,
+        peer_urls: Vec<String>,
+    ) -> Result<Vec<Member>, ServeError> {
+        self.local
+            .cluster()
+            .change_members(&Change::Update { id, peer_urls }, Some(&self.by), |_| Ok(()))
+            .await
+    }
+
+    /// Promotes a learner to a voter. Returns all members.
+    ///
+    /// # Errors
+    /// As for [`Admin::member_add`], and when the learner is not in sync with the leader.
+    pub async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
+        self.local.cluster().promote(id, &self.by).await?;
+        // The response lists this member's view of the membership, so wait until the promotion is
+        // applied here.
+        self.local.read_barrier().await?;
+        Ok(self.local.reader().members().members().cloned().collect())
+    }
+
+    /// Checks that the cluster can be downgraded to version `target`. If `start` is set, also
+    /// starts the downgrade. Returns the cluster version from before the call.
+    ///
+    /// # Errors
+    /// When the target is wrong, a downgrade was already started, or no leader responds in time.
+    pub async fn downgrade(&self, target: &str, start: bool) -> Result<Version, ServeError> {
+        let target = cluster::downgrade_target(target).map_err(ServeError::DowngradeError)?;
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
+        let members = self.local.reader().members();
+        members.may_downgrade(target).map_err(ServeError::DowngradeError)?;
+        if start {
+            let target = Some(target.to_string());
+            self.handle.propose(self.caller, Op::DowngradeSet { target }).await?;
+        }
+        members.version().ok_or(ServeError::DowngradeError(DowngradeError::NoVersion))
+    }
+
+    /// Raises the cluster to the highest format level that its members support. Returns the levels
+    /// before and after.
+    ///
+    /// # Errors
+    /// When a member does not respond or does not support that level, or no leader responds in
+    /// time.
+    pub async fn finalize_upgrade(&self) -> Result<(FormatLevel, FormatLevel), ServeError> {
+        // Catch up first, so that `UpgradeStatus::ask` also queries recently added members.
+        self.local.read_barrier().await?;
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
+        let status = UpgradeStatus::ask(self.local).await;
+        let level = status.target()?;
+        if level > status.level {
+            self.handle.propose(self.caller, Op::FormatLevelSet { level }).await?;
+        }
+        Ok((status.level, level))
+    }
+
+    /// Compares and swaps the cluster's fence, the replicated flag that stops all service before a
+    /// return to etcd. Returns the fence that is in effect afterwards.
+    ///
+    /// # Errors
+    /// When the cluster's format level has no fences, or no leader responds in time.
+    pub async fn change_fence(&self, change: FenceChange) -> Result<Option<Fence>, ServeError> {
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
+        if change.new != change.expected {
+            if self.local.reader().members().level() < cluster::level::SELF_HEALING {
+                return Err(ServeError::NotFinalized);
+            }
+            self.handle.propose(self.caller, Op::FenceChange(change)).await?;
+        }
+        Ok(self.local.reader().members().fence())
+    }
+
+    /// Cancels a downgrade, and returns the version that the cluster had until now.
+    ///
+    /// # Errors
+    /// When there is no downgrade, or no leader responds in time.
+    pub async fn cancel_downgrade(&self) -> Result<Option<Version>, ServeError> {
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
+        let members = self.local.reader().members();
+        if members.downgrade_target().is_none() {
+            return Err(ServeError::DowngradeError(DowngradeError::NotRunning));
+        }
+        self.handle.propose(self.caller, Op::DowngradeSet { target: None }).await?;
+        Ok(members.version())
+    }
+}

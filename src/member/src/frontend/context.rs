@@ -1,0 +1,84 @@
+//! The member's data that the frontend reads: identity, limits, state and metrics. Nothing here
+//! waits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_budget::Budget;
+use mainstay_metrics::Metrics;
+use mainstay_runtime::latest;
+use mainstay_store::machine::Reader;
+use mainstay_types::{ClusterId, FormatLevel, NodeId};
+
+use crate::common::{DiskSpace, NodeStatus, Repairs};
+
+/// The configuration values that request handlers use.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// The largest encoded command, in bytes.
+    pub request_bytes_max: usize,
+    /// The most operations in a transaction.
+    pub txn_ops_max: usize,
+    /// The highest format level that this member supports.
+    pub supported_level: FormatLevel,
+    /// The format level at which this member was created. It is a lower bound for the store's
+    /// level, because the store's format does not reveal every level.
+    pub first_level: FormatLevel,
+    /// A hash of `--initial-cluster-token`.
+    pub token_hash: u64,
+    /// The maximum number of learners.
+    pub learners_max: u32,
+    /// Whether this member serves all requests while it is a learner.
+    pub read_replica: bool,
+    /// True if membership changes that endanger the quorum are rejected.
+    pub strict_reconfig: bool,
+    /// The store's quota in bytes; `None` for no limit.
+    pub quota_bytes: Option<u64>,
+    /// The feature gates: their names, their stages, and whether they are on.
+    pub features: Vec<(&'static str, &'static str, bool)>,
+    /// The quota as configured. The Status method reports this value.
+    pub quota_configured: i64,
+    /// Flag names and values, exported as a metric. `mainstayctl doctor` uses them in the commands
+    /// that it suggests.
+    pub flags: Vec<(&'static str, String)>,
+    /// The number of members in `--initial-cluster`.
+    pub initial_members: usize,
+    /// The election timeout.
+    pub election_timeout: Duration,
+    /// How long a request may wait for Raft.
+    pub request_timeout: Duration,
+    /// The shortest lease, in seconds.
+    pub lease_ttl_min: i64,
+    /// A read that takes longer than this is logged as slow.
+    pub slow_read: Duration,
+    /// The time between progress notices of a watch.
+    pub watch_progress_interval: Duration,
+}
+
+/// The part of the member's status that every request is checked against.
+pub(super) struct Availability {
+    pub(super) stopped: bool,
+    pub(super) is_learner: bool,
+    pub(super) has_leader: bool,
+}
+
+/// The state that all serving threads share.
+pub struct MemberContext {
+    pub id: NodeId,
+    pub cluster_id: ClusterId,
+    pub reader: Reader,
+    pub status: latest::Receiver<NodeStatus>,
+    pub limits: Limits,
+    pub disk_space: Arc<DiskSpace>,
+    pub repairs: Arc<Repairs>,
+    pub budget: Budget,
+    pub metrics: Arc<Metrics>,
+}
+
+impl MemberContext {
+    pub(super) fn availability(&self) -> Availability {
+        let status = self.status.borrow();
+        let (stopped, has_leader) = (status.stopped.is_some(), status.leader.is_some());
+        Availability { stopped, is_learner: status.is_learner, has_leader }
+    }
+}

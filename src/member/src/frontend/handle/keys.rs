@@ -1,0 +1,230 @@
+//! Reads and writes keys for clients.
+//!
+//! A range begins on the serving thread, and most ranges end there. If it has more keys than one
+//! batch, a background thread reads the rest in chunks (`api/large_response.rs`). A range that
+//! must first complete a deferred deletion also begins on a background thread.
+
+use std::sync::Arc;
+
+use mainstay_budget::Charge;
+use mainstay_command::{
+    KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Sender, Txn, TxnOutcome,
+};
+use mainstay_command::{KeyValue, LongRange};
+use mainstay_store::auth::{Auth, Identity};
+use mainstay_store::mvcc::{CostWalk, Read};
+
+use super::access::Caller;
+use super::{CHUNK_BYTES, Handle};
+use crate::common::apply_metrics::count_read_only;
+use crate::common::authentication::Credentials;
+use crate::common::error::ServeError;
+use crate::frontend::proposing;
+
+/// A transaction that reads at most this many keys takes only a few milliseconds, so it runs
+/// through `Handle::chunk`. A larger one runs through `Handle::job`.
+const CHUNK_KEYS: u64 = 4096;
+
+impl Handle {
+    /// Reads a range. A linearizable read first waits until this member has applied everything that
+    /// was committed when the read came in.
+    ///
+    /// The size of a result is unknown until it is read. So this reads first, and if the result
+    /// does not fit into the budget, drops it, waits for memory and reads again. The returned
+    /// charge covers the result, or the first chunk of a long one.
+    ///
+    /// # Errors
+    /// When the store rejects the range, or when the wait fails.
+    pub async fn range(
+        &self,
+        caller: &Caller,
+        range: &Range,
+        linearizable: bool,
+    ) -> Result<(Read, Charge), ServeError> {
+        if linearizable {
+            self.read_barrier(caller).await?;
+        }
+        self.check_serves_keys()?;
+        self.local.metrics().ranges.inc();
+        let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
+        let auth = self.permit(caller, check)?;
+        let store = self.local.reader().store();
+        let mut charge = caller.claim.charge(0);
+        loop {
+            let read = match store.try_read(range).transpose() {
+                Some(read) => read,
+                // The store must first finish the deferred work of a large range deletion. That is
+                // too slow for this thread, so read on a background thread.
+                None => {
+                    charge.cover(CHUNK_BYTES).await?;
+                    let (store, range) = (store.clone(), range.clone());
+                    self.job(caller, move || store.read(&range)).await?
+                }
+            };
+            let read =
+                read.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
+            let bytes = match &read {
+                // Count the keys twice: as read, and as encoded in the response.
+                Read::Done(outcome) => 2 * KeyValue::weight(&outcome.kvs),
+                Read::Long(read) => read.working_bytes() + CHUNK_BYTES,
+            };
+            if charge.try_cover(bytes) {
+                // Permissions may have changed during the read. Later changes do not matter,
+                // because even a long read stays at this revision.
+                self.recheck_permission(caller, &auth, check)?;
+                if linearizable && let Read::Done(outcome) = &read {
+                    self.push_progress(range, outcome);
+                }
+                return Ok((read, charge));
+            }
+            drop(read);
+            charge.cover(bytes).await?;
+        }
+    }
+
+    /// Detects the read with which Kubernetes gets the current revision before a consistent list.
+    /// Kubernetes then waits for its watcher to reach that revision, so push a progress report at
+    /// once. All members do so, because the watcher may be connected to any of them.
+    ///
+    /// That read is recognisable: it asks for a single, nonexistent key with a limit of 1. Other
+    /// clients set no limit when they read a single key, so they do not trigger a push.
+    fn push_progress(&self, range: &Range, outcome: &RangeOutcome) {
+        const KEY_BYTES_MAX: usize = 512;
+        if let Range { range: KeyRange::One(key), limit: 1, revision: ..=0, .. } = range
+            && outcome.count == 0
+            && key.len() <= KEY_BYTES_MAX
+        {
+            self.local.resources().hub().push_progress(key, outcome.revision);
+            self.local.cluster().push_progress(key, outcome.revision);
+        }
+    }
+
+    /// Carries out a transaction. A transaction that only reads uses this member's store and does
+    /// not go through the log. The returned charge covers the results of such a read-only
+    /// transaction.
+    ///
+    /// # Errors
+    /// As for [`Handle::propose`] and [`Handle::range`].
+    pub async fn txn(
+        &self,
+        caller: &Caller,
+        txn: Txn,
+        linearizable: bool,
+    ) -> Result<(TxnOutcome, Charge), ServeError> {
+        let mut charge = caller.claim.charge(0);
+        if !txn.is_read_only() {
+            return match self.propose(caller, Op::Txn(txn)).await? {
+                Outcome::Txn(outcome) => Ok((outcome, charge)),
+                other => unreachable!("a transaction came to {other:?}"),
+            };
+        }
+        if linearizable {
+            self.read_barrier(caller).await?;
+        }
+        self.check_serves_keys()?;
+        // The last argument of `permits_txn` looks up the keys of a lease. Only writes need that,
+        // so a stub will do.
+        let txn = Arc::new(txn);
+        let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
+        let auth = self.permit(caller, check)?;
+        let store = self.local.reader().store();
+        let reading = || (store.clone(), txn.clone());
+        // Reject the transaction if its comparisons would scan too much.
+        let walk = CostWalk::of_compares(&txn);
+        if !walk.is_done() {
+            Box::pin(proposing::afford(&self.local, caller, walk)).await?;
+        }
+        loop {
+            // Try the fast paths: single keys on this thread, and short ranges as one background
+            // chunk. `None` means that the transaction has to run as a long job.
+            let prompt = if txn.has_only_single_keys() {
+                store.try_txn_read_only(&txn)
+            } else {
+                charge.cover(CHUNK_BYTES).await?;
+                let (store, txn) = reading();
+                let try_read = move || {
+                    if store.estimate_txn_keys(&txn) <= CHUNK_KEYS {
+                        store.try_txn_read_only(&txn)
+                    } else {
+                        Ok(None)
+                    }
+                };
+                self.chunk(caller, try_read).await?
+            };
+            let outcome = match prompt.transpose() {
+                Some(outcome) => outcome,
+                None => {
+                    charge.cover(CHUNK_BYTES).await?;
+                    let (store, txn) = reading();
+                    self.job(caller, move || store.txn_read_only(&txn)).await?
+                }
+            };
+            let outcome =
+                outcome.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
+            let bytes = 2 * outcome.data_bytes();
+            if charge.try_cover(bytes) {
+                self.recheck_permission(caller, &auth, check)?;
+                count_read_only(self.local.metrics(), &outcome);
+                charge.set(bytes);
+                return Ok((outcome, charge));
+            }
+            // The result does not fit into the budget. Free it, wait for memory, and read again.
+            drop(outcome);
+            charge.cover(bytes).await?;
+        }
+    }
+
+    /// Proposes a client's command, and returns its outcome once this member has applied it. The
+    /// quota, the disk space and the memory cost are checked before proposing. The state machine
+    /// checks the caller's permissions when it applies the command.
+    ///
+    /// If users or roles change in between, the machine rejects the command without any effect,
+    /// because its auth revision is outdated. This method then identifies the caller again and
+    /// retries. A JWT has a fixed auth revision, so its user has to authenticate again.
+    ///
+    /// # Errors
+    /// As for [`LocalMember::propose`], and when the caller has no permission.
+    pub async fn propose(&self, caller: &Caller, mut op: Op) -> Result<Outcome, ServeError> {
+        let identify = |auth: &Auth| -> Result<_, ServeError> {
+            let who = self.identify(caller, auth)?;
+            Ok((auth.credential(&who.user), who))
+        };
+        let mut auth = self.local.reader().auth();
+        let is_anonymous = matches!(caller.credentials, Credentials::Nothing) && auth.is_enabled();
+        if is_anonymous && matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) {
+            // Reject anonymous writes before they are proposed. Otherwise, anybody could fill the
+            // logs of all members.
+            Box::pin(self.authenticated(caller)).await?;
+            auth = self.local.reader().auth();
+        }
+        let (mut credential, mut who) = identify(&auth)?;
+        loop {
+            // Some commands must not enter the log without a user, because an older release would
+            // treat them as a member's own and apply them unchecked.
+            auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
+            let (of, sender) = (caller.origin, Sender::Client { credential });
+            let driver = self.local.driver();
+            driver.check_space(&op).await?;
+            let command = Arc::new(driver.command(sender, who.clone(), op));
+            let (data, charge) = proposing::encode(&self.local, caller, &command).await?;
+            let outdated = match driver.submit(of, &command, data, charge).await {
+                Err(ServeError::Rejected(why, at)) if is_about_identity(&why) => (why, at),
+                result => return result,
+            };
+            // Retry only if identifying the caller again gives a different result.
+            auth = self.local.reader().auth();
+            let now = identify(&auth)?;
+            if now == (credential, who) {
+                return Err(ServeError::Rejected(outdated.0, outdated.1));
+            }
+            (credential, who) = now;
+            op = Arc::unwrap_or_clone(command).op;
+        }
+    }
+}
+
+/// Tells whether a command was rejected for an outdated or missing identity, rather than for a lack
+/// of permission.
+fn is_about_identity(rejection: &Rejection) -> bool {
+    matches!(rejection, Rejection::AuthOldRevision | Rejection::UserEmpty)
+}

@@ -1,0 +1,76 @@
+//! Checks passwords and issues tokens.
+
+use mainstay_command::{AuthOp, Op, Outcome, Rejection, Secret};
+use mainstay_store::auth::Identity;
+
+use super::Handle;
+use super::access::Caller;
+use crate::common::authentication::Authentication;
+use crate::common::error::ServeError;
+
+impl Handle {
+    /// Authenticates a user and returns a token.
+    ///
+    /// # Errors
+    /// When authentication is off, when user or password is wrong, or when no leader responds in
+    /// time.
+    pub async fn authenticate(
+        &self,
+        caller: &Caller,
+        user: String,
+        password: Secret,
+    ) -> Result<Secret, ServeError> {
+        let (reader, runtime) = (self.local.reader(), self.local.runtime());
+        let authentication = self.local.resources().authentication();
+        self.local.read_barrier().await?;
+        loop {
+            let auth = reader.auth();
+            let known = match auth.user(&user) {
+                _ if !auth.is_enabled() => Err(Rejection::AuthNotEnabled),
+                None => Err(Rejection::AuthFailed),
+                Some(known) if known.no_password => Err(Rejection::NoPasswordUser),
+                Some(known) => Ok(known.password.clone()),
+            };
+            let hashed = known.map_err(|rejection| self.rejected(rejection))?;
+            if !authentication.matches(caller.origin, password.clone(), hashed).await? {
+                return Err(self.rejected(Rejection::AuthFailed));
+            }
+            let who = Identity { user: user.clone(), revision: auth.revision() };
+            // A JWT is signed locally. A simple token goes through the log, so that all members
+            // learn it.
+            let (token, revision) = match authentication.signed(&who, &auth, runtime) {
+                Some(token) => (token?, reader.auth().revision()),
+                None => {
+                    let letters = Authentication::letters(runtime, reader.members().level());
+                    let op = Op::Auth(AuthOp::Authenticate { user: user.clone(), token: letters });
+                    crate::frontend::proposing::check_tables(&self.local, &caller.claim, &op)?;
+                    match self.local.propose(op).await? {
+                        Outcome::Authenticated { token, auth_revision, .. } => {
+                            (token, auth_revision)
+                        }
+                        other => unreachable!("an authentication came to {other:?}"),
+                    }
+                }
+            };
+            // Start over if the auth revision has moved, because the password may have changed
+            // during the comparison.
+            if revision == auth.revision() {
+                return Ok(token);
+            }
+        }
+    }
+
+    /// Returns the bcrypt hash of a new password.
+    ///
+    /// # Errors
+    /// When the password is too long, or authentication is on and the caller has not authenticated.
+    pub async fn hash_password(
+        &self,
+        caller: &Caller,
+        password: Secret,
+    ) -> Result<Secret, ServeError> {
+        self.require_user(caller)?;
+        let runtime = self.local.runtime();
+        self.local.resources().authentication().hash(caller.origin, password, runtime).await
+    }
+}

@@ -1,0 +1,97 @@
+//! Asks the members for their format levels, and decides whether the cluster may be raised
+//! ([`level`]).
+//!
+//! No supported level is stored, because a member may restart with another release at any time. So
+//! each decision asks all members again. A member that is downgraded just after responding stops
+//! before the entry that raises the level, and loses nothing.
+
+use futures_util::future::join_all;
+use mainstay_store::cluster::level;
+use mainstay_types::{FormatLevel, NodeId};
+
+use super::cluster_link::Levels;
+use super::local_member::LocalMember;
+use crate::common::ServeError;
+
+/// The format levels in a cluster.
+pub struct UpgradeStatus {
+    /// The level of the cluster.
+    pub level: FormatLevel,
+    /// All members, including learners.
+    pub members: Vec<MemberLevels>,
+}
+
+/// One member's entry in an `UpgradeStatus`.
+pub struct MemberLevels {
+    /// Its id.
+    pub id: NodeId,
+    /// The member's name. It is empty if the member has never started.
+    pub name: String,
+    /// Its version of Mainstay, if that is known.
+    pub release: Option<String>,
+    /// The member's format levels, or the reason why they could not be fetched.
+    pub levels: Result<Levels, String>,
+}
+
+impl Levels {
+    /// Returns the levels of this member.
+    pub fn of(local: &LocalMember) -> Self {
+        let store = local.reader().store();
+        let least = local.reader().members().level().max(local.limits().first_level);
+        Self {
+            supported: local.limits().supported_level,
+            store: level::of_store(store.storage()).max(least),
+            is_converting: level::is_converting(store.storage()),
+        }
+    }
+}
+
+impl UpgradeStatus {
+    /// Asks all members concurrently for their format levels.
+    pub(crate) async fn ask(local: &LocalMember) -> Self {
+        let membership = local.reader().members();
+        let asked = membership.members().map(|member| async {
+            let id = member.id;
+            let levels = if id == local.id() {
+                Ok(Levels::of(local))
+            } else {
+                local.cluster().levels(id).await
+            };
+            MemberLevels { id, name: member.name.clone(), release: local.release_of(id), levels }
+        });
+        Self { members: join_all(asked).await, level: membership.level() }
+    }
+
+    /// Returns the level to which the cluster can be raised. It is the current one if no member
+    /// supports more.
+    ///
+    /// # Errors
+    /// If some members support a higher level, and others do not or have not responded.
+    pub(crate) fn target(&self) -> Result<FormatLevel, ServeError> {
+        let supported =
+            self.members.iter().filter_map(|member| Some(member.levels.as_ref().ok()?.supported));
+        let target = supported.fold(self.level, FormatLevel::max);
+        if target > self.level {
+            self.check(target)?;
+        }
+        Ok(target)
+    }
+
+    /// Checks that every member has responded and supports the format level `target`.
+    pub fn check(&self, target: FormatLevel) -> Result<(), ServeError> {
+        let obstacle = |member: &MemberLevels| {
+            let why = match &member.levels {
+                Ok(levels) if levels.supported >= target => return None,
+                Ok(levels) => format!("supports only level {}", levels.supported),
+                Err(error) => format!("has not responded ({error})"),
+            };
+            Some(format!("member {:?} ({:x}) {why}", member.name, member.id.0))
+        };
+        let obstacles: Vec<String> = self.members.iter().filter_map(obstacle).collect();
+        if obstacles.is_empty() {
+            Ok(())
+        } else {
+            Err(ServeError::NotUpgraded(target, obstacles.join(", ")))
+        }
+    }
+}

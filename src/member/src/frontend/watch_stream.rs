@@ -1,0 +1,319 @@
+//! The watchers of one client's stream. The watch service uses this type.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use mainstay_budget::{Charge, Claim, Shortage};
+use mainstay_command::{Event, KeyValue, Rejection};
+use mainstay_runtime::{Executor, Runtime, yield_now};
+use mainstay_store::auth::Known;
+use mainstay_types::Revision;
+use mainstay_watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, WatchSpec};
+use tokio::sync::{Notify, oneshot};
+
+use super::handle::{Caller, Handle};
+use crate::common::error::ServeError;
+
+/// How long a stream that is at its memory limit waits for its client to read. If no memory is
+/// freed in that time, the reservation fails.
+const READ_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The reason for not adding a watcher.
+#[derive(Debug)]
+pub enum WatchError {
+    /// The user may not read that range, the caller cannot be identified, or there is no memory.
+    Denied(ServeError),
+    /// The request is invalid.
+    Unusable(RegisterError),
+}
+
+/// One stream of watchers. Its watchers end when it is dropped.
+///
+/// Invariant: the stream delivers an event only if its user may read it at that moment. A change of
+/// permissions is applied before any later event is published. So the stream checks the permissions
+/// after it has taken events, and drops the events of a watcher that has lost its permission.
+///
+/// The stream holds no lock between two calls.
+pub struct WatchStream {
+    handle: Handle,
+    /// The caller that opened the stream.
+    caller: Caller,
+    id: StreamId,
+    auth_state: Mutex<AuthState>,
+    /// Notified when the stream has something to deliver.
+    due: Arc<Notify>,
+    /// The pending memory reservation for the next events, if any.
+    wait: Mutex<Option<Wait>>,
+}
+
+/// A handle to the task that reserves memory for the stream's next events. Dropping it cancels the
+/// task.
+///
+/// NB: The stream's own task must not queue for memory. It stalls when its client stops reading,
+/// and would then block everyone behind it in the queue.
+struct Wait {
+    need: Need,
+    granted: oneshot::Receiver<Result<Charge, Shortage>>,
+}
+
+/// Reserves memory without a time limit. If `bytes` plus what the stream already holds exceeds the
+/// claim's limit, retries for as long as the stream keeps freeing memory.
+async fn reserve_patiently(
+    clock: &Runtime,
+    claim: &Claim,
+    bytes: usize,
+) -> Result<Charge, Shortage> {
+    let mut before = usize::MAX;
+    loop {
+        match claim.reserve(bytes).await {
+            // `bytes` alone would fit, and the client may free memory by reading earlier responses.
+            // Retry while the total keeps shrinking.
+            Err(Shortage::TooLarge { needed, most }) if bytes <= most && needed < before => {
+                before = needed;
+                clock.sleep(READ_PAUSE_MAX).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// The user and the auth version with which the stream's permissions were last checked.
+#[derive(Default)]
+struct AuthState {
+    /// The user, if one has authenticated. It is stored because a token may expire before the
+    /// watchers end.
+    user: Option<Known>,
+    /// The `Auth::version` at the last check: whether authentication was on, and the auth revision.
+    by: (bool, u64),
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.hub().close_stream(self.id);
+    }
+}
+
+impl WatchStream {
+    pub(super) fn open(handle: Handle, caller: Caller, due: Arc<Notify>) -> Self {
+        let waker = handle.local.stream_waker(due.clone());
+        let id = handle.local.resources().hub().open_stream(Arc::new(waker), &caller.claim);
+        let auth = handle.local.reader().auth();
+        let auth_state = Mutex::new(AuthState { user: None, by: auth.version() });
+        Self { handle, caller, id, auth_state, due, wait: Mutex::default() }
+    }
+
+    fn hub(&self) -> MutexGuard<'_, Hub> {
+        self.handle.local.resources().hub()
+    }
+
+    /// Locks the hub and tells it the store's revision, which may be ahead of the hub's. So the
+    /// response to a watch request is never older than what the client has read from this member.
+    fn hub_for_request(&self) -> MutexGuard<'_, Hub> {
+        let stored = self.handle.local.reader().revision();
+        let mut hub = self.hub();
+        hub.note_stored(stored);
+        hub
+    }
+
+    /// Adds a watcher. Also returns this member's revision, which the header of an error response
+    /// needs.
+    pub fn register(&self, spec: WatchSpec) -> (Result<Registered, WatchError>, Revision) {
+        // Skip the permission check for a negative start revision, so that the client gets the
+        // hub's error about the revision instead.
+        let permitted = if spec.start < 0 { Ok(()) } else { self.may_watch(&spec) };
+        let mut hub = self.hub_for_request();
+        let registered = match permitted {
+            Ok(()) => hub.register(self.id, spec).map_err(|error| match error {
+                RegisterError::NoMemory => WatchError::Denied(Shortage::Busy.into()),
+                error => WatchError::Unusable(error),
+            }),
+            Err(error) => Err(WatchError::Denied(error)),
+        };
+        (registered, hub.newest())
+    }
+
+    /// Checks that the caller may read the range, and remembers the user for later checks.
+    fn may_watch(&self, spec: &WatchSpec) -> Result<(), ServeError> {
+        let auth = self.handle.local.reader().auth();
+        let who = self.handle.identify(&self.caller, &auth)?;
+        let known = auth.recognise(&who, &spec.range);
+        let known = known.map_err(|rejection| ServeError::Rejected(rejection, Revision(0)))?;
+        if known.is_some() {
+            self.auth_state().user = known;
+        }
+        Ok(())
+    }
+
+    /// Fails if the stream's user has a new password. The whole stream must then end, because
+    /// clients log in again for a new stream, but give up on a cancelled watcher.
+    pub fn check_password(&self) -> Result<(), ServeError> {
+        match self.auth_state().user.as_ref() {
+            Some(user) if self.handle.local.reader().auth().has_new_password(user) => {
+                Err(ServeError::PasswordChanged)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn auth_state(&self) -> MutexGuard<'_, AuthState> {
+        self.auth_state.lock().expect("a panic with this lock held ends the process")
+    }
+
+    /// Ends a watcher, and returns the member's revision. Returns `None` if there is no such
+    /// watcher.
+    pub fn cancel(&self, watch_id: i64) -> Option<Revision> {
+        let mut hub = self.hub_for_request();
+        hub.cancel(self.id, watch_id).then(|| hub.newest())
+    }
+
+    /// Returns the claim that pays for the stream.
+    pub fn claim(&self) -> &Claim {
+        &self.caller.claim
+    }
+
+    /// Reserves additional memory for events that the stream has already taken, waiting if
+    /// necessary.
+    ///
+    /// # Errors
+    /// If the bytes can never fit.
+    pub async fn reserve_rest(&self, bytes: usize) -> Result<Charge, Shortage> {
+        reserve_patiently(self.handle.runtime(), self.claim(), bytes).await
+    }
+
+    /// Takes about `bytes_max` bytes of pending events and progress reports from the hub. Also
+    /// returns the watchers that were just cancelled, each with its reason: a lost permission, a
+    /// revision too large for the budget, or damaged history.
+    ///
+    /// If memory is short, the stream is woken once some is available. This is not cancel-safe:
+    /// dropping the future loses events.
+    pub async fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, ServeError)>) {
+        let (mut taken, too_large, unreadable) = self.take_with_memory(bytes_max);
+        // `ended` stays sorted by watcher id, for the binary search below.
+        let mut ended = self.recheck_permissions().await;
+        if let Some((id, shortage)) = too_large
+            && self.cancel(id).is_some()
+        {
+            ended.insert(ended.partition_point(|(other, _)| *other < id), (id, shortage.into()));
+        }
+        if let Some(id) = unreadable {
+            let damaged = ServeError::Rejected(Rejection::Damaged, Revision(0));
+            ended.insert(ended.partition_point(|(other, _)| *other < id), (id, damaged));
+        }
+        if !ended.is_empty() {
+            let has_ended = |id: i64| ended.binary_search_by_key(&id, |(id, _)| *id).is_ok();
+            taken.deliveries.retain(|delivery| !delivery.watch_id().is_some_and(has_ended));
+        }
+        (taken, ended)
+    }
+
+    /// Takes deliveries from the hub. Beforehand, gives the hub the memory of a completed
+    /// reservation. Afterwards, starts a new reservation if the hub needs more.
+    ///
+    /// The second result is a watcher whose next events cannot get memory, which the caller must
+    /// cancel. The third is a watcher that the hub has cancelled because its history is damaged.
+    fn take_with_memory(&self, bytes_max: usize) -> (Taken, Option<(i64, Shortage)>, Option<i64>) {
+        let mut wait = self.wait.lock().expect("a panic with this lock held ends the process");
+        let outcome = wait.as_mut().and_then(|it| Some((it.need, it.granted.try_recv().ok()?)));
+        wait.take_if(|_| outcome.is_some());
+        let (mut hub, mut refused) = (self.hub(), None);
+        match outcome {
+            Some((_, Ok(charge))) => hub.grant(self.id, charge),
+            Some((need, Err(shortage))) => refused = Some((need, shortage)),
+            None => {}
+        }
+        let taken = hub.take(self.id, bytes_max);
+        let unreadable = hub.cancel_unreadable(self.id);
+        drop(hub);
+        // A failed reservation matters only if the hub still needs the same memory.
+        if let Some((need, shortage)) = refused.filter(|(need, _)| taken.need == Some(*need)) {
+            return (taken, Some((need.watch_id, shortage)), unreadable);
+        }
+        if taken.need != wait.as_ref().map(|it| it.need) {
+            *wait = taken.need.map(|need| self.start_waiting(need));
+        }
+        (taken, None, unreadable)
+    }
+
+    /// Spawns a task that reserves the memory for `need` and then wakes the stream.
+    fn start_waiting(&self, need: Need) -> Wait {
+        let (claim, due) = (self.claim().clone(), self.due.clone());
+        let clock = self.handle.runtime().clone();
+        let (mut grant, granted) = oneshot::channel();
+        let task = async move {
+            let result = tokio::select! {
+                biased;
+                () = grant.closed() => return,
+                result = reserve_patiently(&clock, &claim, need.bytes) => result,
+            };
+            if grant.send(result).is_ok() {
+                due.notify_one();
+            }
+        };
+        drop(self.handle.runtime().spawn(Executor::Serve, "watch memory", task));
+        Wait { need, granted }
+    }
+
+    /// If users or roles have changed, cancels the watchers that have lost their permission.
+    /// Returns them in ascending order of id.
+    async fn recheck_permissions(&self) -> Vec<(i64, ServeError)> {
+        let auth = self.handle.local.reader().auth();
+        let who = {
+            let mut auth_state = self.auth_state();
+            if auth_state.by == auth.version() {
+                return Vec::new();
+            }
+            auth_state.by = auth.version();
+            match &auth_state.user {
+                Some(known) => auth.renewed(known),
+                // The watchers were created while authentication was off, so identify the user now.
+                None => self.handle.identify(&self.caller, &auth).unwrap_or_default(),
+            }
+        };
+        // Go through the watchers in batches. `next` is the first watcher id of the next batch.
+        let (mut user, mut ended, mut next) = (None, Vec::new(), Some(i64::MIN));
+        while let Some(from) = next {
+            let ranges;
+            (ranges, next) = self.hub().ranges(self.id, from);
+            for (id, range) in ranges {
+                match auth.recognise(&who, &range) {
+                    Ok(known) => user = user.or(known),
+                    Err(rejection) => {
+                        self.hub().cancel(self.id, id);
+                        ended.push((id, ServeError::Rejected(rejection, Revision(0))));
+                    }
+                }
+            }
+            if next.is_some() {
+                yield_now().await;
+            }
+        }
+        if user.is_some() {
+            self.auth_state().user = user;
+        }
+        ended
+    }
+
+    /// Triggers the periodic progress reports of the watchers with `progress_notify`.
+    pub async fn progress_tick(&self) {
+        // Go through the watchers in batches, and release the hub's lock in between.
+        let mut next = Some(i64::MIN);
+        while let Some(from) = next {
+            next = self.hub().progress_tick(self.id, from);
+            yield_now().await;
+        }
+    }
+
+    /// Asks the hub for a progress report for the whole stream.
+    pub fn request_progress(&self) {
+        self.hub_for_request().request_progress(self.id);
+    }
+
+    /// Returns the key-value pair that an event replaced, unless a compaction has removed it.
+    ///
+    /// # Errors
+    /// If the pair is damaged.
+    pub fn previous(&self, event: &Event) -> Result<Option<KeyValue>, ServeError> {
+        let previous = self.handle.local.reader().store().previous(event);
+        previous.map_err(|rejection| ServeError::Rejected(rejection, Revision(0)))
+    }
+}

@@ -1,0 +1,23 @@
+//! The periodic tasks of a member.
+//!
+//! - [`auto_compaction`] and [`auto_defrag`] keep the store small.
+//! - [`disk_monitor`] checks the free disk space, and raises and clears the NOSPACE alarm.
+//! - [`corruption`] compares the keys of the members.
+//! - [`repair`] decides when the member stops for a repair, and promotes members that rejoin.
+//! - [`first_level`] raises a new cluster to the format level of its stores.
+//! - [`log_folder`] renames the folder of the WAL when an upgrade is finalized.
+//! - [`scrub`] finds and repairs damage on the disk.
+//! - [`health_monitor`] logs why the member cannot do its work.
+
+pub mod auto_compaction;
+pub mod auto_defrag;
+pub mod corruption;
+pub mod disk_monitor;
+pub mod first_level;
+pub mod health_monitor;
+pub mod log_folder;
+mod periodic;
+pub mod repair;
+pub mod scrub;
+
+pub use periodic::Periodic;

@@ -1,0 +1,57 @@
+//! Lets a periodic task sleep without keeping the member alive, and ends it when the member stops.
+
+use std::time::Duration;
+
+use mainstay_runtime::{Runtime, latest};
+
+use crate::common::NodeStatus;
+use crate::frontend::{LocalMember, WeakMember};
+
+/// A task's access to the member. It keeps no part of the member alive, so a stopped member can
+/// close its store.
+pub struct Periodic {
+    runtime: Runtime,
+    member: WeakMember,
+    status: latest::Receiver<NodeStatus>,
+}
+
+impl Periodic {
+    pub fn new(local: &LocalMember) -> Self {
+        Self {
+            runtime: local.runtime().clone(),
+            member: local.downgrade(),
+            status: local.watch_status(),
+        }
+    }
+
+    /// Returns the runtime of the member.
+    pub fn runtime(&self) -> &Runtime {
+        &self.runtime
+    }
+
+    /// Returns the member, unless it is gone.
+    pub fn now(&self) -> Option<LocalMember> {
+        self.member.upgrade()
+    }
+
+    /// Waits until the status or the format level changes. Returns whether the member still runs.
+    pub async fn changed(&mut self) -> bool {
+        self.status.changed().await.is_ok() && self.status.borrow_and_update().stopped.is_none()
+    }
+
+    /// Returns the member after a pause, or `None` as soon as the member stops.
+    pub async fn after(&mut self, pause: Duration) -> Option<LocalMember> {
+        self.unless_stopped(self.runtime.sleep(pause)).await?;
+        self.now()
+    }
+
+    /// Returns the result of some work, or `None` as soon as the member stops.
+    pub(crate) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            // An error means that the driver has ended.
+            _ = self.status.wait_for(|status| status.stopped.is_some()) => None,
+            done = work => Some(done),
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! The part of a repair that a running member does. It decides when to stop, and its next start
+//! does the repair (`start/recovery.rs`).
+//!
+//! Invariants:
+//! - A member that can still serve leaves only if a peer has an undamaged store, and the others
+//!   keep a quorum without it.
+//! - A peer that merely rejects a directory with writes never makes the member give it up.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mainstay_metrics::stats::Verdict;
+use mainstay_proto::internal::DescribeResponse;
+use mainstay_store::cluster::{Change, Member};
+use mainstay_store::datadir::repair::{self, Finding, Repair};
+use mainstay_types::{Index, NodeId};
+use tracing::{info, warn};
+
+use super::Periodic;
+use super::corruption::{Responses, hash_keys, pause};
+use crate::common::hex;
+use crate::frontend::LocalMember;
+use crate::transport::grpc::describe;
+
+/// How often the tasks check the member's state.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// A rejoining learner is promoted when it has kept up with the commit index for this time.
+const PROMOTE_AFTER: Duration = Duration::from_secs(10);
+
+/// How long a damaged member serves after a failed rebuild, before it leaves for another one.
+const RETRY_AFTER: Duration = Duration::from_secs(600);
+
+/// The shortest pause between two comparisons of the keys that a repair causes.
+const COMPARE_AFTER: Duration = Duration::from_secs(10);
+
+/// Detects that the cluster has replaced this data directory, and then stops the member. It queries
+/// each peer whose handshake expected a different member or directory at this address. `is_new`
+/// tells whether this process has just created the member.
+pub async fn check_identity(mut member: Periodic, store_id: u64, is_new: bool) {
+    while let Some(local) = member.after(INTERVAL / 2).await {
+        let (local, repairs) = (&local, local.repairs());
+        let asked = repairs.take_callers().into_iter().map(|url| async move {
+            let peer =
+                describe(local.runtime(), &url, repairs.tls.as_ref(), Some(local.id())).await;
+            if let Some(finding) = peer.ok().and_then(|it| judge(local, store_id, is_new, &it)) {
+                let text = format!("the cluster at {url} has gone on without this data directory");
+                local.driver().stop_for(finding, text);
+            }
+        });
+        join_all(asked).await;
+    }
+}
+
+/// Decides from a peer's description of its cluster whether this member's data directory
+/// (`store_id`) is obsolete. Returns the fault to record, or `None` if the member may go on.
+/// `is_new` tells whether this process has just created the member.
+fn judge(
+    local: &LocalMember,
+    store_id: u64,
+    is_new: bool,
+    peer: &DescribeResponse,
+) -> Option<Finding> {
+    let (members, has_writes) = (local.reader().members(), local.reader().has_writes());
+    // Ignore a peer that an operator has removed, for example with --force-new-cluster.
+    if members.is_removed(NodeId(peer.member_id)) {
+        return None;
+    }
+    if peer.replaced.iter().any(|it| it.store_id == store_id) {
+        return Some(Finding::LostPromises);
+    }
+    let own = members.member(local.id())?;
+    let is_foreign = |id, store_id| {
+        store_id != 0 && members.store_of(NodeId(id)).is_some_and(|known| known != store_id)
+    };
+    let foreign = peer.members.iter().filter(|it| is_foreign(it.id, it.store_id)).count();
+    if peer.cluster_id == local.cluster_id().0
+        && peer.leader_id != 0
+        && foreign > members.voters().count() / 2
+    {
+        // Most members now run with other data directories, so the cluster that this member
+        // remembers can never have a quorum again.
+        return Some(Finding::Superseded);
+    }
+    // Look for a member that has this member's id, or its name and URLs, but another store.
+    let rival = peer.members.iter().find(|it| {
+        let has_place = it.id == own.id.0 || (it.name == own.name && it.peer_urls == own.peer_urls);
+        has_place
+            && it.store_id != 0
+            && it.store_id != store_id
+            && !members.is_removed(NodeId(it.id))
+    })?;
+    // A peer without a quorum may be left over from a cluster that an operator has abandoned. So
+    // believe it only if this member is alone, and has just bootstrapped or has no writes.
+    let is_unproven = members.members().count() == 1 && (is_new || !has_writes);
+    let is_same_cluster = peer.cluster_id == local.cluster_id().0
+        && (rival.id == own.id.0 || peer.is_subject_removed);
+    // A member publishes its store id once it has a quorum, so without one it has never served. If
+    // it has writes nevertheless, they come from a restore. Such a member is not stopped, so that
+    // it can wait for the other restored members.
+    let has_served = members.store_of(own.id).is_some();
+    let is_rejected = peer.leader_id != 0 && if has_served { is_same_cluster } else { !has_writes };
+    (is_unproven || is_rejected).then_some(Finding::Superseded)
+}
+
+/// Records damage in the store, and stops this member for its rebuild as soon as that is safe.
+pub async fn watch_damage(mut member: Periodic) {
+    let runtime = member.runtime().clone();
+    let has_failed =
+        member.now().is_some_and(|local| local.repairs().finding() == Some(Finding::Damaged));
+    let earliest = runtime.now() + if has_failed { RETRY_AFTER } else { Duration::ZERO };
+    let (mut pause, mut is_noted) = (INTERVAL, false);
+    while let Some(local) = member.after(pause).await {
+        let repairs = local.repairs();
+        let Some(damage) = local.reader().store().storage().damage().map(|it| it.to_string())
+        else {
+            if std::mem::take(&mut is_noted) {
+                info!("a snapshot has replaced the damaged store");
+                repairs.clear_store_finding().await;
+                repairs.show(None);
+            }
+            continue;
+        };
+        let reason = format!("the store is damaged: {damage}");
+        is_noted = true;
+        if repairs.finding() < Some(Finding::Damaged) {
+            // Ignore a write error: the driver records the finding again when it stops.
+            let _ = repairs.update(|record| record.note(Finding::Damaged, &reason)).await;
+        }
+        let failure = "the last attempt has failed, and the next one follows within ten minutes";
+        let refusal = repairs.refusal().or((runtime.now() < earliest).then_some(failure));
+        // NB: Set the flag before querying the peers. If two members want to leave at once, at
+        // least one then sees the other's flag.
+        repairs.is_leaving.store(refusal.is_none(), Ordering::SeqCst);
+        let Some(obstacle) = prepare_to_leave(&local).await.err().or(refusal) else {
+            return local.driver().stop_for(Finding::Damaged, reason);
+        };
+        repairs.is_leaving.store(false, Ordering::SeqCst);
+        repairs.show_obstacle(Repair::Rebuild, obstacle, &reason);
+        pause = INTERVAL + Duration::from_millis(runtime.random_u64() % 2_000);
+    }
+}
+
+/// Hands leadership to an undamaged voter, and checks that the cluster can spare this member.
+async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
+    let members = local.reader().members();
+    let others = members.members().filter(|it| !it.learner && it.id != local.id());
+    let peers = join_all(others.map(|member| ask(local, member))).await;
+    let staying: Vec<_> = peers.into_iter().flatten().filter(|it| !it.is_leaving).collect();
+    let source = staying.iter().filter(|it| !it.is_damaged).max_by_key(|it| it.applied_index);
+    let source =
+        source.ok_or("no other voter has an undamaged store; if none returns, restore a backup")?;
+    // A peer that responds may still be unable to write. So ask again after a pause, and count only
+    // the peers that have reached this member's applied index.
+    let applied = local.status().applied.index.0;
+    let others = staying.iter().filter_map(|it| members.member(NodeId(it.member_id)));
+    local.runtime().sleep(INTERVAL).await;
+    let later = join_all(others.map(|member| ask(local, member))).await;
+    let following =
+        later.iter().flatten().filter(|it| it.leader_id != 0 && it.applied_index >= applied);
+    let following: Vec<u64> = following.map(|it| it.member_id).collect();
+    if local.status().leader == Some(local.id()) && following.contains(&source.member_id) {
+        let transfer = local.driver().transfer_leader(NodeId(source.member_id)).await;
+        transfer.map_err(|_| "no other voter has taken the leadership over")?;
+    }
+    if following.len() <= members.voters().count() / 2 {
+        return Err("the other voters have no quorum without this member");
+    }
+    Ok(())
+}
+
+/// Asks a member about itself, at each of its URLs until it responds.
+async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
+    for url in &member.peer_urls {
+        if let Ok(found) = describe(local.runtime(), url, local.repairs().tls.as_ref(), None).await
+        {
+            return Some(found).filter(|found| found.member_id == member.id.0);
+        }
+    }
+    None
+}
+
+/// Compares this member's keys with its peers' in two cases. If it has a CORRUPT alarm and the
+/// peers confirm the difference, stops it for a rebuild. If its store is an unverified copy and all
+/// voters agree, records the copy as confirmed.
+pub async fn watch_divergence(mut member: Periodic) {
+    let (mut next, mut was_named, mut backoff) = (INTERVAL, false, COMPARE_AFTER);
+    while let Some(local) = member.after(std::mem::replace(&mut next, INTERVAL)).await {
+        let (is_named, copy) = (local.status().is_corrupt, local.unconfirmed_copy());
+        if std::mem::replace(&mut was_named, is_named) && !is_named {
+            local.repairs().show(None);
+        }
+        let is_complete = || {
+            let connected = local.cluster().connected();
+            local
+                .reader()
+                .members()
+                .voters()
+                .all(|id| id == local.id() || connected.contains_key(&id))
+        };
+        // Do not compare during an unfinished repair. The alarm then refers to the old store, and
+        // the startup code clears it.
+        if local.repairs().record().unfinished.is_some()
+            || !(is_named || copy.is_some() && is_complete())
+        {
+            backoff = COMPARE_AFTER;
+            continue;
+        }
+        let mut hashing = Duration::ZERO;
+        let Some(hashed) = member.unless_stopped(hash_keys(&local, &mut hashing)).await else {
+            return;
+        };
+        if let Ok(Some((responses, _))) = hashed {
+            if is_named && leave_if_refuted(&local, &responses) {
+                return;
+            }
+            if let Some(copy) = copy
+                && responses.have_all_voters()
+                && responses.verdict() == Verdict::Equal
+            {
+                // Ignore a write error: the next start then just compares again.
+                let _ = local.repairs().update(|record| record.confirmed = copy).await;
+                continue;
+            }
+        }
+        next = pause(backoff, hashing);
+        backoff = (backoff * 2).min(COMPARE_AFTER * 6);
+    }
+}
+
+/// Stops this member for its rebuild if the responses prove its keys wrong. Returns whether it did.
+pub fn leave_if_refuted(local: &LocalMember, responses: &Responses) -> bool {
+    let reason = "the keys of this member differ from those of the majority";
+    let doubt = "no majority of independent voters with this release proves this member wrong";
+    let obstacle = local.repairs().refusal().or((!responses.refute(local.id())).then_some(doubt));
+    match obstacle {
+        Some(obstacle) => {
+            local.repairs().show_obstacle(Repair::Rebuild, obstacle, "its keys are in doubt")
+        }
+        None => local.driver().stop_for(Finding::Diverged, reason.to_owned()),
+    }
+    obstacle.is_none()
+}
+
+/// While this member leads, promotes each rejoining learner that keeps up with the commit index.
+pub async fn promote_rejoined(mut member: Periodic) {
+    // For each learner: the commit index that it must reach by the next check, and for how long it
+    // has met these targets.
+    let mut learners: BTreeMap<NodeId, (Index, Duration)> = BTreeMap::new();
+    let interval = 2 * INTERVAL;
+    while let Some(local) = member.after(interval).await {
+        let (members, before) = (local.reader().members(), std::mem::take(&mut learners));
+        for &id in members.rejoining() {
+            let Ok((Some(matched), commit)) = local.driver().progress(id).await else { continue };
+            let is_connected = local.cluster().connected().contains_key(&id);
+            let kept_up = before.get(&id).filter(|(goal, _)| is_connected && matched >= *goal);
+            let kept_up = kept_up.map_or(Duration::ZERO, |(_, time)| *time + interval);
+            learners.insert(id, (commit, kept_up));
+            if kept_up >= PROMOTE_AFTER {
+                match local.cluster().change_members(&Change::Promote(id), None, |_| Ok(())).await {
+                    Ok(_) => info!(member_id = hex(id), "promoted a member that has rejoined"),
+                    Err(error) => warn!(member_id = hex(id), %error, "failed to promote a member"),
+                }
+            }
+        }
+    }
+}
+
+/// Deletes the files that the last repair has quarantined, once the disk gets too full for a
+/// defragmentation. Start this task only after the member has caught up.
+pub async fn release_quarantine(mut member: Periodic) {
+    let worker = member.runtime().worker("quarantine");
+    while let Some(local) = member.after(2 * INTERVAL).await {
+        let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
+        let needed =
+            2 * local.disk_space().reserve_bytes() + local.reader().store().storage().used_bytes();
+        drop(local);
+        match worker.ask(move || repair::release(&*disk, &paths, needed)).await {
+            Some(Ok(true)) => {}
+            Some(Err(error)) => return warn!(%error, "the quarantine cannot be deleted"),
+            Some(Ok(false)) | None => return,
+        }
+    }
+}

@@ -1,0 +1,361 @@
+//! The two ends of a stream of Raft messages: the member that dials, and the one that accepts.
+
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mainstay_metrics::PeerMetrics;
+use mainstay_net::Channel;
+use mainstay_proto::internal as wire;
+use mainstay_proto::internal::peer_client::PeerClient;
+use mainstay_runtime::{BoxFuture, Executor, LogLimit, Runtime, buggify, timeout};
+use mainstay_types::{ClusterId, NodeId};
+use prost::Message as _;
+use tokio::sync::{Notify, mpsc};
+use tonic::codegen::tokio_stream::Stream;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, Status, Streaming};
+use tracing::{info, warn};
+
+use super::{
+    BackLink, CALL_TIMEOUT, Inner, Link, REDIAL, Transport, dial, encode_batch, limited, lock,
+};
+use crate::common::hex;
+use crate::transport::queue::{self, Lane};
+use crate::transport::{OTHER_STORE, REMOVED, SIGN_OF_LIFE_INTERVAL};
+
+/// The header that names the lane of a stream.
+const LANE_HEADER: &str = "mainstay-lane";
+
+/// The maximum number of batches that wait in one connection.
+const CONNECTION_BATCHES_MAX: usize = 2;
+
+/// How often a member that cannot dial a peer checks for a stream that the peer has opened.
+const BACK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often the round-trip time to a peer is measured.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maintains one outgoing connection.
+pub(super) struct Dialer {
+    pub(super) inner: Arc<Inner>,
+    pub(super) id: NodeId,
+    pub(super) lane: Lane,
+    pub(super) urls: Vec<String>,
+    pub(super) link: Arc<Mutex<Option<Link>>>,
+    pub(super) peer_metrics: Arc<PeerMetrics>,
+    /// Notified when the control stream breaks, so that the bulk stream reconnects too. An idle
+    /// bulk stream would otherwise notice the peer's restart only by losing a message.
+    pub(super) control_lost: Arc<Notify>,
+    pub(super) messages: queue::Receiver,
+    /// Limits the rate of log lines about failed connections.
+    pub(super) problems: LogLimit,
+}
+
+impl Dialer {
+    /// Keeps a stream to the peer open. Redials with backoff, trying the URLs round-robin.
+    pub(super) async fn run(mut self) {
+        let (mut pause, mut attempt) = (REDIAL.0, 0);
+        if self.lane == Lane::Control {
+            self.peer_metrics.dialled.set(0);
+        }
+        while !self.urls.is_empty() {
+            let url = self.urls[attempt % self.urls.len()].clone();
+            attempt += 1;
+            let is_control = self.lane == Lane::Control;
+            let ended = self.exchange(&url).await;
+            if is_control {
+                *lock(&self.link) = None;
+                self.peer_metrics.dialled.set(0);
+            }
+            match &ended {
+                Ok(()) => {
+                    pause = REDIAL.0;
+                    if is_control {
+                        self.peer_metrics.disconnected.inc();
+                        self.control_lost.notify_waiters();
+                    }
+                    self.inner.broken(self.id, self.lane);
+                }
+                Err(status) => {
+                    // The bulk lane logs only while the control lane is up, so that a failure of
+                    // both lanes is reported once.
+                    if is_control || lock(&self.link).is_some() {
+                        self.warn(&url, status);
+                    }
+                    match (status.code(), status.message()) {
+                        (tonic::Code::FailedPrecondition, REMOVED) => {
+                            self.inner.inbox.removed(self.id)
+                        }
+                        (tonic::Code::FailedPrecondition, OTHER_STORE) => {
+                            self.inner.inbox.disputed(&url)
+                        }
+                        _ => {}
+                    }
+                }
+            }
+            // Drop the queued messages, which are outdated by now. Keep them only if the dial
+            // failed and they can still go out on a stream that the peer has opened.
+            let is_outdated = ended.is_ok() || self.inner.back(self.id, self.lane).is_none();
+            while is_outdated && self.messages.discard() {
+                self.peer_metrics.sent_failures.inc();
+            }
+            let wait = self.inner.runtime.sleep(pause);
+            self.meanwhile(wait).await;
+            pause = buggify!("transport_dials_late", REDIAL.1, (pause * 2).min(REDIAL.1));
+        }
+    }
+
+    /// Logs why there is no stream to the peer. The message for a peer that does not respond is
+    /// etcd's.
+    fn warn(&self, url: &str, status: &Status) {
+        let (remote_peer_id, error) = (hex(self.id), status.message());
+        self.problems.log(url, error, |since, left_out| match status.code() {
+            tonic::Code::Unavailable => {
+                warn!(
+                    remote_peer_id,
+                    url, error, since, left_out, "prober detected unhealthy status"
+                );
+            }
+            _ => warn!(remote_peer_id, url, error, since, left_out, "peer rejected the stream"),
+        });
+    }
+
+    /// Awaits `work`, which is a dial or the pause before one. In the meantime, sends queued
+    /// messages on the stream that the peer has opened, if there is one.
+    async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            let back = self.inner.back(self.id, self.lane);
+            let Some(back) = back else {
+                match timeout(&self.inner.runtime, BACK_INTERVAL, &mut work).await {
+                    Ok(done) => return done,
+                    Err(_) => continue,
+                }
+            };
+            tokio::select! {
+                biased;
+                done = &mut work => return done,
+                next = next_batch(&mut self.messages, &back) => match next {
+                    Some((place, mut batch)) => {
+                        batch.hello = Some(self.inner.hello(self.id));
+                        batch.durable_index = self.inner.watermarks.own();
+                        self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
+                        place.send(Ok(batch));
+                    }
+                    None if back.is_closed() => {}
+                    None => return work.await,
+                },
+            }
+        }
+    }
+
+    /// Dials the peer and sends messages until the connection breaks. Returns an error if no stream
+    /// could be opened.
+    async fn exchange(&mut self, url: &str) -> Result<(), Status> {
+        let runtime = self.inner.runtime.clone();
+        let channel = dial(
+            &runtime,
+            url,
+            self.inner.tls.as_ref(),
+            self.inner.silence,
+            self.inner.queues.window_bytes(),
+        )?;
+        let room = buggify!("transport_waits_for_each_batch", 1, CONNECTION_BATCHES_MAX);
+        let (batches, stream) = mpsc::channel(room);
+        let hello =
+            wire::PeerBatch { hello: Some(self.inner.hello(self.id)), ..Default::default() };
+        batches.try_send(hello).expect("the channel is new");
+        let client = limited(PeerClient::new(channel.clone()));
+        let mut opener = client.clone();
+        let mut request = Request::new(Batches(stream));
+        request.metadata_mut().insert(LANE_HEADER, MetadataValue::from_static(self.lane.name()));
+        let open = timeout(&runtime, CALL_TIMEOUT, opener.exchange(request));
+        let opened = self.meanwhile(open).await;
+        let mut back = opened
+            .map_err(|_| Status::unavailable("the stream was not opened in time"))??
+            .into_inner();
+        self.problems.clear();
+        let is_control = self.lane == Lane::Control;
+        if is_control {
+            self.peer_metrics.dialled.set(1);
+            // The message is etcd's, because Bitnami's start script waits for it.
+            info!(
+                peer = hex(self.id),
+                url, "established TCP streaming connection with remote peer"
+            );
+            *lock(&self.link) = Some(Link { since: runtime.now(), url: url.to_owned(), channel });
+        }
+        let mut sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);
+        let control_lost = self.control_lost.clone();
+        let mut control_lost = std::pin::pin!(control_lost.notified());
+        let mut probing: Option<Probe> = None;
+        let mut probe_at = Box::pin(runtime.sleep(PROBE_INTERVAL));
+        loop {
+            tokio::select! {
+                biased;
+                // The peer uses this direction if it cannot dial this member.
+                said = back.message() => match said {
+                    Ok(Some(batch)) => self.hear(batch),
+                    end => {
+                        let reason = end.err().map(|status| status.message().to_owned());
+                        let (peer, lane) = (hex(self.id), self.lane.name());
+                        info!(peer, url, lane, error = reason, "lost the stream to a peer");
+                        return Ok(());
+                    }
+                },
+                () = &mut control_lost => return Ok(()),
+                next = next_batch(&mut self.messages, &batches) => {
+                    let next = next.filter(|_| !buggify!("transport_hangs_up"));
+                    let Some((place, mut batch)) = next else { return Ok(()) };
+                    batch.durable_index = self.inner.watermarks.own();
+                    self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
+                    place.send(batch);
+                }
+                () = &mut sign_of_life, if !is_control => {
+                    // Send an empty batch as a keepalive. If the stream is full, its data serves
+                    // that purpose.
+                    let _ = batches.try_send(wire::PeerBatch::default());
+                    sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);
+                }
+                took = async { probing.as_mut().expect("the arm's condition").await },
+                    if probing.is_some() =>
+                {
+                    if let Some(took) = took {
+                        self.peer_metrics.round_trip.observe(took);
+                    }
+                    probing = None;
+                    let pause = Duration::from_millis(20);
+                    let pause = buggify!("transport_probes_early", pause, PROBE_INTERVAL);
+                    probe_at = Box::pin(runtime.sleep(pause));
+                }
+                () = &mut probe_at, if is_control && probing.is_none() => {
+                    probing = Some(probe(&runtime, client.clone(), self.inner.own.cluster_id));
+                }
+            }
+        }
+    }
+
+    /// Handles a batch that the peer has sent on the response side of this member's stream. Each
+    /// such batch must carry a valid handshake, or it is dropped.
+    fn hear(&self, mut batch: wire::PeerBatch) {
+        // NB: A member that lost its data is rejected when it dials. Reject its messages here too.
+        if let Some(hello) = batch.hello.take()
+            && hello.member_id == self.id.0
+            && self.inner.admit(&hello).is_ok()
+        {
+            self.inner.deliver(&hello, &self.peer_metrics, batch);
+        }
+    }
+}
+
+/// Waits until `stream` has room and messages are queued. Returns the permit to send, and the
+/// encoded batch. Returns `None` if the stream or the queue has ended. Cancel-safe.
+async fn next_batch<'a, T>(
+    messages: &mut queue::Receiver,
+    stream: &'a mpsc::Sender<T>,
+) -> Option<(mpsc::Permit<'a, T>, wire::PeerBatch)> {
+    let place = stream.reserve().await.ok()?;
+    tokio::select! {
+        biased;
+        () = stream.closed() => None,
+        batch = messages.batch() => Some((place, encode_batch(&batch?))),
+    }
+}
+
+/// A running measurement of the round-trip time. Returns `None` if there was no response.
+type Probe = Pin<Box<dyn Future<Output = Option<Duration>> + Send>>;
+
+/// Measures the round-trip time to a peer with a small request on the control connection.
+fn probe(runtime: &Runtime, mut client: PeerClient<Channel>, cluster_id: ClusterId) -> Probe {
+    let runtime = runtime.clone();
+    Box::pin(async move {
+        let began = runtime.now();
+        let request = wire::DescribeRequest { cluster_id: cluster_id.0, subject_id: 0 };
+        client.describe(request).await.ok().map(|_| runtime.now() - began)
+    })
+}
+
+/// Turns the receiver of a channel into the stream that tonic requires.
+pub(in crate::transport) struct Batches<T>(pub(in crate::transport) mpsc::Receiver<T>);
+
+impl<T> Stream for Batches<T> {
+    type Item = T;
+
+    fn poll_next(
+        mut self: Pin<&mut Self>,
+        cx: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Option<T>> {
+        self.0.poll_recv(cx)
+    }
+}
+
+/// The opposite direction of a stream that a peer has opened. This member uses it if it cannot dial
+/// the peer.
+pub type Back = Pin<Box<dyn Stream<Item = Result<wire::PeerBatch, Status>> + Send>>;
+
+/// Handles an incoming stream. It checks the hello and then passes all messages to the inbox.
+pub async fn serve_exchange(
+    transport: &Transport,
+    request: Request<Streaming<wire::PeerBatch>>,
+) -> Result<Response<Back>, Status> {
+    let named = request.metadata().get(LANE_HEADER);
+    let lane = Lane::BOTH.into_iter().find(|lane| named.is_some_and(|name| name == lane.name()));
+    let lane = lane.ok_or_else(|| Status::invalid_argument("the stream names no lane"))?;
+    let mut batches = request.into_inner();
+    let first = batches.message().await?;
+    let hello = first.and_then(|batch| batch.hello);
+    let hello =
+        hello.ok_or_else(|| Status::invalid_argument("the stream begins without a hello"))?;
+    let from = transport.inner.admit(&hello)?;
+    transport.introduce(from, hello.peer_urls.clone());
+    let peer_metrics = transport.inner.metrics.peer(from);
+    let (alive, back) = mpsc::channel(CONNECTION_BATCHES_MAX);
+    let inner = transport.inner.clone();
+    let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
+    lock(&inner.backs).insert((from, lane), link);
+    let reader: BoxFuture<'static, ()> = Box::pin(async move {
+        let mut changes = inner.changes.load(Ordering::Acquire);
+        let mut sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
+        loop {
+            let batch = tokio::select! {
+                biased;
+                () = alive.closed() => break,
+                () = &mut sign_of_life, if lane == Lane::Bulk => {
+                    // Send an empty batch as a keepalive. If the stream is full, its data serves
+                    // that purpose.
+                    let _ = alive.try_send(Ok(wire::PeerBatch::default()));
+                    sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
+                    continue;
+                }
+                batch = batches.message() => batch,
+            };
+            let batch = match batch {
+                Ok(Some(batch)) => batch,
+                Ok(None) => break,
+                Err(_) => {
+                    peer_metrics.received_failures.inc();
+                    break;
+                }
+            };
+            if buggify!("transport_stops_listening") {
+                break;
+            }
+            // NB: A removed member that does not know of its removal continues to send on its
+            // existing stream. End this stream, because the member is only told about its removal
+            // when it dials again (scenario removed-while-away).
+            let now = inner.changes.load(Ordering::Acquire);
+            if std::mem::replace(&mut changes, now) != now && inner.admit(&hello).is_err() {
+                break;
+            }
+            inner.deliver(&hello, &peer_metrics, batch);
+        }
+        // Unregister only this stream, because the peer may have opened a newer one meanwhile.
+        lock(&inner.backs).retain(|_, back| !back.batches.same_channel(&alive));
+        inner.broken(from, lane);
+        drop(alive);
+    });
+    drop(transport.runtime().spawn(Executor::Serve, "peer stream", reader));
+    Ok(Response::new(Box::pin(Batches(back))))
+}
