@@ -4,7 +4,7 @@ use mainstay_raft::{self as raft, Envelope, Message};
 use mainstay_types::NodeId;
 
 use super::applying::Task;
-use super::wal_writer::WalReport;
+use super::consensus::wal_writer::WalReport;
 use super::{Driver, Event};
 
 impl Driver {

@@ -10,7 +10,7 @@ use mainstay_types::{Index, NodeId};
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use super::wal_writer::WalReport;
+use super::consensus::wal_writer::WalReport;
 use super::{Driver, Event};
 use crate::common::{CHOOSE_HISTORY, StopReason};
 

@@ -12,9 +12,9 @@ use mainstay_store::machine::snapshot::Sender;
 use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Origin, Term};
 use tokio::sync::oneshot;
 
-use super::reads;
-use super::requests::Proposed;
-use super::wal_writer::{WalJob, WalReport};
+use super::consensus::wal_writer::{WalJob, WalReport};
+use super::requests::backpressure::Proposed;
+use super::requests::reads;
 use crate::common::error::ServeError;
 
 /// The members after a change. `None` means that Raft did not accept the change, so it is in no
@@ -49,7 +49,7 @@ pub enum Event {
         id: LeaseId,
         arrived: Instant,
         via: Option<(NodeId, Term)>,
-        reply: super::leases::RenewReply,
+        reply: super::requests::leases::RenewReply,
     },
     /// A client asks for the remaining milliseconds of a lease. The response is `None` if the lease
     /// does not exist.
@@ -64,7 +64,7 @@ pub enum Event {
     /// itself makes the change.
     Member { change: Change, by: Option<Principal>, reply: MembersReply },
     /// An operator wants the store to be defragmented.
-    Defragment { reply: super::defragment::Reply },
+    Defragment { reply: super::applying::defragment::Reply },
     /// A defragmentation has ended.
     Defragmented { result: Result<(), ServeError>, took: Duration },
     /// Asks for the match index of the member `of`, and for the commit index. Only the leader can
@@ -107,7 +107,7 @@ pub enum Event {
     /// `None` if the job was a compaction step.
     DiskFull(Option<FlushJob>),
     /// The store's worker has finished a step of physical compaction.
-    CompactionStepDone(Result<super::store_writer::CompactionStepDone, String>),
+    CompactionStepDone(Result<super::applying::store_writer::CompactionStepDone, String>),
     /// The transfer of a snapshot to a peer has succeeded or failed.
     SnapshotSent { to: NodeId, ok: bool, at: Index },
     /// A complete snapshot has arrived from the leader.

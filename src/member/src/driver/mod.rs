@@ -28,60 +28,32 @@
 //!
 //! # Parts
 //!
-//! This file has the loop. [`dispatch`] handles its events, and [`installing`], [`importing`] and
-//! [`ending`] have its rare paths.
+//! This file has the loop. [`dispatch`] handles each [`event`], and [`ending`] stops the loop.
 //!
-//! - [`consensus`] steps the Raft node. [`wal_writer`] has the queue in front of the write-ahead
-//!   log.
-//! - [`requests`] lets proposals wait until [`log_memory`] finds room for them.
-//! - [`applying`] applies entries and publishes events. [`store_writer`] writes the changes to the
-//!   store's file.
-//! - [`pending_requests`] keeps the callers that wait. [`replies`] delivers their responses.
-//! - [`retention`] decides which entries stay on disk for lagging peers.
-//! - [`transfer`] hands leadership over. [`member_state`] knows why a member ends.
-//! - [`stalls`] lets a leader give way if it applies nothing.
-//! - [`snapshots`] transfers snapshots between members. [`defragment`] replaces the store with a
-//!   compact copy.
-//! - [`transfer_pause`] keeps those transfers from filling the store.
+//! - [`consensus`] steps the Raft node, writes the WAL, and limits the log in memory and on disk.
+//! - [`applying`] applies entries, publishes events, and writes and defragments the store's file.
+//! - [`requests`] keeps the callers that wait for a proposal, a read or a lease, and responds.
+//! - [`membership`] tracks this member's place in the cluster, and transfers leadership.
+//! - [`snapshots`] sends, receives and installs snapshots.
 //! - [`imported`] brings members that were taken over from etcd to one state.
 
 mod applying;
-mod checkpoints;
 mod consensus;
-mod defragment;
 mod dispatch;
 mod ending;
 pub mod event;
 mod file_check;
 mod imported;
-mod importing;
-mod installing;
-pub(crate) mod leases;
-mod log_memory;
-mod member_state;
-mod membership_changes;
-mod membership_logging;
-mod peer_inbox;
-mod pending_requests;
-mod proposals;
-mod reads;
-pub(crate) mod replies;
-mod requests;
-mod retention;
+mod membership;
+pub(crate) mod requests;
 mod settings;
 mod snapshots;
-mod stalls;
-mod store_writer;
-mod sync_pacer;
-mod transfer;
-mod transfer_pause;
-mod wal_writer;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-pub use checkpoints::Label;
+pub use consensus::peer_inbox::PeerInbox;
 pub use event::Event;
 use mainstay_budget::Pool;
 use mainstay_command::Op;
@@ -93,29 +65,29 @@ use mainstay_store::machine::{Applied, Machine};
 use mainstay_types::Index;
 use mainstay_wal::Wal;
 use mainstay_watch::Hub;
-pub use membership_logging::log_changes;
-pub use peer_inbox::PeerInbox;
-pub(crate) use pending_requests::CHANGE_TIMEOUT;
-pub(crate) use requests::Proposed;
+pub use membership::logging::log_changes;
+pub(crate) use requests::backpressure::Proposed;
+pub(crate) use requests::pending::CHANGE_TIMEOUT;
 pub use settings::{Settings, peer_addresses};
+pub use snapshots::checkpoints::Label;
 pub use snapshots::{Destination, Incoming, IncomingError};
 use tokio::sync::mpsc;
 use tracing::error;
 
+use self::applying::defragment::Defragmentation;
+use self::applying::stalls::Handover;
+use self::applying::store_writer::StoreWriter;
 use self::applying::{Applier, Task};
 use self::consensus::Consensus;
-use self::defragment::Defragmentation;
+use self::consensus::log_memory::LogMemory;
+use self::consensus::wal_writer::WalWriter;
 use self::file_check::FileCheck;
 use self::imported::Imported;
-use self::log_memory::LogMemory;
-use self::member_state::MemberState;
-use self::pending_requests::PendingRequests;
-use self::requests::{Admitted, Load};
+use self::membership::leader_transfer::Transfers;
+use self::membership::member_state::MemberState;
+use self::requests::backpressure::{Admitted, Load};
+use self::requests::pending::PendingRequests;
 use self::snapshots::Snapshots;
-use self::stalls::Handover;
-use self::store_writer::StoreWriter;
-use self::transfer::Transfers;
-use self::wal_writer::WalWriter;
 use crate::common::StopReason;
 use crate::common::disk_space::has_space;
 use crate::common::error::ServeError;
@@ -366,7 +338,7 @@ impl Driver {
         });
         let forwarded = self.pending_requests.requests().forwarded_bytes();
         let trimmed = self.consensus.trim_excess(forwarded) || trimmed;
-        let entries = log_memory::bytes_after(self.consensus.node(), Index(0));
+        let entries = consensus::log_memory::bytes_after(self.consensus.node(), Index(0));
         self.settings.budget.report(Pool::Log, entries + forwarded);
         trimmed
     }

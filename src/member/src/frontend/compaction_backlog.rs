@@ -9,7 +9,7 @@
 //! ended, the deletion gets [`TURN_MAX`] to finish. After that, new backups start anyway, because
 //! the deletion may be stuck, for example on a full disk.
 //!
-//! Left out: snapshots for other members. `driver/transfer_pause.rs` has their limits.
+//! Left out: snapshots for other members. `driver/snapshots/compaction_pause.rs` has their limits.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

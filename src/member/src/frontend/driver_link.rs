@@ -17,7 +17,7 @@ use super::context::MemberContext;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::driver::event::StateCopy;
-use crate::driver::replies::Reply;
+use crate::driver::requests::replies::Reply;
 use crate::driver::{Event, Proposed};
 
 /// The most events in one [`Event::Batch`].

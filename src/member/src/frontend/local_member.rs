@@ -29,7 +29,7 @@ use super::driver_link::DriverLink;
 use super::stream_waker::{StreamWaker, wake_round_robin};
 use crate::common::{DiskSpace, NodeStatus, Repairs, ServeError};
 use crate::driver::Event;
-use crate::driver::leases::LEASES_PER_PAGE;
+use crate::driver::requests::leases::LEASES_PER_PAGE;
 
 /// The time between two checks whether compacted rows are gone.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);

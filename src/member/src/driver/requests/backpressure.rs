@@ -41,7 +41,7 @@ const PROPOSALS_PER_TURN: usize = 512;
 const SMALL_BYTES: usize = 16 << 10;
 
 /// The overhead that is counted for each proposal in addition to its command.
-pub(super) const PROPOSAL_BYTES: usize = 256;
+pub(in crate::driver) const PROPOSAL_BYTES: usize = 256;
 
 /// The upper limit for proposed but unapplied bytes, however large the pool is. A leader never has
 /// more than this in flight to a peer.
@@ -49,25 +49,25 @@ const WINDOW_BYTES_MAX: usize = 16 << 20;
 
 /// One value for small proposals, and one for large proposals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Lanes<T> {
-    pub(super) small: T,
-    pub(super) large: T,
+pub(in crate::driver) struct Lanes<T> {
+    pub(in crate::driver) small: T,
+    pub(in crate::driver) large: T,
 }
 
 impl<T> Lanes<T> {
     /// Returns `small` or `large`, depending on a proposal's weight in `bytes`.
-    pub(super) fn of(&mut self, bytes: usize) -> &mut T {
+    pub(in crate::driver) fn of(&mut self, bytes: usize) -> &mut T {
         if bytes <= SMALL_BYTES { &mut self.small } else { &mut self.large }
     }
 }
 
 /// The inputs of flow control, which decides whether a queued proposal may go to the Raft node.
 #[derive(Clone, Copy)]
-pub(super) struct Load {
+pub(in crate::driver) struct Load {
     /// Whether the log has room.
-    pub(super) room: Lanes<bool>,
+    pub(in crate::driver) room: Lanes<bool>,
     /// The bytes that this member has proposed and not applied yet.
-    pub(super) proposed: Lanes<usize>,
+    pub(in crate::driver) proposed: Lanes<usize>,
 }
 
 /// A proposal of this member that has not been passed to the node yet.
@@ -89,13 +89,13 @@ pub struct Proposed {
 impl Proposed {
     /// Returns the size of the command plus the memory for applying it. This weight selects the
     /// small or large lane, and counts against the lane's limit on bytes in flight.
-    pub(super) fn weight(&self) -> usize {
+    pub(in crate::driver) fn weight(&self) -> usize {
         self.data.len() + self.charge.bytes()
     }
 }
 
 /// A proposal that leaves the queue for the node.
-pub(super) enum Admitted {
+pub(in crate::driver) enum Admitted {
     Own(Proposed),
     Forwarded(Envelope),
 }
@@ -130,7 +130,7 @@ impl Lane {
 }
 
 /// The queues of proposals that have not been passed to the node yet.
-pub(super) struct Requests {
+pub(in crate::driver) struct Requests {
     lanes: Lanes<Lane>,
     forwarded_bytes: usize,
     log_bytes: usize,
@@ -141,7 +141,7 @@ pub(super) struct Requests {
 
 impl Requests {
     /// Makes the queues for a log whose pool has `log_bytes`.
-    pub(super) fn new(log_bytes: usize, priority_requests: bool) -> Self {
+    pub(in crate::driver) fn new(log_bytes: usize, priority_requests: bool) -> Self {
         let lane = |window| Lane { window, ..Lane::default() };
         let window = (log_bytes / 8).min(WINDOW_BYTES_MAX);
         let lanes = Lanes { small: lane(window / 2), large: lane(window) };
@@ -149,12 +149,12 @@ impl Requests {
     }
 
     /// Returns the number of this member's waiting proposals.
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::driver) fn len(&self) -> usize {
         self.lanes.small.own.len() + self.lanes.large.own.len()
     }
 
     /// Returns the memory of the forwarded proposals that wait.
-    pub(super) fn forwarded_bytes(&self) -> usize {
+    pub(in crate::driver) fn forwarded_bytes(&self) -> usize {
         self.forwarded_bytes
     }
 
@@ -162,7 +162,7 @@ impl Requests {
     ///
     /// With the feature gate `PriorityRequest`, an urgent proposal skips the queue, as long as the
     /// bytes in flight are below twice their normal limit.
-    pub(super) fn enqueue(
+    pub(in crate::driver) fn enqueue(
         &mut self,
         of: Origin,
         proposed: Proposed,
@@ -189,12 +189,12 @@ impl Requests {
 
     /// Tells whether the queue of forwarded proposals is full. That is rare, because each follower
     /// limits its own bytes in flight.
-    pub(super) fn is_crowded(&self) -> bool {
+    pub(in crate::driver) fn is_crowded(&self) -> bool {
         self.forwarded_bytes >= self.log_bytes / 2
     }
 
     /// Like [`Requests::enqueue`], for a follower's message with one proposal.
-    pub(super) fn enqueue_forwarded(
+    pub(in crate::driver) fn enqueue_forwarded(
         &mut self,
         message: Envelope,
         mut load: Load,
@@ -210,13 +210,13 @@ impl Requests {
     }
 
     /// Tells whether a waiting proposal may pass.
-    pub(super) fn has_next(&self, Load { room, proposed }: Load) -> bool {
+    pub(in crate::driver) fn has_next(&self, Load { room, proposed }: Load) -> bool {
         (room.small && self.lanes.small.has_next(proposed.small))
             || (room.large && self.lanes.large.has_next(proposed.large))
     }
 
     /// Returns the next proposal for the node, if it may get another one in this turn.
-    pub(super) fn next(&mut self, Load { room, proposed }: Load) -> Option<Admitted> {
+    pub(in crate::driver) fn next(&mut self, Load { room, proposed }: Load) -> Option<Admitted> {
         if self.passed >= buggify!("driver_one_proposal_a_turn", 1, PROPOSALS_PER_TURN) {
             return None;
         }
@@ -233,12 +233,12 @@ impl Requests {
     }
 
     /// Resets the limit on proposals for the driver's next turn.
-    pub(super) fn end_turn(&mut self) {
+    pub(in crate::driver) fn end_turn(&mut self) {
         self.passed = 0;
     }
 
     /// Drops the proposals whose callers have given up or whose time is over. Returns their number.
-    pub(super) fn expire(&mut self, now: Instant) -> usize {
+    pub(in crate::driver) fn expire(&mut self, now: Instant) -> usize {
         let is_over = |proposed: &Proposed| proposed.deadline <= now || proposed.reply.is_closed();
         let mut over = self.lanes.small.own.remove(is_over);
         over.append(&mut self.lanes.large.own.remove(is_over));
@@ -247,12 +247,12 @@ impl Requests {
 
     /// Forgets all proposals, because the member stops. The callers learn it from their closed
     /// channels.
-    pub(super) fn stop(&mut self) {
+    pub(in crate::driver) fn stop(&mut self) {
         *self = Self::new(self.log_bytes, self.priority_requests);
     }
 
     /// Asserts the invariants.
-    pub(super) fn check(&self) {
+    pub(in crate::driver) fn check(&self) {
         self.lanes.small.own.check();
         self.lanes.large.own.check();
         assert_eq!(self.passed, 0, "proposals of the last turn count for the next one");

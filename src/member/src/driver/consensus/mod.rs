@@ -12,6 +12,12 @@
 //! - The log on disk keeps every entry that the store's file lacks.
 //! - The log on disk also keeps the entries that lagging peers need ([`Retention`]).
 
+pub(super) mod log_memory;
+pub(super) mod peer_inbox;
+pub(super) mod retention;
+pub(super) mod sync_pacer;
+pub(super) mod wal_writer;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,10 +34,10 @@ use mainstay_types::{Index, NodeId};
 use mainstay_wal::Mark;
 use tracing::{info, warn};
 
+use self::log_memory::LogMemory;
+use self::retention::Retention;
+use self::wal_writer::{HandOver, WalWriter};
 use super::Settings;
-use super::log_memory::LogMemory;
-use super::retention::Retention;
-use super::wal_writer::{HandOver, WalWriter};
 use crate::common::error::ServeError;
 use crate::transport::Transport;
 

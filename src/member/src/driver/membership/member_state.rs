@@ -20,19 +20,19 @@ use mainstay_store::machine::Reader;
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 use tracing::{error, info, warn};
 
-use super::Settings;
-use super::membership_logging::log_changes;
-use super::stalls::Stall;
+use super::logging::log_changes;
 use crate::common::StopReason;
 use crate::common::disk_space::DiskSpace;
 use crate::common::status::NodeStatus;
+use crate::driver::Settings;
+use crate::driver::applying::stalls::Stall;
 
 /// How long a removed member keeps running, so that it can tell the others what is committed. The
 /// value is etcd's.
 const REMOVED_LINGER: Duration = Duration::from_secs(1);
 
 /// This member's view of its cluster, and its reason to stop, if any.
-pub(super) struct MemberState {
+pub(in crate::driver) struct MemberState {
     own: NodeId,
     status: latest::Sender<NodeStatus>,
     /// The members when their changes were last logged.
@@ -55,7 +55,11 @@ pub(super) struct MemberState {
 }
 
 impl MemberState {
-    pub(super) fn new(own: NodeId, reader: &Reader, status: latest::Sender<NodeStatus>) -> Self {
+    pub(in crate::driver) fn new(
+        own: NodeId,
+        reader: &Reader,
+        status: latest::Sender<NodeStatus>,
+    ) -> Self {
         Self {
             own,
             status,
@@ -72,22 +76,22 @@ impl MemberState {
     }
 
     /// Returns the current members.
-    pub(super) fn members(&self) -> &Membership {
+    pub(in crate::driver) fn members(&self) -> &Membership {
         &self.members
     }
 
     /// Tells whether the alarm CORRUPT names this member.
-    pub(super) fn is_corrupt(&self) -> bool {
+    pub(in crate::driver) fn is_corrupt(&self) -> bool {
         self.is_corrupt
     }
 
     /// Returns when this member last learned of a new leader.
-    pub(super) fn leader_since(&self) -> Option<Instant> {
+    pub(in crate::driver) fn leader_since(&self) -> Option<Instant> {
         self.leader_since
     }
 
     /// Notes who leads now. Returns whether it is a new leader.
-    pub(super) fn leader_changed(&mut self, soft: SoftState, now: Instant) -> bool {
+    pub(in crate::driver) fn leader_changed(&mut self, soft: SoftState, now: Instant) -> bool {
         let was = self.status.borrow().leader;
         match soft.leader {
             Some(leader) if was != soft.leader => {
@@ -109,7 +113,7 @@ impl MemberState {
     }
 
     /// Logs the changes of the members.
-    pub(super) fn members_changed(&mut self, members: &Arc<Membership>) {
+    pub(in crate::driver) fn members_changed(&mut self, members: &Arc<Membership>) {
         log_changes(&self.members, members, self.own);
         if self.members.fence() != members.fence() {
             warn!(fence = ?members.fence(), "the fence for the return to etcd has changed");
@@ -121,7 +125,7 @@ impl MemberState {
     }
 
     /// Notes whether the alarm CORRUPT names this member now, and which alarms are on.
-    pub(super) fn alarms_changed(&mut self, reader: &Reader, metrics: &Metrics) {
+    pub(in crate::driver) fn alarms_changed(&mut self, reader: &Reader, metrics: &Metrics) {
         self.is_corrupt = reader.is_corrupt(self.own);
         let alarms = &metrics.alarms;
         alarms.all().iter().for_each(|(_, on)| on.set(0));
@@ -136,7 +140,7 @@ impl MemberState {
     /// NB: If a leader removes itself, it may be the only member that knows that the removal is
     /// committed. The other member of a cluster of two cannot find this out alone. So the leader
     /// must not stop before it has told the others.
-    pub(super) fn removed(&mut self, from: Instant) {
+    pub(in crate::driver) fn removed(&mut self, from: Instant) {
         if self.removed.is_none() {
             info!("this member was removed from the cluster");
         }
@@ -145,17 +149,17 @@ impl MemberState {
 
     /// Returns when a removed leader stops waiting for a successor, and sends the membership
     /// responses that it has held back.
-    pub(super) fn release_at(&self) -> Option<Instant> {
+    pub(in crate::driver) fn release_at(&self) -> Option<Instant> {
         self.removed.map(|since| since + REMOVED_LINGER / 2)
     }
 
     /// Returns when this member stops because it was removed.
-    pub(super) fn ends_at(&self) -> Option<Instant> {
+    pub(in crate::driver) fn ends_at(&self) -> Option<Instant> {
         self.removed.map(|since| since + REMOVED_LINGER)
     }
 
     /// Stops this member, because a write or a check of its data has failed.
-    pub(super) fn fail(&mut self, reason: &str, disk_space: &DiskSpace) {
+    pub(in crate::driver) fn fail(&mut self, reason: &str, disk_space: &DiskSpace) {
         // If the disk is full, LMDB may report only an I/O error. So the message mentions the free
         // space.
         let free = disk_space.free_bytes().filter(|_| disk_space.is_short());
@@ -168,7 +172,7 @@ impl MemberState {
     }
 
     /// Stops this member because of a fault in its data. Only the first failure is kept.
-    pub(super) fn found(&mut self, finding: Finding, reason: String) {
+    pub(in crate::driver) fn found(&mut self, finding: Finding, reason: String) {
         if self.failed.is_none() {
             error!(?finding, error = reason, "stopping because of the data of this member");
             (self.finding, self.failed) = (Some(finding), Some(StopReason::Failed(reason)));
@@ -176,32 +180,32 @@ impl MemberState {
     }
 
     /// Returns the fault in this member's data that makes it stop, if any.
-    pub(super) fn finding(&self) -> Option<Finding> {
+    pub(in crate::driver) fn finding(&self) -> Option<Finding> {
         self.finding
     }
 
     /// Notes that the leader of `term` contradicts an entry that this member has committed. Returns
     /// the time since the first contradiction in that term.
-    pub(super) fn contradicted(&mut self, term: Term, now: Instant) -> Duration {
+    pub(in crate::driver) fn contradicted(&mut self, term: Term, now: Instant) -> Duration {
         self.contradicted.take_if(|(known, _)| *known != term);
         now - self.contradicted.get_or_insert((term, now)).1
     }
 
     /// Returns the failure, if there was one.
-    pub(super) fn failure(&self) -> Option<&StopReason> {
+    pub(in crate::driver) fn failure(&self) -> Option<&StopReason> {
         self.failed.as_ref()
     }
 
     /// Checks whether the log has made no progress for longer than the request timeout. Called once
     /// per heartbeat interval.
-    pub(super) fn tick(&mut self, node: &Node, settings: &Settings) {
+    pub(in crate::driver) fn tick(&mut self, node: &Node, settings: &Settings) {
         self.log_stall.tick(written(node), node.last().index);
         let lasted = settings.heartbeat_interval * self.log_stall.ticks(written(node));
         self.is_stall_long = lasted > settings.request_timeout;
     }
 
     /// Publishes the state. The driver does this before it sends responses.
-    pub(super) fn publish(&self, node: &Node, applied: LogPosition) {
+    pub(in crate::driver) fn publish(&self, node: &Node, applied: LogPosition) {
         self.status.send_if_modified(|published| {
             published.is_stalled = self.is_stall_long && self.log_stall.ticks(written(node)) > 0;
             let was_corrupt = std::mem::replace(&mut published.is_corrupt, self.is_corrupt);
@@ -214,13 +218,13 @@ impl MemberState {
     }
 
     /// See [`NodeStatus::barrier_is_open`].
-    pub(super) fn barrier_is_open(&self) -> bool {
+    pub(in crate::driver) fn barrier_is_open(&self) -> bool {
         self.status.borrow().barrier_is_open
     }
 
     /// Makes linearizable reads go through the driver again. The only member of a cluster lets them
     /// skip the read barrier while it has applied all committed entries.
-    pub(super) fn close_barrier(&self) {
+    pub(in crate::driver) fn close_barrier(&self) {
         if self.barrier_is_open() {
             self.status.send_if_modified(|status| {
                 status.barrier_is_open = false;
@@ -230,19 +234,19 @@ impl MemberState {
     }
 
     /// Publishes that this member is about to stop.
-    pub(super) fn drain(&self) {
+    pub(in crate::driver) fn drain(&self) {
         self.status.send_modify(|status| status.is_draining = true);
     }
 
     /// Publishes why this member has stopped.
-    pub(super) fn stopped(&self, reason: &StopReason) {
+    pub(in crate::driver) fn stopped(&self, reason: &StopReason) {
         self.close_barrier();
         self.status.send_modify(|status| status.stopped = Some(reason.clone()));
     }
 
     /// Asserts that the cached members and alarm match the state machine. Call it only when the
     /// driver has handled the results of all applied entries.
-    pub(super) fn check(&self, reader: &Reader) {
+    pub(in crate::driver) fn check(&self, reader: &Reader) {
         assert!(self.status.borrow().stopped.is_none(), "a stopped member takes another turn");
         assert_eq!(self.members, reader.members(), "a change of the members was missed");
         let is_corrupt = reader.is_corrupt(self.own);

@@ -30,6 +30,8 @@
 //!   If that member is down, the cluster waits for it. If it is lost for ever, a waiting member
 //!   without a placeholder can continue with `--force-new-cluster`.
 
+pub(super) mod importing;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 

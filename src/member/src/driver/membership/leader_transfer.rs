@@ -14,10 +14,10 @@ use mainstay_types::NodeId;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-use super::Settings;
-use super::consensus::Consensus;
 use crate::common::error::ServeError;
 use crate::common::hex;
+use crate::driver::Settings;
+use crate::driver::consensus::Consensus;
 
 /// How long a leader that stops waits for the next one. A transfer that works takes milliseconds.
 const STOP_TRANSFER_MAX: Duration = Duration::from_secs(2);
@@ -39,14 +39,14 @@ struct Stopping {
 
 /// The transfers that somebody waits for.
 #[derive(Default)]
-pub(super) struct Transfers {
+pub(in crate::driver) struct Transfers {
     requested: Option<Transfer>,
     stopping: Option<Stopping>,
 }
 
 impl Transfers {
     /// Transfers leadership to another voter, because an operator wants it.
-    pub(super) fn start(
+    pub(in crate::driver) fn start(
         &mut self,
         to: NodeId,
         reply: oneshot::Sender<Result<(), ServeError>>,
@@ -76,7 +76,7 @@ impl Transfers {
     }
 
     /// Responds to the operator if the transfer takes too long.
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(in crate::driver) fn expire(&mut self, now: Instant) {
         if let Some(late) = self.requested.take_if(|transfer| transfer.deadline <= now) {
             let _ = late.reply.send(Err(ServeError::TransferTimeout));
         }
@@ -84,7 +84,7 @@ impl Transfers {
 
     /// Notes that this member must stop. If it leads, returns the voter to which the caller should
     /// first transfer leadership. Connected voters are preferred, and then the longest log.
-    pub(super) fn start_stop(
+    pub(in crate::driver) fn start_stop(
         &mut self,
         done: oneshot::Sender<()>,
         now: Instant,
@@ -124,13 +124,13 @@ impl Transfers {
     }
 
     /// Tells whether this member has to stop.
-    pub(super) fn is_stopping(&self) -> bool {
+    pub(in crate::driver) fn is_stopping(&self) -> bool {
         self.stopping.is_some()
     }
 
     /// Tells whether a stop was requested, and its leadership transfer, if any, has ended or timed
     /// out.
-    pub(super) fn may_stop(&self, now: Instant, node: &Node) -> bool {
+    pub(in crate::driver) fn may_stop(&self, now: Instant, node: &Node) -> bool {
         let Some(stopping) = &self.stopping else { return false };
         let Some((began, deadline)) = stopping.transfer else { return true };
         if let Some(leader) = node.leader().filter(|leader| *leader != node.id()) {
@@ -146,7 +146,7 @@ impl Transfers {
 
     /// Updates the pending leadership transfers after this member has stepped down. `leader` is the
     /// new leader, if already known.
-    pub(super) fn lost_leadership_to(
+    pub(in crate::driver) fn lost_leadership_to(
         &mut self,
         leader: Option<NodeId>,
         now: Instant,
@@ -167,21 +167,21 @@ impl Transfers {
     }
 
     /// Responds to the operator, because the member stops.
-    pub(super) fn stop(&mut self) {
+    pub(in crate::driver) fn stop(&mut self) {
         if let Some(transfer) = self.requested.take() {
             let _ = transfer.reply.send(Err(ServeError::Stopped));
         }
     }
 
     /// Tells the caller who wanted this member to stop that it has stopped.
-    pub(super) fn stopped(self) {
+    pub(in crate::driver) fn stopped(self) {
         if let Some(stopping) = self.stopping {
             let _ = stopping.done.send(());
         }
     }
 
     /// Asserts that only a leader has a transfer that an operator waits for.
-    pub(super) fn check(&self, node: &Node) {
+    pub(in crate::driver) fn check(&self, node: &Node) {
         let Some(transfer) = &self.requested else { return };
         assert_ne!(transfer.to, node.id(), "a transfer to this member itself");
         let knows_another = node.leader().is_some_and(|leader| leader != node.id());

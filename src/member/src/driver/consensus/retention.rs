@@ -18,7 +18,7 @@ use crate::transport::STALL_MAX;
 
 /// The peers for which the leader keeps WAL entries, so that they can catch up without a snapshot.
 #[derive(Default)]
-pub(super) struct Retention(BTreeMap<NodeId, Kept>);
+pub(in crate::driver) struct Retention(BTreeMap<NodeId, Kept>);
 
 struct Kept {
     /// The last entry that the peer has, or that its snapshot has.
@@ -42,12 +42,12 @@ enum Phase {
 
 impl Retention {
     /// Notes that a snapshot up to `at` is being sent.
-    pub(super) fn snapshot_begun(&mut self, peer: NodeId, at: Index) {
+    pub(in crate::driver) fn snapshot_begun(&mut self, peer: NodeId, at: Index) {
         self.0.insert(peer, Kept { at, moved: Instant::default(), phase: Phase::Snapshot });
     }
 
     /// Notes the end of a snapshot's transfer.
-    pub(super) fn snapshot_ended(&mut self, peer: NodeId, ok: bool, now: Instant) {
+    pub(in crate::driver) fn snapshot_ended(&mut self, peer: NodeId, ok: bool, now: Instant) {
         if let Some(kept) = self.0.get_mut(&peer) {
             (kept.moved, kept.phase) = (now, if ok { Phase::CatchingUp } else { Phase::Following });
         }
@@ -56,7 +56,7 @@ impl Retention {
     /// Updates each peer's position, and stops keeping entries for peers that are gone or stalled.
     /// `base` is the index just before the in-memory log, so a peer below it needs entries from
     /// disk.
-    pub(super) fn update(
+    pub(in crate::driver) fn update(
         &mut self,
         peers: &BTreeMap<NodeId, PeerStatus>,
         base: Index,
@@ -85,7 +85,7 @@ impl Retention {
     }
 
     /// Returns the lowest index that the WAL must keep for a peer, or `None` if no peer is tracked.
-    pub(super) fn first(&self) -> Option<Index> {
+    pub(in crate::driver) fn first(&self) -> Option<Index> {
         self.0.values().map(|kept| kept.at).min()
     }
 }

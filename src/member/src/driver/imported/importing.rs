@@ -6,20 +6,20 @@ use mainstay_runtime::Instant;
 use mainstay_types::{Index, NodeId};
 use tracing::info;
 
-use super::Driver;
-use super::applying::Task;
-use super::imported::{Imported, Step};
-use super::snapshots::Staged;
+use super::{Imported, Step};
+use crate::driver::Driver;
+use crate::driver::applying::Task;
+use crate::driver::snapshots::Staged;
 
 impl Driver {
     /// Tells whether the entries that were held back during an import can be applied now.
-    pub(super) fn has_parked_work(&self) -> bool {
+    pub(in crate::driver) fn has_parked_work(&self) -> bool {
         self.applier.is_idle() && self.imported.as_ref().is_some_and(Imported::is_settled)
     }
 
     /// Applies the entries that were held back during an import from etcd, stopping at the deadline
     /// `until`. Ends the import when none are left.
-    pub(super) fn apply_parked(&mut self, until: Instant) {
+    pub(in crate::driver) fn apply_parked(&mut self, until: Instant) {
         while self.has_parked_work()
             && self.member.failure().is_none()
             && let Some(imported) = &mut self.imported
@@ -38,7 +38,7 @@ impl Driver {
     }
 
     /// Carries out the next action of an imported member that lacks the state of the cluster.
-    pub(super) fn seek_state(&mut self, now: Instant) {
+    pub(in crate::driver) fn seek_state(&mut self, now: Instant) {
         let Some(imported) = &mut self.imported else { return };
         match imported.next_step(now, self.consensus.node()) {
             Some(Step::Propose(op)) => self.propose_own(op),
@@ -50,7 +50,7 @@ impl Driver {
     /// If this member leads, sends a snapshot to each imported member in `wanted`. Those members
     /// have asked for one with a `StateWanted` entry. A leader that is still completing its own
     /// import sends nothing. Each snapshot must include the entry at `at_least`.
-    pub(super) fn serve_wanted_states(&mut self, wanted: &[NodeId], at_least: Index) {
+    pub(in crate::driver) fn serve_wanted_states(&mut self, wanted: &[NodeId], at_least: Index) {
         let node = self.consensus.node();
         if node.role() != Role::Leader || self.imported.is_some() {
             return;
@@ -66,7 +66,7 @@ impl Driver {
     ///
     /// A snapshot whose position is not in the log takes the normal path, which replaces the log
     /// too.
-    pub(super) fn keep_state(&mut self, state: Staged) -> Option<Staged> {
+    pub(in crate::driver) fn keep_state(&mut self, state: Staged) -> Option<Staged> {
         let node = self.consensus.node();
         let replaces_log =
             node.wants_snapshot(state.meta.position) || node.status().installing.is_some();
@@ -87,7 +87,7 @@ impl Driver {
 
     /// Installs the snapshot that `keep_state` has kept, once the log is committed up to its
     /// position.
-    pub(super) fn use_arrived_state(&mut self) {
+    pub(in crate::driver) fn use_arrived_state(&mut self) {
         if let Some(state) = self.imported.as_mut().and_then(Imported::take_state) {
             self.snapshots.switch_store(state, /* keeps_log */ true, &mut self.applier);
         }

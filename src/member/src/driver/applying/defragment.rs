@@ -32,11 +32,11 @@ use mainstay_store::machine::Reader;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
-use super::Settings;
-use super::event::Event;
 use crate::common::disk_space::DiskSpace;
 use crate::common::error::ServeError;
 use crate::common::store_cleanup::remove_when_closed;
+use crate::driver::Settings;
+use crate::driver::event::Event;
 
 /// The bytes that one step copies. Writing and syncing them takes tens of milliseconds. With
 /// smaller steps, the copy takes longer and delays WAL syncs more often.
@@ -53,7 +53,7 @@ const INSTALL_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) type Reply = oneshot::Sender<Result<(), ServeError>>;
 
 /// Runs one defragmentation at a time, and tracks the callers that wait for one.
-pub(super) struct Defragmentation {
+pub(in crate::driver) struct Defragmentation {
     parts: Parts,
     metrics: Arc<Metrics>,
     /// The callers that wait for the running defragmentation. `None` if none is running.
@@ -63,7 +63,7 @@ pub(super) struct Defragmentation {
 }
 
 impl Defragmentation {
-    pub(super) fn new(
+    pub(in crate::driver) fn new(
         runtime: &Runtime,
         [worker, remover]: [Worker; 2],
         stores: PathBuf,
@@ -80,14 +80,14 @@ impl Defragmentation {
     }
 
     /// Begins a defragmentation, or lets the caller wait for the next one.
-    pub(super) fn request(&mut self, reply: Reply, reader: &Reader) {
+    pub(in crate::driver) fn request(&mut self, reply: Reply, reader: &Reader) {
         self.waiting.push(reply);
         self.begin(reader);
     }
 
     /// Responds to the callers, and begins the next defragmentation if somebody waits for it.
     /// Returns an error if the run has left the store in an unknown state.
-    pub(super) fn ended(
+    pub(in crate::driver) fn ended(
         &mut self,
         result: &Result<(), ServeError>,
         took: Duration,
@@ -134,7 +134,7 @@ impl Defragmentation {
     }
 
     /// Asserts that callers are queued only while a defragmentation is running.
-    pub(super) fn check(&self) {
+    pub(in crate::driver) fn check(&self) {
         let waits = self.waiting.len();
         assert!(self.current.is_some() || waits == 0, "{waits} callers wait for no run");
     }

@@ -30,7 +30,7 @@ const DECAY: Duration = Duration::from_secs(1);
 
 /// Computes the pause between WAL syncs on a throttled disk. See the module docs.
 #[derive(Default)]
-pub(super) struct SyncPacer {
+pub(in crate::driver) struct SyncPacer {
     /// An estimate of the median duration of a sync.
     usual: Option<Duration>,
     pause: Duration,
@@ -44,7 +44,7 @@ pub(super) struct SyncPacer {
 impl SyncPacer {
     /// Updates the pause after a sync that ended at `now`. `writers` is the number of entries that
     /// were in the sync or arrived during it. Each entry stands for one concurrent writer.
-    pub(super) fn synced(&mut self, now: Instant, took: Duration, writers: usize) {
+    pub(in crate::driver) fn synced(&mut self, now: Instant, took: Duration, writers: usize) {
         let usual = *self.usual.get_or_insert(took);
         // Track the median by moving the estimate a small step towards each sample.
         let step = usual / 16 + Duration::from_micros(1);
@@ -59,7 +59,7 @@ impl SyncPacer {
 
     /// Returns how much longer to wait for more entries, or `None` to sync now. `entries` is the
     /// number already queued. Once it reaches one per writer, no more are expected.
-    pub(super) fn pause(&self, now: Instant, entries: usize) -> Option<Duration> {
+    pub(in crate::driver) fn pause(&self, now: Instant, entries: usize) -> Option<Duration> {
         let left = (self.synced_at + self.pause).saturating_since(now);
         (left >= PAUSE_MIN && (1..self.writers).contains(&entries)).then_some(left)
     }

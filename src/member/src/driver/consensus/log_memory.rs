@@ -19,7 +19,7 @@ use std::collections::{BTreeSet, VecDeque};
 use mainstay_raft::{Node, Role};
 use mainstay_types::{Index, NodeId};
 
-use super::requests::Lanes;
+use crate::driver::requests::backpressure::Lanes;
 
 /// The most bytes of applied entries that stay in memory, even if the pool is larger.
 const APPLIED_BYTES_MAX: usize = 64 << 20;
@@ -32,7 +32,7 @@ const ENTRY_BYTES: u64 = 96;
 const LAG_ELECTIONS: usize = 2;
 
 /// Decides when to trim the in-memory log and when to apply backpressure. See the module docs.
-pub(super) struct LogMemory {
+pub(in crate::driver) struct LogMemory {
     limit: usize,
     /// The log's last index at each of the last `lag_ticks` ticks, oldest first. A follower that
     /// has not reached the oldest one lags too much to be waited for.
@@ -43,19 +43,19 @@ pub(super) struct LogMemory {
 }
 
 /// Returns the memory of the entries after `index`.
-pub(super) fn bytes_after(node: &Node, index: Index) -> usize {
+pub(in crate::driver) fn bytes_after(node: &Node, index: Index) -> usize {
     let entries = node.last().index.0.saturating_sub(index.max(node.base().index).0);
     usize::try_from(node.log_bytes_after(index) + entries * ENTRY_BYTES).unwrap_or(usize::MAX)
 }
 
 impl LogMemory {
-    pub(super) fn new(limit: usize, election_ticks: u32) -> Self {
+    pub(in crate::driver) fn new(limit: usize, election_ticks: u32) -> Self {
         let lag_ticks = LAG_ELECTIONS * election_ticks as usize;
         Self { limit, ends: VecDeque::new(), lag_ticks, absent: BTreeSet::new() }
     }
 
     /// Notes that a heartbeat interval has passed.
-    pub(super) fn tick(&mut self, node: &Node) {
+    pub(in crate::driver) fn tick(&mut self, node: &Node) {
         if self.ends.len() >= self.lag_ticks {
             self.ends.pop_front();
         }
@@ -63,12 +63,12 @@ impl LogMemory {
     }
 
     /// Notes that a peer has sent a message.
-    pub(super) fn heard(&mut self, peer: NodeId) {
+    pub(in crate::driver) fn heard(&mut self, peer: NodeId) {
         self.absent.remove(&peer);
     }
 
     /// Notes that the connection to a peer has failed.
-    pub(super) fn lost(&mut self, peer: NodeId) {
+    pub(in crate::driver) fn lost(&mut self, peer: NodeId) {
         self.absent.insert(peer);
     }
 
@@ -76,7 +76,7 @@ impl LogMemory {
     /// ones are admitted until the backlog fills half of the limit, and small ones until three
     /// quarters. The rest is for internal proposals. A follower always has room, because it only
     /// forwards proposals.
-    pub(super) fn room(&self, node: &Node) -> Lanes<bool> {
+    pub(in crate::driver) fn room(&self, node: &Node) -> Lanes<bool> {
         if node.role() != Role::Leader {
             return Lanes { small: true, large: true };
         }
@@ -95,7 +95,7 @@ impl LogMemory {
     ///
     /// NB: A follower refuses entries only while it can shrink its backlog by applying or syncing.
     /// Otherwise, it could deadlock, because committing the backlog may take one more entry.
-    pub(super) fn is_full(&self, node: &Node) -> bool {
+    pub(in crate::driver) fn is_full(&self, node: &Node) -> bool {
         let is_working = node.applied() < node.commit() || node.persisted() < node.last().index;
         is_working && bytes_after(node, done(node)) >= self.limit / 8 * 7
     }
@@ -103,7 +103,7 @@ impl LogMemory {
     /// Returns the index up to which the log must be trimmed to fit its memory pool. `other_bytes`
     /// is the part of the pool that is used for something else. Returns `None` if the log fits, or
     /// if nothing can be trimmed.
-    pub(super) fn excess(&self, node: &Node, other_bytes: usize) -> Option<Index> {
+    pub(in crate::driver) fn excess(&self, node: &Node, other_bytes: usize) -> Option<Index> {
         let (mut low, mut high) = (node.base().index, done(node));
         let most =
             self.limit.saturating_sub(other_bytes).min(bytes_after(node, high) + APPLIED_BYTES_MAX);

@@ -19,9 +19,9 @@ use mainstay_types::{Index, NodeId};
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use super::consensus::Consensus;
-use super::event::Event;
 use crate::common::hex;
+use crate::driver::consensus::Consensus;
+use crate::driver::event::Event;
 
 /// How long a stalled leader waits before it asks a voter for its applied index. The voter needs
 /// that time to apply the latest commits.
@@ -44,27 +44,27 @@ const BACKOFF_MAX: u32 = 16;
 /// Counts the ticks for which a log index has been stuck below its goal. It counts ticks instead of
 /// time, so that a suspended process does not appear stalled.
 #[derive(Default)]
-pub(super) struct Stall {
+pub(in crate::driver) struct Stall {
     at: Index,
     ticks: u32,
 }
 
 impl Stall {
     /// Counts one tick. `at` is the current index, and `goal` is the index that it should reach.
-    pub(super) fn tick(&mut self, at: Index, goal: Index) {
+    pub(in crate::driver) fn tick(&mut self, at: Index, goal: Index) {
         let ticks = if at < goal { self.ticks(at).saturating_add(1) } else { 0 };
         *self = Self { at, ticks };
     }
 
     /// Returns the length of the stall in ticks, or 0 if the current index `at` has moved since the
     /// last tick.
-    pub(super) fn ticks(&self, at: Index) -> u32 {
+    pub(in crate::driver) fn ticks(&self, at: Index) -> u32 {
         if at == self.at { self.ticks } else { 0 }
     }
 }
 
 /// Transfers leadership away from a leader that has stopped applying entries.
-pub(super) struct Handover {
+pub(in crate::driver) struct Handover {
     events: mpsc::UnboundedSender<Event>,
     election_ticks: u32,
     stall: Stall,
@@ -75,14 +75,17 @@ pub(super) struct Handover {
 }
 
 impl Handover {
-    pub(super) fn new(election_ticks: u32, events: mpsc::UnboundedSender<Event>) -> Self {
+    pub(in crate::driver) fn new(
+        election_ticks: u32,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Self {
         let stall = Stall::default();
         Self { events, election_ticks, stall, has_given_way: false, backoff: 1, calm_ticks: 0 }
     }
 
     /// Counts a tick. If this leader has stalled for too long, asks the voters for their applied
     /// index, and reports the first up-to-date one in [`Event::Successor`].
-    pub(super) fn tick(&mut self, consensus: &Consensus, reader: &Reader) {
+    pub(in crate::driver) fn tick(&mut self, consensus: &Consensus, reader: &Reader) {
         let node = consensus.node();
         let (applied, commit) = (node.applied(), node.commit());
         let is_blocking = !consensus.memory().room(node).large;
@@ -118,7 +121,12 @@ impl Handover {
     }
 
     /// Transfers leadership, unless the stall has ended meanwhile.
-    pub(super) fn give_way(&mut self, to: NodeId, stalled_at: Index, consensus: &mut Consensus) {
+    pub(in crate::driver) fn give_way(
+        &mut self,
+        to: NodeId,
+        stalled_at: Index,
+        consensus: &mut Consensus,
+    ) {
         let node = consensus.node();
         if node.role() == Role::Leader && node.applied() == stalled_at {
             warn!(to = hex(to), "giving leadership away, because this member applies no entries");

@@ -2,8 +2,8 @@
 //! operators who change the members, and the leader's lease clock.
 //!
 //! [`RequestIds`] lead from an applied entry back to its caller. Each kind of caller has a module
-//! of its own: [`requests`](super::requests), [`proposals`](super::proposals),
-//! [`reads`](super::reads), [`membership_changes`](super::membership_changes) and
+//! of its own: [`requests`](super::backpressure), [`proposals`](super::proposals),
+//! [`reads`](super::reads), [`membership_changes`](crate::driver::membership::changes) and
 //! [`leases`](super::leases).
 //!
 //! Invariants:
@@ -27,17 +27,17 @@ use mainstay_store::cluster::Change;
 use mainstay_store::machine::{Applied, Reader};
 use mainstay_types::{Index, Term};
 
-use super::Settings;
-use super::event::MembersReply;
+use super::backpressure::{Proposed, Requests};
 use super::leases::LeaderLeases;
-use super::membership_changes::MembershipChanges;
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::replies::Replies;
-use super::requests::{Proposed, Requests};
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::common::timeout_cause::TimeoutCause;
+use crate::driver::Settings;
+use crate::driver::event::MembersReply;
+use crate::driver::membership::changes::MembershipChanges;
 
 /// How long a call waits for a membership change. Callers usually give up earlier.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -49,7 +49,7 @@ const READ_RETRY: Duration = Duration::from_millis(500);
 const NEXT_LEADER_RETRY: Duration = Duration::from_millis(10);
 
 /// All callers of one member. See the module docs.
-pub(super) struct PendingRequests {
+pub(in crate::driver) struct PendingRequests {
     ids: Arc<RequestIds>,
     requests: Requests,
     proposals: Proposals,
@@ -62,7 +62,7 @@ pub(super) struct PendingRequests {
 }
 
 impl PendingRequests {
-    pub(super) fn new(runtime: &Runtime, settings: &Settings) -> Self {
+    pub(in crate::driver) fn new(runtime: &Runtime, settings: &Settings) -> Self {
         Self {
             ids: Arc::new(RequestIds::new(settings.id, settings.boot)),
             requests: Requests::new(settings.budget.limit(Pool::Log), settings.priority_requests),
@@ -77,33 +77,33 @@ impl PendingRequests {
     }
 
     /// Returns the generator of request ids.
-    pub(super) fn ids(&self) -> Arc<RequestIds> {
+    pub(in crate::driver) fn ids(&self) -> Arc<RequestIds> {
         self.ids.clone()
     }
 
     /// Returns the queued proposals, which have not been passed to the node yet.
-    pub(super) fn requests(&mut self) -> &mut Requests {
+    pub(in crate::driver) fn requests(&mut self) -> &mut Requests {
         &mut self.requests
     }
 
     /// Returns the proposals that were passed to the node and await their outcome.
-    pub(super) fn proposals(&mut self) -> &mut Proposals {
+    pub(in crate::driver) fn proposals(&mut self) -> &mut Proposals {
         &mut self.proposals
     }
 
     /// Returns the read barriers.
-    pub(super) fn reads(&mut self) -> &mut Reads {
+    pub(in crate::driver) fn reads(&mut self) -> &mut Reads {
         &mut self.reads
     }
 
     /// Returns the lease clock and the callers that wait for it.
-    pub(super) fn leases(&mut self) -> &mut LeaderLeases {
+    pub(in crate::driver) fn leases(&mut self) -> &mut LeaderLeases {
         &mut self.leases
     }
 
     /// Registers a client's proposal and returns it. Pass it to the node while the term is still
     /// `term`. Returns `None` if the caller has given up.
-    pub(super) fn propose(
+    pub(in crate::driver) fn propose(
         &mut self,
         proposed: Proposed,
         now: Instant,
@@ -122,7 +122,7 @@ impl PendingRequests {
     }
 
     /// Returns the proposal for an operation that no client waits for.
-    pub(super) fn propose_own(&mut self, op: Op) -> Proposal {
+    pub(in crate::driver) fn propose_own(&mut self, op: Op) -> Proposal {
         let id = self.ids.next();
         self.leases.proposed(id, &op);
         let command = Command::own(id, op);
@@ -131,7 +131,7 @@ impl PendingRequests {
     }
 
     /// Returns the proposal for a change of the members, unless its caller has given up.
-    pub(super) fn propose_change(
+    pub(in crate::driver) fn propose_change(
         &mut self,
         change: &Change,
         by: Option<&Principal>,
@@ -147,12 +147,12 @@ impl PendingRequests {
     }
 
     /// Returns the proposals that were lost. Pass them to the node again while the term is `term`.
-    pub(super) fn propose_again(&mut self, term: Term) -> Vec<Proposal> {
+    pub(in crate::driver) fn propose_again(&mut self, term: Term) -> Vec<Proposal> {
         self.proposals.retry(term)
     }
 
     /// Handles a proposal that the node did not accept.
-    pub(super) fn rejected(&mut self, rejected: RejectedProposal, now: Instant) {
+    pub(in crate::driver) fn rejected(&mut self, rejected: RejectedProposal, now: Instant) {
         let Some(id) = self.ids.rejected(rejected.id) else { return };
         if self.membership_changes.rejected(id, rejected.reason) {
             return;
@@ -163,7 +163,7 @@ impl PendingRequests {
 
     /// Returns the id of one ReadIndex request for all new linearizable reads and lease renewals.
     /// The caller passes it to the Raft node. Returns `None` if nothing needs a request.
-    pub(super) fn ask_for_read(&mut self, now: Instant) -> Option<ReadId> {
+    pub(in crate::driver) fn ask_for_read(&mut self, now: Instant) -> Option<ReadId> {
         let id = self
             .reads
             .ask(now)
@@ -174,7 +174,12 @@ impl PendingRequests {
 
     /// Passes the ReadIndex results in `ready` to the waiting reads and lease renewals. Reads whose
     /// index is at most `applied` are released at once.
-    pub(super) fn on_read_indexes(&mut self, ready: &Ready, applied: Index, now: Instant) {
+    pub(in crate::driver) fn on_read_indexes(
+        &mut self,
+        ready: &Ready,
+        applied: Index,
+        now: Instant,
+    ) {
         for read in &ready.reads {
             self.leases.quorum_confirmed(read.id, &mut self.replies);
             if buggify!("driver_asks_for_reads_again") {
@@ -196,7 +201,7 @@ impl PendingRequests {
     }
 
     /// Handles the outcomes of applied entries, whose events are already published.
-    pub(super) fn applied(
+    pub(in crate::driver) fn applied(
         &mut self,
         entries: &[Entry],
         applied: &mut Applied,
@@ -220,52 +225,52 @@ impl PendingRequests {
     }
 
     /// Opens the read barriers that wait for entries up to `applied`.
-    pub(super) fn open_reads(&mut self, applied: Index) {
+    pub(in crate::driver) fn open_reads(&mut self, applied: Index) {
         self.reads.applied(applied, &mut self.replies);
     }
 
     /// Handles the first applied entry of a new term. Proposals of earlier terms that still wait
     /// are lost.
-    pub(super) fn term_began(&mut self, term: Term) {
+    pub(in crate::driver) fn term_began(&mut self, term: Term) {
         self.proposals.term_began(term);
         self.membership_changes.term_began(term);
     }
 
     /// Handles an installed snapshot, which may already include the effects of pending proposals.
-    pub(super) fn snapshot_installed(&mut self) {
+    pub(in crate::driver) fn snapshot_installed(&mut self) {
         self.proposals.snapshot_installed();
         self.membership_changes.snapshot_installed();
     }
 
     /// Handles a peer's report that this member was removed.
-    pub(super) fn told_removed(&mut self, reader: &Reader) {
+    pub(in crate::driver) fn told_removed(&mut self, reader: &Reader) {
         self.membership_changes.told_removed(reader);
     }
 
     /// Tells whether responses about membership changes are held back, because this leader was
     /// removed.
-    pub(super) fn holds_responses(&self) -> bool {
+    pub(in crate::driver) fn holds_responses(&self) -> bool {
         self.membership_changes.holds()
     }
 
     /// Sends the responses that were held back.
-    pub(super) fn release_responses(&mut self) {
+    pub(in crate::driver) fn release_responses(&mut self) {
         self.membership_changes.release();
     }
 
     /// Sends the responses that were collected in this turn.
-    pub(super) fn send_responses(&mut self) {
+    pub(in crate::driver) fn send_responses(&mut self) {
         self.replies.end_turn();
     }
 
     /// Returns the next time at which a read asks again or the lease clock has something to do.
-    pub(super) fn wake_at(&self) -> Option<Instant> {
+    pub(in crate::driver) fn wake_at(&self) -> Option<Instant> {
         self.reads.wake_at().into_iter().chain(self.leases.wake_at()).min()
     }
 
     /// Fails the requests whose deadline has passed. `seen` returns what this member knows about
     /// the probable cause.
-    pub(super) fn expire(&mut self, now: Instant, seen: impl Fn() -> TimeoutCause) {
+    pub(in crate::driver) fn expire(&mut self, now: Instant, seen: impl Fn() -> TimeoutCause) {
         let mut timeout_cause = None;
         let late = self.proposals.expire(now, |deadline| {
             let since = Instant(deadline.0.saturating_sub(self.request_timeout));
@@ -277,12 +282,12 @@ impl PendingRequests {
     }
 
     /// Publishes the number of waiting proposals.
-    pub(super) fn count(&self) {
+    pub(in crate::driver) fn count(&self) {
         self.metrics.proposals_pending.set(self.proposals.len() + self.requests.len());
     }
 
     /// Responds to everybody, because the member stops.
-    pub(super) fn stop(&mut self) {
+    pub(in crate::driver) fn stop(&mut self) {
         self.requests.stop();
         self.proposals.stop();
         self.reads.stop();
@@ -291,7 +296,7 @@ impl PendingRequests {
     }
 
     /// Asserts the invariants of the module and of its parts at the end of a turn.
-    pub(super) fn check(&self, node: &Node) {
+    pub(in crate::driver) fn check(&self, node: &Node) {
         self.requests.check();
         self.proposals.check();
         self.reads.check(node.applied());

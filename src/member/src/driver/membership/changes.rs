@@ -7,7 +7,7 @@
 //! - the members after the change
 //! - the machine's rejection
 //! - the information that the change will never be applied, because Raft rejected it or lost it
-//!   with a leader (see [`proposals`](super::proposals))
+//!   with a leader (see [`proposals`](crate::driver::requests::proposals))
 //! - a timeout, after which the change may still be applied
 //!
 //! This module never repeats a proposal. The caller decides that (`ClusterLink::change_members`),
@@ -26,9 +26,9 @@ use mainstay_store::cluster::Change;
 use mainstay_store::machine::{Reader, conf_change, conf_change_by};
 use mainstay_types::Term;
 
-use super::event::{MembersReply, MembersResult};
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
+use crate::driver::event::{MembersReply, MembersResult};
 
 struct Waiter {
     id: RequestId,

@@ -25,6 +25,10 @@
 //! - [`Applier::applied`] is the last entry that the driver has finished. The store may be one page
 //!   ahead of it.
 
+pub(super) mod defragment;
+pub(super) mod stalls;
+pub(super) mod store_writer;
+
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -42,11 +46,11 @@ use mainstay_watch::Hub;
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
+use self::store_writer::StoreWriter;
 use super::Settings;
 use super::event::{CopyReply, Event};
 use super::snapshots::Opened;
-use super::store_writer::StoreWriter;
-use super::transfer_pause::Backlog;
+use super::snapshots::compaction_pause::Backlog;
 use crate::common::apply_metrics;
 
 /// A task that needs the machine.

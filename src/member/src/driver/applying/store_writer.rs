@@ -1,10 +1,10 @@
 //! Writes applied changes to the store's file, and deletes compacted revisions from it. A request
 //! waits for this only if the disk cannot keep up.
 //!
-//! A batch is closed after [`Settings::flush_interval`](super::Settings), or when the changes in
+//! A batch is closed after [`Settings::flush_interval`](crate::driver::Settings), or when the changes in
 //! memory reach [`FLUSH_BYTES`]. The `store` worker writes the batch in one transaction, together
 //! with the applied index. The same worker runs physical compaction in steps of
-//! [`Settings::compaction_rows`](super::Settings), with a pause between them.
+//! [`Settings::compaction_rows`](crate::driver::Settings), with a pause between them.
 //!
 //! The changes in memory and the dirty pages of their transaction share [`Pool::Store`]. A batch is
 //! also closed when it needs half of that. While the pool is full, the driver applies no entries,
@@ -32,8 +32,8 @@ use mainstay_types::{Index, Revision};
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use super::Settings;
-use super::event::Event;
+use crate::driver::Settings;
+use crate::driver::event::Event;
 
 /// The default for the longest time before an applied entry reaches the store's file. etcd's
 /// default is 100 ms. Here, no request waits for the file. With a longer interval, fewer pages are

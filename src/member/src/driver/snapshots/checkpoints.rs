@@ -22,7 +22,7 @@ use mainstay_store::codec::chunks::{decode_chunk, encode_chunk};
 use mainstay_store::machine::snapshot::{Chunk, Header, Receiver};
 use prost::Message;
 
-use super::snapshots::IncomingError;
+use super::IncomingError;
 
 /// The time between two checkpoints. A transfer that finishes sooner makes no checkpoint.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ impl Label {
 
 /// Periodically makes a partly received store durable, so that its transfer can resume after a
 /// restart.
-pub(super) struct Checkpoints {
+pub(in crate::driver) struct Checkpoints {
     runtime: Runtime,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -70,13 +70,17 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
-    pub(super) fn new(runtime: &Runtime, dir: PathBuf, unwritten: Option<Label>) -> Self {
+    pub(in crate::driver) fn new(
+        runtime: &Runtime,
+        dir: PathBuf,
+        unwritten: Option<Label>,
+    ) -> Self {
         let due = runtime.now() + buggify!("snapshot_checkpoints_early", Duration::ZERO, INTERVAL);
         Self { runtime: runtime.clone(), disk: runtime.disk(), dir, unwritten, due }
     }
 
     /// Makes a checkpoint if one is due.
-    pub(super) fn tick(&mut self, receiver: &mut Receiver) -> Result<(), IncomingError> {
+    pub(in crate::driver) fn tick(&mut self, receiver: &mut Receiver) -> Result<(), IncomingError> {
         if self.runtime.now() >= self.due && receiver.checkpoint()? {
             if let Some(label) = self.unwritten.take() {
                 generations::set_label(&*self.disk, &self.dir, &label.encode())?;
@@ -87,7 +91,7 @@ impl Checkpoints {
     }
 
     /// Deletes the saved `Label`, which makes the store no longer resumable.
-    pub(super) fn end(self) -> std::io::Result<()> {
+    pub(in crate::driver) fn end(self) -> std::io::Result<()> {
         generations::remove_label(&*self.disk, &self.dir)
     }
 }

@@ -26,6 +26,10 @@
 //! [`consensus`](super::consensus) keeps the entries after a sent snapshot, and lets the log start
 //! again after an installed one.
 
+pub(super) mod checkpoints;
+pub(super) mod compaction_pause;
+pub(super) mod installing;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -41,12 +45,12 @@ use mainstay_types::{ClusterId, Index, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
+use self::checkpoints::{Checkpoints, Label};
+use self::compaction_pause::TransferPause;
 use super::Settings;
 use super::applying::{Applier, Task};
-use super::checkpoints::{Checkpoints, Label};
 use super::consensus::Consensus;
 use super::event::{CopyReply, Event, StateCopy};
-use super::transfer_pause::TransferPause;
 use crate::common::Repairs;
 use crate::common::store_cleanup::remove_when_closed;
 use crate::transport::snapshot;

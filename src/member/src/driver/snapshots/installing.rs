@@ -5,13 +5,13 @@ use mainstay_store::datadir::repair::Finding;
 use mainstay_store::machine::terms;
 use tracing::info;
 
-use super::Driver;
-use super::imported::Imported;
-use super::snapshots::{Arrived, Opened, Staged};
+use super::{Arrived, Opened, Staged};
+use crate::driver::Driver;
+use crate::driver::imported::Imported;
 
 impl Driver {
     /// Stages an arrived snapshot and tells the core, which decides at once whether to install it.
-    pub(super) fn snapshot_arrived(&mut self, arrived: Arrived) {
+    pub(in crate::driver) fn snapshot_arrived(&mut self, arrived: Arrived) {
         let Arrived { envelope, state, staged } = arrived;
         self.snapshots.discard_staged();
         if buggify!("snapshot_is_thrown_away") {
@@ -45,7 +45,7 @@ impl Driver {
 
     /// Finishes installing a snapshot whose directory is now the current one: replaces the
     /// machine's store, and resets the WAL unless `keeps_log` is set.
-    pub(super) fn install(&mut self, opened: Opened) {
+    pub(in crate::driver) fn install(&mut self, opened: Opened) {
         let Opened { state: Staged { meta, storage }, keeps_log, switched } = opened;
         if let Err(error) = switched {
             self.fail(&format!("a snapshot could not be put in force: {error}"));

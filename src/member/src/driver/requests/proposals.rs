@@ -32,8 +32,8 @@ use mainstay_raft::{Payload, Proposal};
 use mainstay_runtime::Instant;
 use mainstay_types::Term;
 
+use super::backpressure::{Lanes, PROPOSAL_BYTES, Proposed};
 use super::replies::{self, Replies};
-use super::requests::{Lanes, PROPOSAL_BYTES, Proposed};
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 
@@ -86,8 +86,8 @@ impl Proposals {
         self.waiting.len()
     }
 
-    /// Returns the bytes that are proposed and not applied yet. See [`requests`](super::requests).
-    pub(super) fn proposed(&self) -> Lanes<usize> {
+    /// Returns the bytes that are proposed and not applied yet. See [`requests`](super::backpressure).
+    pub(in crate::driver) fn proposed(&self) -> Lanes<usize> {
         self.proposed
     }
 

@@ -11,8 +11,8 @@ use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use super::event::Event;
 use crate::common::Repairs;
+use crate::driver::event::Event;
 use crate::transport::{Hello, Inbox, OTHER_STORE, REMOVED};
 
 /// The message with which a member of another cluster is rejected.

@@ -26,20 +26,20 @@ const IDLE_MAX: Duration = Duration::from_secs(15);
 
 /// The state of the store's physical compaction.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Backlog {
+pub(in crate::driver) struct Backlog {
     /// The revision of the latest applied compaction.
-    pub(super) newest: Option<Revision>,
+    pub(in crate::driver) newest: Option<Revision>,
     /// The revision of the latest compaction whose rows have been deleted.
-    pub(super) finished: Option<Revision>,
+    pub(in crate::driver) finished: Option<Revision>,
     /// When a step last made progress.
-    pub(super) moved: Instant,
+    pub(in crate::driver) moved: Instant,
     /// The bytes by which the store may grow until the member rejects writes.
-    pub(super) room: u64,
+    pub(in crate::driver) room: u64,
 }
 
 /// Decides when snapshot transfers pause for physical compaction. See the module docs.
 #[derive(Default)]
-pub(super) struct TransferPause {
+pub(in crate::driver) struct TransferPause {
     state: State,
     /// After a pause in which compaction made no progress, a full store does not trigger another
     /// pause before this time.
@@ -59,12 +59,17 @@ enum State {
 
 impl TransferPause {
     /// Tells whether compaction is waiting for transfers, or transfers are paused for compaction.
-    pub(super) fn is_pending(&self) -> bool {
+    pub(in crate::driver) fn is_pending(&self) -> bool {
         !matches!(self.state, State::Free)
     }
 
     /// Updates the state from the progress of compaction. Returns whether transfers must pause.
-    pub(super) fn update(&mut self, backlog: Backlog, is_sending: bool, now: Instant) -> bool {
+    pub(in crate::driver) fn update(
+        &mut self,
+        backlog: Backlog,
+        is_sending: bool,
+        now: Instant,
+    ) -> bool {
         let Backlog { newest, finished, moved, room: left } = backlog;
         self.state = match self.state {
             State::Free if is_sending && finished < newest => {
