@@ -17,7 +17,7 @@ mod machines;
 mod membership;
 mod outside;
 mod rare;
-mod repair;
+mod unattended_data_loss;
 mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,13 +7,13 @@
 //! After SIGTERM or SIGINT, the server transfers leadership and finishes running requests. Then it
 //! ends the process with the same signal, so that the parent process sees how it ended.
 
+mod crash_and_restart;
 #[cfg(target_os = "linux")]
 mod fdatasync_hook;
 mod from_archive;
 mod logging;
 mod memory;
 mod notify;
-mod repair;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -160,7 +160,10 @@ fn main() -> ExitCode {
         End::Exit(code) => ExitCode::from(code),
         End::Signal(name) => die_of(name),
         End::Restart => {
-            eprintln!("start the server again for its repair: {}", repair::start_again());
+            eprintln!(
+                "start the server again for its repair: {}",
+                crash_and_restart::start_again()
+            );
             ExitCode::FAILURE
         }
     }
@@ -228,7 +231,11 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
             return End::Exit(1);
         }
     }
-    repair::mark_crashes(&DataDirPaths::new(&Files, &config.data_dir, config.wal_dir.as_deref()));
+    crash_and_restart::mark_crashes(&DataDirPaths::new(
+        &Files,
+        &config.data_dir,
+        config.wal_dir.as_deref(),
+    ));
     let banner = format!(
         "\nMainstay {} is ready.\n  member   {}\n  clients  {}\n  data     {}\n\n",
         env!("CARGO_PKG_VERSION"),

@@ -18,7 +18,7 @@
 mod memory;
 mod network;
 mod page;
-pub(super) mod repairs;
+pub(super) mod repair_metrics;
 mod sending;
 
 use axum::extract::State;
@@ -59,7 +59,7 @@ pub(super) fn text(local: &LocalMember) -> String {
     process(&mut page, local);
     memory::budget(&mut page, local.budget());
     diagnosis(&mut page, local);
-    repairs::repairs(&mut page, local.repairs());
+    repair_metrics::repairs(&mut page, local.repairs());
     page.into_text()
 }
 

@@ -52,7 +52,7 @@ pub fn repair_routes(repairs: Arc<Repairs>) -> Router {
     Router::new().fallback(move |uri: Uri| {
         let is_serializable = uri.query().is_some_and(|it| it.contains("serializable=true"));
         std::future::ready(match uri.path() {
-            "/metrics" => metrics::repairs::text(&repairs).into_response(),
+            "/metrics" => metrics::repair_metrics::text(&repairs).into_response(),
             "/livez" | "/livez/serializable_read" => "ok\n".into_response(),
             "/health" if is_serializable => r#"{"health":"true","reason":""}"#.into_response(),
             _ => {

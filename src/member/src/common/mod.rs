@@ -6,7 +6,7 @@ pub(crate) mod authentication;
 pub mod disk_space;
 pub(crate) mod error;
 pub(crate) mod fair_queue;
-mod repairs;
+mod repair_state;
 pub(crate) mod request_ids;
 pub(crate) mod status;
 pub(crate) mod store_cleanup;
@@ -16,7 +16,7 @@ pub(crate) mod worker_pool;
 pub use authentication::{Authentication, Credentials, TokenKind};
 pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
-pub use repairs::{ImportStage, Repairs};
+pub use repair_state::{ImportStage, Repairs};
 pub use status::NodeStatus;
 
 /// How to replace a member that must not vote again.

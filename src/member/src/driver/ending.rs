@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_command::{Command, Op};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::{Instant, timeout};
-use mainstay_store::datadir::repair::Finding;
+use mainstay_store::datadir::findings::Finding;
 use mainstay_types::{Index, NodeId};
 use tokio::sync::oneshot;
 use tracing::warn;

@@ -7,7 +7,7 @@ use mainstay_runtime::Instant;
 use mainstay_storage::{FlushJob, StorageError};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{Change, Member};
-use mainstay_store::datadir::repair::Finding;
+use mainstay_store::datadir::findings::Finding;
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Origin, Term};
 use tokio::sync::oneshot;

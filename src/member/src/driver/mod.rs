@@ -60,7 +60,7 @@ use mainstay_command::Op;
 use mainstay_raft::{self as raft, Entry, Role};
 use mainstay_runtime::{Instant, Runtime, buggify, latest};
 use mainstay_store::auth;
-use mainstay_store::datadir::repair::Finding;
+use mainstay_store::datadir::findings::Finding;
 use mainstay_store::machine::{Applied, Machine};
 use mainstay_types::Index;
 use mainstay_wal::Wal;

@@ -8,7 +8,7 @@ use mainstay_budget::Charge;
 use mainstay_command::{Command, Op, Outcome, Sender};
 use mainstay_runtime::{Executor, Instant, Runtime};
 use mainstay_store::auth::Identity;
-use mainstay_store::datadir::repair::Finding;
+use mainstay_store::datadir::findings::Finding;
 use mainstay_types::{Index, LeaseId, NodeId, Origin, Term};
 use mainstay_wal::Wal;
 use tokio::sync::{mpsc, oneshot};

@@ -9,7 +9,7 @@
 
 mod health;
 mod prefixes;
-mod repair;
+mod repair_progress;
 mod scrape;
 pub mod units;
 
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 pub use health::{ELECTIONS_WINDOW, Elections, Notice, Verdict};
 pub use prefixes::{Busy, Prefixes};
-pub use repair::Repair;
+pub use repair_progress::Repair;
 pub use scrape::{Latency, Scrape};
 
 /// The status page and `top` average their rates over this period.

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use mainstay_member::frontend::{HashOf, LocalMember};
-use mainstay_member::maintenance::{corruption, repair};
+use mainstay_member::maintenance::{corruption, repair_triggers};
 use mainstay_metrics::stats::Verdict;
 use mainstay_types::Origin;
 use tracing::{info, warn};
@@ -54,7 +54,7 @@ pub(super) async fn corrupt_check(local: &LocalMember) -> Result<(), StartError>
             }
         }
         // The member is now stopping for a rebuild. The caller sees that, and drops this future.
-        _ if repair::leave_if_refuted(local, &responses) => std::future::pending().await,
+        _ if repair_triggers::leave_if_refuted(local, &responses) => std::future::pending().await,
         _ => {
             return Err(StartError::Bootstrap(format!(
                 "{:x} found data inconsistency with peers. Run `mainstayutl rebuild DATA_DIR` for \

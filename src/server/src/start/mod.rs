@@ -27,7 +27,7 @@ use mainstay_member::maintenance::auto_compaction::{self, Retention};
 use mainstay_member::maintenance::corruption::{self, Check};
 use mainstay_member::maintenance::scrub::Scrubber;
 use mainstay_member::maintenance::{
-    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, log_folder, repair,
+    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, log_folder, repair_triggers,
 };
 use mainstay_net::grpc::Split;
 use mainstay_net::grpc::traces::Tracer;
@@ -505,7 +505,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     // Start the task that deletes quarantined files. They can exist only if this member uses
     // `--join` or was ever repaired (`times[0]` is the time of the last repair).
     if repairs.record().times[0] != 0 || config.join {
-        let task = repair::release_quarantine(Periodic::new(&local));
+        let task = repair_triggers::release_quarantine(Periodic::new(&local));
         drop(runtime.spawn(Executor::Serve, "quarantine", task));
     }
     let rejections = LogLimit::new(&runtime, health_monitor::REPEAT_INTERVAL);
@@ -620,11 +620,11 @@ fn connection_limits(descriptors: usize) -> (Arc<Connections>, Arc<Connections>)
 /// learners.
 fn start_repair_tasks(local: &LocalMember, store_id: u64, origin: Origin) {
     let (runtime, member) = (local.runtime(), || Periodic::new(local));
-    let identity = repair::check_identity(member(), store_id, origin == Origin::New);
+    let identity = repair_triggers::check_identity(member(), store_id, origin == Origin::New);
     drop(runtime.spawn(Executor::Serve, "identity", identity));
-    drop(runtime.spawn(Executor::Serve, "damage", repair::watch_damage(member())));
-    drop(runtime.spawn(Executor::Serve, "divergence", repair::watch_divergence(member())));
-    drop(runtime.spawn(Executor::Serve, "promotion", repair::promote_rejoined(member())));
+    drop(runtime.spawn(Executor::Serve, "damage", repair_triggers::watch_damage(member())));
+    drop(runtime.spawn(Executor::Serve, "divergence", repair_triggers::watch_divergence(member())));
+    drop(runtime.spawn(Executor::Serve, "promotion", repair_triggers::promote_rejoined(member())));
 }
 
 /// Waits until the driver has stopped, and returns the reason.

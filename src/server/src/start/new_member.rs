@@ -40,7 +40,7 @@ use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Runtime, timeout};
 use mainstay_store::cluster::identity::{bootstrap_member_id, token_hash};
 use mainstay_store::cluster::{Member, level};
-use mainstay_store::datadir::repair::Finding;
+use mainstay_store::datadir::findings::Finding;
 use mainstay_store::datadir::{self, NewMember};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};

@@ -23,7 +23,7 @@ use mainstay_member::transport::grpc::{REDIAL, describe};
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Lock, Runtime};
 use mainstay_storage::generations;
-use mainstay_store::datadir::repair::{self, Finding, Record, Repair};
+use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, NewMember, rebuild};
 use mainstay_store::machine::Reader;
@@ -187,7 +187,7 @@ impl<'a> Recovery<'a> {
                 "discovery token is ignored since cluster already initialized; valid logs are found"
             );
         }
-        if self.repairs.finding().is_some() || !disk.exists(&repair::path(paths)) {
+        if self.repairs.finding().is_some() || !disk.exists(&findings::path(paths)) {
             // `Blank` is obsolete, because the directory now has data. The findings above
             // `Unusable` are conflicts with the old cluster, which `--force-new-cluster` leaves.
             let is_settled = |finding: &mut Finding| {
@@ -236,7 +236,7 @@ impl<'a> Recovery<'a> {
                 self.repairs
                     .update(|record| record.finding = None)
                     .await
-                    .map_err(|error| BootError::Io { path: repair::path(paths), error })?;
+                    .map_err(|error| BootError::Io { path: findings::path(paths), error })?;
                 self.create(&member)?;
             }
             Some(Finding::LostPromises | Finding::Superseded) => {
@@ -399,7 +399,7 @@ impl<'a> Recovery<'a> {
     /// unless the member has served clients since that repair.
     pub(super) fn make_room(&self) -> std::io::Result<()> {
         if self.repairs.record().unfinished.is_none() {
-            repair::release(&*self.runtime.disk(), &self.repairs.paths, u64::MAX)?;
+            findings::release(&*self.runtime.disk(), &self.repairs.paths, u64::MAX)?;
         }
         Ok(())
     }

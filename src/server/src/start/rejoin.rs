@@ -14,7 +14,7 @@ use mainstay_member::transport::grpc::client_at;
 use mainstay_proto::internal::{DescribeResponse, PeerMember, RejoinRequest};
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::level;
-use mainstay_store::datadir::repair::{self, Finding, Record, Repair};
+use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::salvage::Loss;
 use mainstay_store::datadir::{self, NewMember};
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
@@ -128,7 +128,7 @@ impl Recovery<'_> {
             record.unfinished = Some(Repair::Rejoin);
         };
         self.repairs.update(give_up).await?;
-        repair::quarantine_member(disk, paths, self.runtime.random_u64())?;
+        findings::quarantine_member(disk, paths, self.runtime.random_u64())?;
         drop(wal_lock);
         let cluster_id = ClusterId(leader.cluster_id);
         self.create(&NewMember { id, cluster_id, entries: Vec::new(), level })

@@ -7,7 +7,7 @@ use mainstay_runtime::files::Files;
 use mainstay_storage::generations;
 use mainstay_store::cluster::alarms::CORRUPT;
 use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::repair::{Record, Repair};
+use mainstay_store::datadir::findings::{Record, Repair};
 
 use super::*;
 

@@ -10,8 +10,8 @@ use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::error::BootError;
 use super::{
-    DataDirPaths, FIRST_LEVEL, LOG_MARK, NO_MARK, NewMember, RESTORE_MARK, io, log_folder,
-    mark_log, markers, read_mark, repair, set_first_level, write_store_id,
+    DataDirPaths, FIRST_LEVEL, LOG_MARK, NO_MARK, NewMember, RESTORE_MARK, findings, io,
+    log_folder, mark_log, markers, read_mark, set_first_level, write_store_id,
 };
 use crate::cluster::level;
 use crate::codec::records;
@@ -49,8 +49,15 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 /// Tells whether a backup can be restored here, because no data would be lost. A start or a restore
 /// that was interrupted may have left files without data.
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
-    let own =
-        ["lock", log_folder::OLD, log_folder::NEW, "store", "store-id", FIRST_LEVEL, repair::FILE];
+    let own = [
+        "lock",
+        log_folder::OLD,
+        log_folder::NEW,
+        "store",
+        "store-id",
+        FIRST_LEVEL,
+        findings::FILE,
+    ];
     Ok(is_unused(disk, &paths.member, |name| own.contains(&name))
         && is_unused(disk, &paths.log, wal::is_without_data)
         && read_mark(disk, paths)? != *LOG_MARK)
@@ -75,7 +82,7 @@ pub fn restore<E: From<BootError>>(
 ) -> Result<(), E> {
     let store_id = random();
     let restored = write_store_id(disk, paths, store_id, RESTORE_MARK)
-        .and_then(|()| repair::forget(disk, paths))
+        .and_then(|()| findings::forget(disk, paths))
         .and_then(|()| remove_store(disk, paths))
         .map_err(E::from)
         .and_then(|()| create_with(disk, paths, new_member, log_options, random, crash_point, fill))

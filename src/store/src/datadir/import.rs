@@ -227,7 +227,7 @@ impl Import {
     /// `random` becomes the store id.
     pub fn prepare(&self, log: WalOptions, random: impl FnMut() -> u64) -> Result<(), BootError> {
         let (state, _) = self.stopped.as_ref().expect("a rehearsal takes nothing over");
-        super::repair::forget(&*self.workspace.disk, &self.paths)?;
+        super::findings::forget(&*self.workspace.disk, &self.paths)?;
         takeover::prepare(&*self.workspace.disk, &self.paths, state, log, random)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! - [`import`] takes over the directory of a stopped etcd member, by the steps in [`takeover`].
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
-//! - [`repair`] records what is wrong with the directory, and keeps the data from before a repair.
+//! - [`findings`] records what is wrong with the directory, and keeps the data from before a repair.
 //! - [`salvage`] saves the data of a member that cannot start.
 //! - [`log_folder`] gives the log a name that backup tools do not exclude.
 //! - [`presence`] notices that files of a running member are gone.
@@ -67,6 +67,7 @@
 
 mod creation;
 mod error;
+pub mod findings;
 pub mod force_new_cluster;
 pub mod import;
 pub mod log_folder;
@@ -74,7 +75,6 @@ mod markers;
 mod open_log;
 pub mod presence;
 pub mod rebuild;
-pub mod repair;
 pub mod salvage;
 pub mod takeover;
 

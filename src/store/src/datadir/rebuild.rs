@@ -1,7 +1,7 @@
 //! Replaces the state of a member with a copy from another member. This repairs a member with wrong
 //! or damaged data.
 //!
-//! A finding ([`repair`]) or `mainstayutl rebuild` asks for it. At its next start, the member
+//! A finding ([`findings`]) or `mainstayutl rebuild` asks for it. At its next start, the member
 //! copies the state of another member into a new generation of its store, and switches to it. The
 //! log stays, and with it the ids, the vote and all entries that the member has acknowledged. So
 //! the cluster loses no promise, and the member needs no new id.
@@ -24,7 +24,7 @@ use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_types::{ClusterId, Index, LogPosition, NodeId};
 use mainstay_wal::{Wal, WalOptions};
 
-use super::{BootError, DataDirPaths, repair};
+use super::{BootError, DataDirPaths, findings};
 use crate::machine::{Machine, MachineOptions, verify};
 
 /// The identity of a member whose state is replaced, according to its log.
@@ -105,5 +105,5 @@ pub fn own_source(disk: &dyn Disk, paths: &DataDirPaths, cluster_id: ClusterId) 
 pub fn switch(disk: &dyn Disk, paths: &DataDirPaths, dir: &Path, tag: u64) -> io::Result<()> {
     generations::switch(disk, &paths.stores, dir)?;
     let is_old = |name: &str| !dir.ends_with(name) && u64::from_str_radix(name, 16).is_ok();
-    repair::quarantine(disk, &paths.stores, tag, is_old)
+    findings::quarantine(disk, &paths.stores, tag, is_old)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_raft::Envelope;
 use mainstay_runtime::{LogLimit, Runtime};
-use mainstay_store::datadir::repair::Finding;
+use mainstay_store::datadir::findings::Finding;
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tokio::sync::mpsc;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_runtime::files::Files;
 use mainstay_storage::generations;
 use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::repair::{QUARANTINE, Record};
+use mainstay_store::datadir::findings::{QUARANTINE, Record};
 
 use super::slow_links::limit;
 use super::{Act, Held, Scene, calm, must, play};

@@ -9,7 +9,7 @@ use std::{fmt, io};
 use mainstay_net::tls::ClientTls;
 use mainstay_runtime::{LogLimit, Runtime};
 use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::repair::{Finding, Record, Repair};
+use mainstay_store::datadir::findings::{Finding, Record, Repair};
 use mainstay_store::machine::snapshot::Chunk;
 use tracing::{error, info};
 

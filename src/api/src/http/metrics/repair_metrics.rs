@@ -1,7 +1,7 @@
 //! The metrics of repairs. A member has them even while it has no store.
 
 use mainstay_member::common::{ImportStage, Repairs};
-use mainstay_store::datadir::repair::Repair;
+use mainstay_store::datadir::findings::Repair;
 
 use super::page::Page;
 

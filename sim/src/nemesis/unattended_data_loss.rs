@@ -8,7 +8,7 @@ use madsim::task::JoinHandle;
 use mainstay_runtime::files::Files;
 use mainstay_store::cluster::level::SELF_HEALING;
 use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::repair::Record;
+use mainstay_store::datadir::findings::Record;
 use tokio::sync::oneshot;
 
 use super::{Injection, Nemesis};

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::repair::{self, CRASH_MARK_OFFSET};
+use mainstay_store::datadir::findings::{self, CRASH_MARK_OFFSET};
 
 static RECORD: OnceLock<CString> = OnceLock::new();
 
@@ -16,7 +16,7 @@ static RECORD: OnceLock<CString> = OnceLock::new();
 /// store. A crash may mean corruption: LMDB does not validate its pages, and an unreadable sector
 /// in its memory map raises SIGBUS.
 pub(crate) fn mark_crashes(paths: &DataDirPaths) {
-    let Ok(path) = CString::new(repair::path(paths).into_os_string().into_vec()) else { return };
+    let Ok(path) = CString::new(findings::path(paths).into_os_string().into_vec()) else { return };
     RECORD.get_or_init(|| path);
     for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGABRT, libc::SIGFPE] {
         // SAFETY: All zeros are a valid `sigaction`, and the handler is async-signal-safe.

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use mainstay_metrics::stats::Verdict;
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_store::cluster::{Change, Member};
-use mainstay_store::datadir::repair::{self, Finding, Repair};
+use mainstay_store::datadir::findings::{self, Finding, Repair};
 use mainstay_types::{Index, NodeId};
 use tracing::{info, warn};
 
@@ -277,7 +277,7 @@ pub async fn release_quarantine(mut member: Periodic) {
         let needed =
             2 * local.disk_space().reserve_bytes() + local.reader().store().storage().used_bytes();
         drop(local);
-        match worker.ask(move || repair::release(&*disk, &paths, needed)).await {
+        match worker.ask(move || findings::release(&*disk, &paths, needed)).await {
             Some(Ok(true)) => {}
             Some(Err(error)) => return warn!(%error, "the quarantine cannot be deleted"),
             Some(Ok(false)) | None => return,
