@@ -24,7 +24,7 @@ fn flipped_bits_are_found_or_harmless() {
     let rejected: u64 = logs.iter().map(|sweep| count(sweep, Verdict::Rejected)).sum();
     assert!((1..40).contains(&rejected), "{logs:?}");
     // LMDB has no checksums of pages, but every row carries its own, and what is missing is missed:
-    // see the docs of `storage/lmdb.rs` for what is not.
+    // see the docs of `storage/src/lmdb.rs` for what is not.
     assert_eq!(stores.len(), 2, "one store for each level: {sweeps:?}");
     for store in stores {
         let wrong = count(store, Verdict::Wrong) + count(store, Verdict::WrongLater);

@@ -3,7 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-/// The layers within a crate. A module may import only from those after it.
+/// The layers within a crate. A module may import only from those after it. Cargo enforces the
+/// layers between crates.
 const LAYERS: &[(&str, &str)] = &[
     ("api", "http grpc"),
     ("cli", "manuals utl ctl"),

@@ -1,7 +1,7 @@
 //! Lets large commits of the store reach the disk in small steps.
 //!
 //! LMDB syncs its pages with `fdatasync`. The function here overrides libc's, because the linker
-//! prefers a symbol in the executable. `storage/writeback.rs` in `mainstay-store` says why.
+//! prefers a symbol in the executable. `storage/src/writeback.rs` says why.
 
 #![allow(unsafe_code)]
 

@@ -1,6 +1,6 @@
 //! The gRPC services. They validate requests, convert them, and map errors.
 //!
-//! [`mainstay_member::frontend::Handle`] executes the requests, and `net` transports the bytes.
+//! [`Handle`] executes the requests, and `net` transports the bytes.
 //!
 //! - [`admission`] decides who pays for the memory of a request.
 //! - [`convert`] turns requests into commands and outcomes into responses.

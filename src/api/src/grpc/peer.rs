@@ -2,7 +2,7 @@
 //!
 //! - Raft messages go to the inbox of the transport.
 //! - Snapshots go to [`Arrivals`].
-//! - Calls that only a leader can serve use the same [`mainstay_member::frontend::LocalMember`] as this
+//! - Calls that only a leader can serve use the same [`LocalMember`] as this
 //!   member's own clients.
 
 use std::path::PathBuf;

@@ -30,7 +30,8 @@
 //! - gives leadership to another member;
 //! - sends its state to nobody.
 //!
-//! The named member then compares the keys itself, and may leave for a rebuild ([`super::repair_triggers`]).
+//! The named member then compares the keys itself, and may leave for a rebuild
+//! ([`super::repair_triggers`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

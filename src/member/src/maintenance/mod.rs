@@ -3,7 +3,8 @@
 //! - [`auto_compaction`] and [`auto_defrag`] keep the store small.
 //! - [`disk_monitor`] checks the free disk space, and raises and clears the NOSPACE alarm.
 //! - [`corruption`] compares the keys of the members.
-//! - [`repair_triggers`] decides when the member stops for a repair, and promotes members that rejoin.
+//! - [`repair_triggers`] decides when the member stops for a repair, and promotes members that
+//!   rejoin.
 //! - [`first_level`] raises a new cluster to the format level of its stores.
 //! - [`log_folder`] renames the folder of the WAL when an upgrade is finalized.
 //! - [`scrub`] finds and repairs damage on the disk.

@@ -33,8 +33,8 @@
 //! - Nothing is appended or delivered during an installation, and there is only one installation at
 //!   a time.
 //! - A driver may also replace the state of the machine while the log stays, with `StateReplaced`.
-//!   It needs this if its own state does not count (`driver/imported/mod.rs`). The node acknowledges
-//!   appends during the transfer, and it keeps every entry that it has acknowledged.
+//!   It needs this if its own state does not count (`driver/imported/mod.rs`). The node
+//!   acknowledges appends during the transfer, and it keeps every entry that it has acknowledged.
 //! - Always step `SnapshotSent`, even if the stream broke. Until then, the peer gets only
 //!   heartbeats.
 

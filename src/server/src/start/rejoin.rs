@@ -1,5 +1,5 @@
 //! Lets a member whose WAL is lost, damaged or outdated start from nothing, under a new id.
-//! `api/rejoin.rs` is the leader's side.
+//! `api/src/grpc/rejoin.rs` is the leader's side.
 //!
 //! A new member with `--join` starts in the same way, in the place of the learner that an operator
 //! has added for it. So it cannot form a cluster, however many such members run.

@@ -2,7 +2,8 @@
 //!
 //! - [`import`] takes over the directory of a stopped etcd member, by the steps in [`takeover`].
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
-//! - [`findings`] records what is wrong with the directory, and keeps the data from before a repair.
+//! - [`findings`] records what is wrong with the directory, and keeps the data from before a
+//!   repair.
 //! - [`salvage`] saves the data of a member that cannot start.
 //! - [`log_folder`] gives the log a name that backup tools do not exclude.
 //! - [`presence`] notices that files of a running member are gone.

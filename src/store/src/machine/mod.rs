@@ -310,7 +310,7 @@ impl Machine {
 
     /// Replaces the whole state by a received snapshot. Returns the old storage. The caller has to
     /// close and delete it when its last reader is gone. The caller also has to call
-    /// [`Hub::restore`](mainstay_watch::Hub::restore).
+    /// `Hub::restore`.
     ///
     /// # Errors
     /// If the snapshot is not newer than the applied state, or if it belongs to another cluster.

@@ -5,8 +5,8 @@
 //!
 //! | data | is compared with |
 //! |---|---|
-//! | LMDB's trees | each other and the free list (`storage/pages.rs`) |
-//! | users, leases, members and the other small tables | their digests (`storage/lmdb/digests.rs`) |
+//! | LMDB's trees | each other and the free list (`storage/src/pages.rs`) |
+//! | users, leases, members and the other small tables | their digests (`storage/src/lmdb/digests.rs`) |
 //! | the index | the rows and the counts (`mvcc/verify.rs`) |
 //! | the keys of the leases | the index, and their digest |
 //!

@@ -1,5 +1,5 @@
-//! Defragments the store while the member serves. `storage/defrag.rs` says why the copy is correct.
-//! This module decides when each piece is copied.
+//! Defragments the store while the member serves. `storage/src/defrag.rs` says why the copy is
+//! correct. This module decides when each piece is copied.
 //!
 //! ```text
 //!   Defragment → driver → task: free space? → piece, pause, piece, pause, … → switch → delete the old file

@@ -1,9 +1,9 @@
 //! Writes applied changes to the store's file, and deletes compacted revisions from it. A request
 //! waits for this only if the disk cannot keep up.
 //!
-//! A batch is closed after [`Settings::flush_interval`](crate::driver::Settings), or when the changes in
-//! memory reach [`FLUSH_BYTES`]. The `store` worker writes the batch in one transaction, together
-//! with the applied index. The same worker runs physical compaction in steps of
+//! A batch is closed after [`Settings::flush_interval`](crate::driver::Settings), or when the
+//! changes in memory reach [`FLUSH_BYTES`]. The `store` worker writes the batch in one transaction,
+//! together with the applied index. The same worker runs physical compaction in steps of
 //! [`Settings::compaction_rows`](crate::driver::Settings), with a pause between them.
 //!
 //! The changes in memory and the dirty pages of their transaction share [`Pool::Store`]. A batch is

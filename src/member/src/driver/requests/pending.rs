@@ -2,8 +2,8 @@
 //! operators who change the members, and the leader's lease clock.
 //!
 //! [`RequestIds`] lead from an applied entry back to its caller. Each kind of caller has a module
-//! of its own: [`requests`](super::backpressure), [`proposals`](super::proposals),
-//! [`reads`](super::reads), [`membership_changes`](crate::driver::membership::changes) and
+//! of its own: [`backpressure`](super::backpressure), [`proposals`](super::proposals),
+//! [`reads`](super::reads), [`changes`](crate::driver::membership::changes) and
 //! [`leases`](super::leases).
 //!
 //! Invariants:

@@ -86,7 +86,8 @@ impl Proposals {
         self.waiting.len()
     }
 
-    /// Returns the bytes that are proposed and not applied yet. See [`requests`](super::backpressure).
+    /// Returns the bytes that are proposed and not applied yet. See
+    /// [`backpressure`](super::backpressure).
     pub(in crate::driver) fn proposed(&self) -> Lanes<usize> {
         self.proposed
     }

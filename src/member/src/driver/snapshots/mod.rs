@@ -149,7 +149,7 @@ impl Snapshots {
         let machine = applier.machine();
         let has_placeholders = machine.reader().members().level() >= level::SELF_HEALING;
         // An imported state is sent as a placeholder, a snapshot without keys, if the format level
-        // allows. See `imported.rs`.
+        // allows. See `imported`.
         let sender = match machine.imported_from() {
             Some(_) if has_placeholders => Sender::placeholder(machine),
             _ => Sender::new(machine),

@@ -1,8 +1,8 @@
 //! Reads and writes keys for clients.
 //!
 //! A range begins on the serving thread, and most ranges end there. If it has more keys than one
-//! batch, a background thread reads the rest in chunks (`api/large_response.rs`). A range that
-//! must first complete a deferred deletion also begins on a background thread.
+//! batch, a background thread reads the rest in chunks (`api/src/grpc/large_response.rs`). A range
+//! that must first complete a deferred deletion also begins on a background thread.
 
 use std::sync::Arc;
 

@@ -51,8 +51,8 @@ pub enum Chunk {
     /// Rows of small tables.
     Tables(Vec<TableRow>),
     /// Rows of table `Rows`: key and value as stored, ascending. From format level 2 on, a pair may
-    /// be a compressed block of rows ([`SentBlock`](mainstay_storage::SentBlock)), which the receiver
-    /// stores as it is.
+    /// be a compressed block of rows ([`SentBlock`](mainstay_storage::SentBlock)), which the
+    /// receiver stores as it is.
     Rows(Vec<(Bytes, Bytes)>),
     /// The last part.
     Trailer(Trailer),

@@ -2,7 +2,7 @@
 //!
 //! The counts say how many keys there are, so the outcome is known at once. The rows and the new
 //! states of the keys follow from the state before, so their computation is deferred (see
-//! `storage/deferred.rs`). Reads and writes of other keys continue meanwhile.
+//! `storage/src/deferred.rs`). Reads and writes of other keys continue meanwhile.
 //!
 //! Invariants:
 //! - The rows and states are those of an ordinary deletion ([`Writer::delete_range`]).
