@@ -215,7 +215,7 @@ impl Authentication {
     }
 
     /// Tells whether a password matches a hash.
-    pub async fn matches(
+    pub(crate) async fn matches(
         &self,
         of: Origin,
         password: Secret,

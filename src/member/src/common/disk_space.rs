@@ -214,7 +214,7 @@ impl DiskSpace {
     }
 
     /// Records the `free` bytes that a check has measured. Returns whether `is_short` has changed.
-    pub fn observe(&self, free: u64) -> bool {
+    pub(crate) fn observe(&self, free: u64) -> bool {
         self.free.store(free, Ordering::Relaxed);
         let was = self.is_short();
         let Shares { reserve_bytes, again_bytes, .. } = self.current_shares();

@@ -22,7 +22,7 @@ impl RequestIds {
     }
 
     /// Returns an id that no other proposal has.
-    pub fn next(&self) -> RequestId {
+    pub(crate) fn next(&self) -> RequestId {
         let sequence = self.next.fetch_add(1, Ordering::Relaxed);
         RequestId { member: self.member, boot: self.boot, sequence }
     }

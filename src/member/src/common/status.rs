@@ -72,7 +72,7 @@ impl NodeStatus {
     /// Updates the status from the Raft node. Returns whether to wake the tasks that wait for a
     /// change. Another leader or role wakes them, but a new entry does not. This runs in each turn
     /// of the driver, so it does not allocate memory.
-    pub fn update(&mut self, node: &Node, applied: LogPosition, own: NodeId) -> bool {
+    pub(crate) fn update(&mut self, node: &Node, applied: LogPosition, own: NodeId) -> bool {
         let now = (node.term(), node.leader(), node.role(), node.commit(), applied);
         let before = (self.term, self.leader, self.role, self.commit, self.applied);
         assert!(now.0 >= self.term, "the term went back from {} to {}", self.term, now.0);

@@ -19,10 +19,10 @@ use crate::common::error::ServeError;
 
 /// The members after a change. `None` means that Raft did not accept the change, so it is in no
 /// log.
-pub type MembersResult = Result<Option<Vec<Member>>, ServeError>;
+pub(crate) type MembersResult = Result<Option<Vec<Member>>, ServeError>;
 
 /// The channel to the caller of a membership change.
-pub type MembersReply = oneshot::Sender<MembersResult>;
+pub(crate) type MembersReply = oneshot::Sender<MembersResult>;
 
 /// A copy of the state for another member.
 pub struct StateCopy {
@@ -33,7 +33,7 @@ pub struct StateCopy {
 }
 
 /// The channel to the caller that has asked for a `StateCopy`.
-pub type CopyReply = oneshot::Sender<Result<StateCopy, ServeError>>;
+pub(crate) type CopyReply = oneshot::Sender<Result<StateCopy, ServeError>>;
 
 /// An input to the driver from a client, a peer or a worker.
 pub enum Event {

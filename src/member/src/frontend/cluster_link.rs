@@ -132,7 +132,7 @@ impl ClusterLink {
 
     /// Renews a lease through the leader. Returns its TTL in seconds, or 0 if there is no such
     /// lease.
-    pub async fn lease_renew(&self, id: LeaseId) -> Result<i64, ServeError> {
+    pub(crate) async fn lease_renew(&self, id: LeaseId) -> Result<i64, ServeError> {
         self.on_leader(
             |leader| self.forward_renewal(leader, id),
             || self.lease_renew_here(id, None),
@@ -262,7 +262,7 @@ impl ClusterLink {
     }
 
     /// Asks another member for the hash of its keys. The error is a message for the log.
-    pub fn keyspace_hash(
+    pub(crate) fn keyspace_hash(
         &self,
         member: NodeId,
         of: HashOf,

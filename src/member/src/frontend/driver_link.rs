@@ -189,7 +189,7 @@ impl DriverLink {
 
     /// Returns Raft's match index for the peer `of`, if it has one, and the commit index. This
     /// member must be the leader.
-    pub async fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
+    pub(crate) async fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
         self.ask(|reply| Event::Progress { of, reply }).await
     }
 
@@ -202,7 +202,7 @@ impl DriverLink {
     }
 
     /// Transfers leadership to another voter. This member must lead.
-    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
+    pub(crate) async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
         self.ask(|reply| Event::Transfer { to, reply }).await
     }
 }

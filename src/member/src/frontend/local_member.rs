@@ -56,11 +56,11 @@ struct Parts {
 }
 
 /// A pointer that keeps no part of the member alive, so a stopped member can close its store.
-pub struct WeakMember(Weak<Parts>);
+pub(crate) struct WeakMember(Weak<Parts>);
 
 impl WeakMember {
     /// Returns the member, unless it is gone.
-    pub fn upgrade(&self) -> Option<LocalMember> {
+    pub(crate) fn upgrade(&self) -> Option<LocalMember> {
         self.0.upgrade().map(LocalMember)
     }
 }
@@ -86,7 +86,7 @@ impl LocalMember {
         runtime.for_clients().into_iter().enumerate().map(connect).collect()
     }
 
-    pub fn downgrade(&self) -> WeakMember {
+    pub(crate) fn downgrade(&self) -> WeakMember {
         WeakMember(Arc::downgrade(&self.0))
     }
 

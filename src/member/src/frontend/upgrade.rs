@@ -78,7 +78,7 @@ impl UpgradeStatus {
     }
 
     /// Checks that every member has responded and supports the format level `target`.
-    pub fn check(&self, target: FormatLevel) -> Result<(), ServeError> {
+    pub(crate) fn check(&self, target: FormatLevel) -> Result<(), ServeError> {
         let obstacle = |member: &MemberLevels| {
             let why = match &member.levels {
                 Ok(levels) if levels.supported >= target => return None,

@@ -167,7 +167,7 @@ impl WatchStream {
     }
 
     /// Returns the claim that pays for the stream.
-    pub fn claim(&self) -> &Claim {
+    pub(crate) fn claim(&self) -> &Claim {
         &self.caller.claim
     }
 

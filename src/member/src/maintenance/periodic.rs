@@ -30,12 +30,12 @@ impl Periodic {
     }
 
     /// Returns the member, unless it is gone.
-    pub fn now(&self) -> Option<LocalMember> {
+    pub(crate) fn now(&self) -> Option<LocalMember> {
         self.member.upgrade()
     }
 
     /// Waits until the status or the format level changes. Returns whether the member still runs.
-    pub async fn changed(&mut self) -> bool {
+    pub(crate) async fn changed(&mut self) -> bool {
         self.status.changed().await.is_ok() && self.status.borrow_and_update().stopped.is_none()
     }
 

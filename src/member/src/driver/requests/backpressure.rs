@@ -72,12 +72,12 @@ pub(in crate::driver) struct Load {
 
 /// A proposal of this member that has not been passed to the node yet.
 pub struct Proposed {
-    pub id: RequestId,
+    pub(crate) id: RequestId,
     /// The encoded command.
     pub(crate) data: Bytes,
     /// The memory reserved for applying the command. It counts against the caller's share of the
     /// budget until the command is applied or dropped, even if the caller gives up earlier.
-    pub charge: Charge,
+    pub(crate) charge: Charge,
     /// Whether the proposal may skip the queue. This is set for lease revocations, because they can
     /// free a lot of data.
     pub(crate) urgent: bool,

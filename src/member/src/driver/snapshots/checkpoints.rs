@@ -32,7 +32,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Label {
     pub id: u64,
-    pub header: Header,
+    pub(crate) header: Header,
     pub envelope: Envelope,
 }
 

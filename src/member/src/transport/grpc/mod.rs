@@ -534,7 +534,7 @@ pub async fn show_life<T>(runtime: &Runtime, client: Client) -> T {
 impl Transport {
     /// Sends each message to the peer in its envelope. It never blocks. If a peer is slow or cannot
     /// be reached, its messages are lost, and the driver gets an event.
-    pub fn send(&self, messages: Vec<Envelope>) {
+    pub(crate) fn send(&self, messages: Vec<Envelope>) {
         let peers = lock(&self.inner.peers);
         let mut refused = Vec::new();
         for envelope in messages {
