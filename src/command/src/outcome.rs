@@ -36,6 +36,7 @@ impl KeyValue {
     pub const OVERHEAD_BYTES: usize = 128;
 
     /// Estimates the memory for these keys in a response, and the work of encoding them, in bytes.
+    #[inline]
     pub fn weight(kvs: &[Self]) -> usize {
         kvs.iter().map(|kv| kv.key.len() + kv.value.len() + Self::OVERHEAD_BYTES).sum()
     }
@@ -98,6 +99,7 @@ pub enum Event {
 
 impl Event {
     /// Returns the key that changed.
+    #[inline]
     pub fn key(&self) -> &Bytes {
         match self {
             Self::Put { kv, .. } => &kv.key,
@@ -106,6 +108,7 @@ impl Event {
     }
 
     /// Returns the revision of the change.
+    #[inline]
     pub fn revision(&self) -> Revision {
         match self {
             Self::Put { kv, .. } => kv.mod_revision,
@@ -114,6 +117,7 @@ impl Event {
     }
 
     /// Returns the number of the change within its revision.
+    #[inline]
     pub fn sub(&self) -> u32 {
         match self {
             Self::Put { sub, .. } | Self::Delete { sub, .. } => *sub,
@@ -121,6 +125,7 @@ impl Event {
     }
 
     /// Returns the previous row of the key.
+    #[inline]
     pub fn prev(&self) -> Option<RowId> {
         match self {
             Self::Put { prev, .. } | Self::Delete { prev, .. } => *prev,
@@ -128,6 +133,7 @@ impl Event {
     }
 
     /// Tells whether the change created the key.
+    #[inline]
     pub fn is_create(&self) -> bool {
         matches!(self, Self::Put { kv, .. } if kv.create_revision == kv.mod_revision)
     }

@@ -61,6 +61,7 @@ impl KeyRange {
     }
 
     /// Returns the first possible key of the range.
+    #[inline]
     pub fn start(&self) -> &Bytes {
         match self {
             Self::One(key) => key,
@@ -72,6 +73,7 @@ impl KeyRange {
     ///
     /// NB: The bounds of an empty range may be in the wrong order, and `BTreeMap::range` then
     /// panics. So check [`is_empty`](Self::is_empty) first.
+    #[inline]
     pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
         match self {
             Self::One(key) => (Bound::Included(key), Bound::Included(key)),
@@ -83,11 +85,13 @@ impl KeyRange {
     }
 
     /// Tells whether the range cannot contain a key.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Span { start, end: RangeEnd::Before(end) } if end <= start)
     }
 
     /// Tells whether `key` is in the range.
+    #[inline]
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::One(one) => one.as_ref() == key,
@@ -96,6 +100,7 @@ impl KeyRange {
     }
 
     /// Tells whether the two ranges may have a key in common.
+    #[inline]
     pub fn meets(&self, other: &Self) -> bool {
         self.contains(other.start()) || other.contains(self.start())
     }
@@ -126,6 +131,7 @@ impl KeyRange {
 
 impl RangeEnd {
     /// Tells whether `key` comes before this end.
+    #[inline]
     pub fn is_after(&self, key: &[u8]) -> bool {
         match self {
             Self::Before(end) => key < end.as_ref(),

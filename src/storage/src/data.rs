@@ -58,6 +58,7 @@ impl Deref for Data<'_> {
 }
 
 impl AsRef<[u8]> for Data<'_> {
+    #[inline]
     fn as_ref(&self) -> &[u8] {
         self
     }

@@ -128,11 +128,13 @@ impl<'s> View<'s> {
 
     /// Scans a table in ascending order. If the lower bound is above the upper one, there are no
     /// entries.
+    #[inline]
     pub fn try_scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
         Scan::new(self, table, from, to, Order::Ascending)
     }
 
     /// Scans a table in descending order. The entries are the same as those of [`View::try_scan`].
+    #[inline]
     pub fn try_scan_rev(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
         Scan::new(self, table, from, to, Order::Descending)
     }
@@ -449,6 +451,7 @@ impl<'v> Iterator for Scan<'v> {
 }
 
 /// Whether no key can lie between these bounds, because they are in the wrong order.
+#[inline]
 pub fn is_crossed(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
     match (from, to) {
         (Bound::Included(a), Bound::Included(b)) => a > b,

@@ -54,11 +54,13 @@ impl Encoded {
     }
 
     /// Returns the event.
+    #[inline]
     pub fn event(&self) -> &Event {
         &self.event
     }
 
     /// Returns the encoded message.
+    #[inline]
     pub fn wire(&self) -> &Bytes {
         &self.wire
     }
@@ -84,6 +86,7 @@ impl Encoded {
     }
 
     /// Returns the approximate memory of the event in bytes.
+    #[inline]
     pub fn cost(&self) -> usize {
         self.wire.len() + 160
     }

@@ -56,6 +56,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the alarm CORRUPT names this member, or the cluster is fenced.
+    #[inline]
     pub fn check_serves_keys(&self) -> Result<(), ServeError> {
         self.check_not_fenced()?;
         self.check_not_corrupt()
