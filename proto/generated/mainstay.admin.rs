@@ -25,9 +25,6 @@ pub struct MemberLevels {
     pub supported_level: u32,
     #[prost(uint32, tag = "6")]
     pub store_level: u32,
-    /// Whether the store still has data of a lower level.
-    #[prost(bool, tag = "7")]
-    pub is_converting: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinalizeUpgradeRequest {}

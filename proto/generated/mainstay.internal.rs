@@ -132,7 +132,7 @@ pub struct StateWanted {
     #[prost(uint64, tag = "1")]
     pub member: u64,
 }
-/// Replaces the cluster's fence, if it is still the expected one. It needs format level 3.
+/// Replaces the cluster's fence, if it is still the expected one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FenceChange {
     #[prost(message, optional, tag = "1")]
@@ -555,9 +555,6 @@ pub struct DescribeResponse {
     pub supported_level: u32,
     #[prost(uint32, tag = "10")]
     pub store_level: u32,
-    /// Whether the store still has data of a lower level.
-    #[prost(bool, tag = "11")]
-    pub is_converting: bool,
     /// Whether the subject of the request was removed.
     #[prost(bool, tag = "12")]
     pub is_subject_removed: bool,
@@ -676,19 +673,6 @@ pub struct RenewedLease {
     pub position: u32,
     /// The TTL in seconds, or 0 if the lease does not exist.
     #[prost(int64, tag = "2")]
-    pub ttl: i64,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForwardLeaseKeepAliveRequest {
-    #[prost(uint64, tag = "1")]
-    pub cluster_id: u64,
-    #[prost(int64, tag = "2")]
-    pub id: i64,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForwardLeaseKeepAliveResponse {
-    /// The TTL in seconds, or 0 if the lease does not exist.
-    #[prost(int64, tag = "1")]
     pub ttl: i64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -974,33 +958,6 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("mainstay.internal.Peer", "RenewLeases"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// The same for one lease. Release 0.2.0 has only this call.
-        pub async fn forward_lease_keep_alive(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ForwardLeaseKeepAliveRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ForwardLeaseKeepAliveResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/mainstay.internal.Peer/ForwardLeaseKeepAlive",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("mainstay.internal.Peer", "ForwardLeaseKeepAlive"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
         /// Returns the remaining time of a lease according to the leader's clock.
         pub async fn forward_lease_time_to_live(
             &mut self,
@@ -1170,14 +1127,6 @@ pub mod peer_server {
             request: tonic::Request<super::RenewLeasesRequest>,
         ) -> std::result::Result<
             tonic::Response<Self::RenewLeasesStream>,
-            tonic::Status,
-        >;
-        /// The same for one lease. Release 0.2.0 has only this call.
-        async fn forward_lease_keep_alive(
-            &self,
-            request: tonic::Request<super::ForwardLeaseKeepAliveRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ForwardLeaseKeepAliveResponse>,
             tonic::Status,
         >;
         /// Returns the remaining time of a lease according to the leader's clock.
@@ -1580,51 +1529,6 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.internal.Peer/ForwardLeaseKeepAlive" => {
-                    #[allow(non_camel_case_types)]
-                    struct ForwardLeaseKeepAliveSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::UnaryService<super::ForwardLeaseKeepAliveRequest>
-                    for ForwardLeaseKeepAliveSvc<T> {
-                        type Response = super::ForwardLeaseKeepAliveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ForwardLeaseKeepAliveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::forward_lease_keep_alive(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ForwardLeaseKeepAliveSvc(inner);
-                        let codec = crate::proto::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

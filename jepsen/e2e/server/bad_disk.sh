@@ -243,7 +243,7 @@ rejects "the log of another cluster" 1 'belongs to cluster|does not belong' \
 mv "$dir/apart.etcd/member/store" "$dir/store"
 rejects "a lost store" 1 'failed to start' --data-dir "$dir/apart.etcd" --wal-dir "$dir/apart.wal"
 mv "$dir/store" "$dir/apart.etcd/member/store"
-mkdir -p "$dir/odd/member" && : >"$dir/odd/member/log"
+mkdir -p "$dir/odd/member" && : >"$dir/odd/member/raft"
 rejects "a file where the log should be" 1 'Not a directory|File exists' --data-dir "$dir/odd"
 
 echo "-- damage"

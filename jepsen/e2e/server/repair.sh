@@ -229,10 +229,10 @@ new_cluster() {
     cluster_flags=("${tls[@]}")
     launch 1
     launch 2
-    launch 3 --format-level-max=1
+    launch 3 --format-level-max=3
     await 1 2 3
     c put key value >/dev/null
-    like "the level is the first one" '"cluster_level":1' "$(c upgrade status -w json)"
+    soon "the level is the old one" '"cluster_level":3' c upgrade status -w json
     crash 3
     rm -r m3.etcd
     start 3

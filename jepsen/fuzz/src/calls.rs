@@ -38,7 +38,7 @@ const SERVICES: &[(&str, &str)] = &[
     ("grpc.health.v1.Health", "Check Watch"),
     (
         PEER,
-        "CopyState Describe Exchange ForwardLeaseKeepAlive ForwardLeaseTimeToLive InstallSnapshot \
+        "CopyState Describe Exchange ForwardLeaseTimeToLive InstallSnapshot \
          KeyspaceHash",
     ),
 ];

@@ -70,7 +70,6 @@ const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 10] = [
         &[
             "Describe",
             "KeyspaceHash",
-            "ForwardLeaseKeepAlive",
             "ForwardLeaseTimeToLive",
             "ForwardMemberPromote",
             "PushProgress",

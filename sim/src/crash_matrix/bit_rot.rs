@@ -20,11 +20,9 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use mainstay_runtime::files::Files;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::machine::Machine;
 use mainstay_store::mvcc::CompactionProgress;
-use mainstay_types::FormatLevel;
 
 use super::member::{BLOCK_BYTES, LOG, Reference, Stage, close, image};
 use super::{Machine as Computer, operations};
@@ -79,7 +77,7 @@ impl Verdict {
 /// The counts for one file.
 #[derive(Clone, Debug, Default)]
 pub struct FlipCounts {
-    /// The format level, and the file relative to the data directory.
+    /// The file, relative to the data directory.
     pub file: String,
     pub bytes: u64,
     /// How many bits were flipped, one at a time.
@@ -94,31 +92,19 @@ pub struct FlipCounts {
 /// binary, whose hidden `flip-probe` subcommand runs [`probe`].
 pub fn sweep(program: &Path, step: u64) -> Vec<FlipCounts> {
     let dir = crate::temporary_dir();
-    let mut sweeps = Vec::new();
-    for level in [FormatLevel::NEWEST, FormatLevel::FIRST] {
-        let template = dir.path().join(format!("level-{level}"));
-        std::fs::create_dir(&template).expect("the directory is new");
-        prepare(&template, level);
-        // Only the store differs between the levels.
-        let files = files(&template)
-            .into_iter()
-            .filter(|file| level == FormatLevel::NEWEST || file.ends_with("data.mdb"));
-        sweeps.extend(files.map(|file| FlipCounts {
-            file: format!("level {level}: {file}"),
-            ..sweep_file(program, &template, &file, step)
-        }));
-    }
-    sweeps
+    let template = dir.path().join("template");
+    std::fs::create_dir(&template).expect("the directory is new");
+    prepare(&template);
+    files(&template).iter().map(|file| sweep_file(program, &template, file, step)).collect()
 }
 
 /// Creates the undamaged member in `root`: cleanly shut down, with the whole history in its log and
 /// most of it in its store.
-fn prepare(root: &Path, level: FormatLevel) {
+fn prepare(root: &Path) {
     super::in_simulation(|| {
         let reference = Reference::new();
         let computer = Computer::new(None);
         let mut stage = Stage::new(&computer.host, &reference);
-        stage.level = level;
         operations::mostly_stored(&mut stage);
         drop(stage);
         super::copy(&computer.root(), root);
@@ -127,7 +113,7 @@ fn prepare(root: &Path, level: FormatLevel) {
 
 /// Lists the files of the store and the log's segments, relative to `root`.
 fn files(root: &Path) -> Vec<String> {
-    let paths = DataDirPaths::new(&Files, &root.join("data"), None);
+    let paths = DataDirPaths::new(&root.join("data"), None);
     let below = |dir: &Path| {
         let entries = std::fs::read_dir(dir).expect("the directory is there");
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("one").path()).collect();
@@ -257,7 +243,7 @@ fn boot_and_check(
     apply_rest: bool,
 ) -> std::thread::Result<Seen> {
     let disk = computer.host.boot();
-    let paths = DataDirPaths::new(&Files, &computer.root().join("data"), None);
+    let paths = DataDirPaths::new(&computer.root().join("data"), None);
     let act = AssertUnwindSafe(|| {
         let Ok(lock) = datadir::take(&disk, &paths) else { return Seen::Rejected };
         let Ok(booted) = datadir::boot(&disk, &paths, lock, LOG, 1, true) else {

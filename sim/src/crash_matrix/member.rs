@@ -9,7 +9,6 @@ use bytes::Bytes;
 use mainstay_command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, Range, RequestId};
 use mainstay_raft::{Entry, HardState, Payload};
 use mainstay_runtime::Lock;
-use mainstay_runtime::files::Files;
 use mainstay_storage::{Storage, StorageOptions};
 use mainstay_store::cluster::{Change, Member as ClusterMember};
 use mainstay_store::codec::records;
@@ -194,8 +193,6 @@ pub(super) struct Stage<'a> {
     pub(super) machine: Option<Machine>,
     lock: Option<Lock>,
     pub(super) promise: Promise,
-    /// The format level at which a new member begins.
-    pub(super) level: FormatLevel,
 }
 
 pub(super) type Act = Result<(), String>;
@@ -205,7 +202,7 @@ pub(super) fn stringify_error<T, E: std::fmt::Display>(result: Result<T, E>) -> 
 }
 
 fn paths(root: &Path) -> DataDirPaths {
-    DataDirPaths::new(&Files, &root.join("data"), None)
+    DataDirPaths::new(&root.join("data"), None)
 }
 
 impl<'a> Stage<'a> {
@@ -219,7 +216,6 @@ impl<'a> Stage<'a> {
             machine: None,
             lock: None,
             promise: Promise::default(),
-            level: FormatLevel::NEWEST,
         }
     }
 
@@ -262,7 +258,7 @@ impl<'a> Stage<'a> {
         let content = LogContent { mark: last, hard, entries: Vec::new() };
         (self.promise.synced, self.promise.next) = (content.clone(), content);
         (self.promise.stored, self.promise.stored_next) = (last.index, last.index);
-        let new_member = NewMember { id, cluster_id, entries, level: self.level };
+        let new_member = NewMember { id, cluster_id, entries, level: FormatLevel::NEWEST };
         stringify_error(datadir::create(
             &self.disk,
             &self.paths,
@@ -478,19 +474,10 @@ fn judge(
         .cloned()
         .collect();
     machine.storage().set_block_bytes(BLOCK_BYTES);
-    convert(&machine.storage())?;
     machine.apply(&entries);
     let end = machine.applied().index;
     machine.check();
     compare(reference, end, machine)
-}
-
-/// Finishes the conversion of a store, if it has begun.
-pub(super) fn convert(storage: &Storage) -> Act {
-    while storage.is_converting() {
-        stringify_error(storage.maintenance(|_| ()))?;
-    }
-    Ok(())
 }
 
 fn place(index: Index) -> usize {

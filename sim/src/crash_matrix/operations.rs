@@ -6,14 +6,13 @@ use std::path::Path;
 use mainstay_raft::{Entry, HardState};
 use mainstay_runtime::Disk;
 use mainstay_storage::{Copied, Storage, StorageOptions, generations};
-use mainstay_store::datadir::log_folder;
 use mainstay_store::machine::snapshot::{Receiver, Sender};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::CompactionProgress;
-use mainstay_types::{FormatLevel, Index, NodeId, Term};
+use mainstay_types::{Index, NodeId, Term};
 use mainstay_wal::Suffix;
 
-use super::member::{Act, INITIAL_MEMBERS, LOG, Stage, close, convert, stringify_error};
+use super::member::{Act, INITIAL_MEMBERS, LOG, Stage, close, stringify_error};
 
 /// One row of the matrix.
 pub struct Operation {
@@ -38,30 +37,11 @@ pub const ALL: &[Operation] = &[
     Operation { name: "log trim", begins_fresh: false, prepare: stored, act: trim },
     Operation { name: "log close", begins_fresh: false, prepare: ten_entries, act: close_log },
     Operation { name: "log repair", begins_fresh: false, prepare: mostly_stored, act: repair_log },
-    Operation { name: "log rename", begins_fresh: false, prepare: ten_entries, act: rename_log },
     Operation { name: "store flush", begins_fresh: false, prepare: all_logged, act: flush },
     Operation { name: "compaction", begins_fresh: false, prepare: all_logged, act: compact },
     Operation { name: "snapshot receive", begins_fresh: false, prepare: behind, act: receive },
     Operation { name: "snapshot install", begins_fresh: false, prepare: behind, act: install },
     Operation { name: "defragment", begins_fresh: false, prepare: mostly_stored, act: defragment },
-    Operation {
-        name: "level 1 flush",
-        begins_fresh: false,
-        prepare: all_logged_at_level_1,
-        act: flush,
-    },
-    Operation {
-        name: "level 1 compaction",
-        begins_fresh: false,
-        prepare: all_logged_at_level_1,
-        act: compact,
-    },
-    Operation {
-        name: "conversion",
-        begins_fresh: false,
-        prepare: mostly_stored_at_level_1,
-        act: raise_level,
-    },
 ];
 
 const TERM: Term = Term(2);
@@ -200,12 +180,6 @@ fn repair_log(stage: &mut Stage<'_>) -> Act {
     Ok(())
 }
 
-fn rename_log(stage: &mut Stage<'_>) -> Act {
-    let log = stage.log.as_mut().expect("the member is open");
-    stringify_error(log_folder::rename(&stage.disk, &stage.paths.member, log))?;
-    append(stage)
-}
-
 fn close_log(stage: &mut Stage<'_>) -> Act {
     let entries = stage.reference.entries(11, 11).to_vec();
     stage.append_unsynced(&entries, hard(10))?;
@@ -234,27 +208,6 @@ pub(super) fn mostly_stored(stage: &mut Stage<'_>) {
         stage.flush().expect("nothing fails");
     }
     shut_down(stage);
-}
-
-fn all_logged_at_level_1(stage: &mut Stage<'_>) {
-    stage.level = FormatLevel::FIRST;
-    all_logged(stage);
-}
-
-fn mostly_stored_at_level_1(stage: &mut Stage<'_>) {
-    stage.level = FormatLevel::FIRST;
-    mostly_stored(stage);
-}
-
-/// Converts the store to the packed format. It writes its last entries meanwhile.
-fn raise_level(stage: &mut Stage<'_>) -> Act {
-    let storage = stage.machine().storage();
-    storage.pack();
-    stringify_error(storage.maintenance(|_| ()))?;
-    stage.apply(u64::try_from(stage.reference.entries.len()).expect("few"));
-    stage.flush()?;
-    assert!(storage.is_converting(), "the steps are too large for the history");
-    convert(&storage)
 }
 
 /// Flushes three batches, the last of which includes a membership change.

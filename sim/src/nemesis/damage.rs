@@ -51,7 +51,7 @@ impl Injection {
         let status = self.nemesis.admin().status(&name).await.ok()?;
         let id = status.header?.member_id;
         let disk = self.world().slots[i].disk.clone();
-        let heals = self.can_heal(i).await;
+        let heals = self.can_heal(i);
         // Cancel any armed crash, which could otherwise hit between the damage and the clean stop.
         self.world().disarm(i);
         lock(&self.nemesis.scheduled_crashes).remove(&i);

@@ -29,7 +29,7 @@ impl Injection {
         let mut admin = self.nemesis.admin();
         let status = admin.status(&name).await.ok()?;
         let id = status.header?.member_id;
-        if self.can_heal(i).await && self.rng.below(3) > 0 {
+        if self.can_heal(i) && self.rng.below(3) > 0 {
             self.world().wipe(i).await;
             // With `--initial-cluster-state=existing`, the member exits if it can't reach a peer.
             lock(&self.nemesis.removed).insert(i);

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use madsim::task::JoinHandle;
 use mainstay_runtime::files::Files;
-use mainstay_store::cluster::level::SELF_HEALING;
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::findings::Record;
 use tokio::sync::oneshot;
@@ -83,7 +82,7 @@ impl Injection {
         let i = self.random_serving()?;
         let (slot, saved) = (&world.slots[i], world.slots[i].disk.save());
         sleep(self.rng.duration(Duration::from_millis(500), Duration::from_secs(2))).await;
-        if !self.cluster_is_healthy().await || !self.can_heal(i).await {
+        if !self.cluster_is_healthy().await || !self.can_heal(i) {
             return None;
         }
         lock(&self.nemesis.damaged).insert(i);
@@ -116,15 +115,12 @@ impl Injection {
         Some(i)
     }
 
-    /// Returns `true` if slot `i` would rejoin on its own after losing data. That needs a format
-    /// level with self-repair, and at most one earlier repair: a member gives up after three in a
-    /// day, and a single fault can cause two.
-    pub(super) async fn can_heal(&self, i: usize) -> bool {
+    /// Returns `true` if slot `i` would rejoin on its own after losing data. That allows at most
+    /// one earlier repair: a member gives up after three in a day, and one fault can cause two.
+    pub(super) fn can_heal(&self, i: usize) -> bool {
         let slot = &self.world().slots[i];
-        let status = self.nemesis.admin().upgrade_status(&slot.name).await;
-        let paths = DataDirPaths::new(&Files, &slot.disk.root().join("data"), None);
-        status.is_ok_and(|status| status.cluster_level >= SELF_HEALING.get())
-            && Record::read(&Files, &paths).times[1] == 0
+        let paths = DataDirPaths::new(&slot.disk.root().join("data"), None);
+        Record::read(&Files, &paths).times[1] == 0
     }
 
     /// Starts the damaged member in slot `i`. Checks that it comes back as a voter, and that the

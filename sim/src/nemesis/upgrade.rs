@@ -1,8 +1,8 @@
-//! An operator upgrades the members and rolls them back in any order, and at some time finalizes
-//! the upgrade. The other faults go on.
+//! An operator who upgrades and rolls back members in random order, and eventually finalizes the
+//! upgrade, while the other faults continue.
 //!
-//! The operator also tries to finalize too early. If that succeeds, a member of the old release
-//! stops, and no fault explains its end.
+//! The operator also tries to finalize too early. If the cluster allowed that, a member of the old
+//! release would exit, which the `unexplained-end` check reports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::plan::Fault;
 use crate::runtime::trace::lock;
 use crate::world::Phase;
 
-const OLD: FormatLevel = FormatLevel::FIRST;
+const OLD: FormatLevel = FormatLevel::OLDEST;
 const NEW: FormatLevel = FormatLevel::NEWEST;
 
 impl Injection {
@@ -54,7 +54,7 @@ impl Injection {
                 && self.finalize(i).await == Some(NEW)
             {
                 self.nemesis.count_situation("finalized-upgrade");
-                // The conversion begins now.
+                // Crash a member while the entry that raises the level is not in its store yet.
                 if self.wait(0, 50).await {
                     let fault = *self.rng.pick(&[
                         Fault::DieInCall,
@@ -68,13 +68,13 @@ impl Injection {
         }
     }
 
-    /// Sleeps for some milliseconds. Returns whether the time for faults goes on.
+    /// Sleeps for `least` to `most` ms. Returns `false` once faults end or a check has failed.
     async fn wait(&mut self, least: u64, most: u64) -> bool {
         self.nemesis.hold(Duration::from_millis(self.rng.between(least, most))).await;
         self.world().time.elapsed() < self.nemesis.faults_end() && !self.nemesis.found.any()
     }
 
-    /// Installs a release. It restarts the member, unless another injection is busy with it.
+    /// Installs `release` in slot `i`, and restarts the member unless another fault is using it.
     async fn restart_with(&mut self, i: usize, release: FormatLevel) {
         let world = self.world();
         world.install(i, release);

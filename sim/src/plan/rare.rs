@@ -37,7 +37,7 @@ pub struct Rare {
     pub undialled: bool,
     /// Leadership is transferred repeatedly in an otherwise fault-free cluster.
     pub restless: bool,
-    /// The members begin with a release that supports only the first format level.
+    /// The members begin with the previous release, which supports only format level 3.
     pub old_release: bool,
     /// These members are upgraded and rolled back, and at some time the upgrade is finalized.
     pub upgrade: bool,
@@ -92,7 +92,7 @@ impl Rare {
             ("late-snapshot", self.late_snapshot, "a snapshot is sent after the faults"),
             ("undialled", self.undialled, "at first, no peer can connect to one member"),
             ("restless", self.restless, "leadership is transferred repeatedly"),
-            ("old-release", self.old_release, "the members begin at the first format level"),
+            ("old-release", self.old_release, "the members begin at format level 3"),
             ("upgrade", self.upgrade, "they are upgraded"),
             ("repair", self.repair, "a member repairs itself"),
             ("users", self.users, "users and permissions change"),

@@ -12,7 +12,6 @@ use std::time::Duration;
 use checker::history::What;
 use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_runtime::files::Files;
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_wal::{Wal, WalOptions};
 use pb::alarm_request::AlarmAction;
@@ -149,7 +148,7 @@ async fn try_and_go_back(scene: &Scene, cluster: &Cluster, member: &Stopped, rng
     if !waits {
         return Ok(());
     }
-    let prepared = DataDirPaths::new(&Files, &data_dir, None).log.join("takeover");
+    let prepared = DataDirPaths::new(&data_dir, None).log.join("takeover");
     let log = Wal::open(&disk.boot(), &prepared, WalOptions::default());
     disk.freeze();
     let (_, found) = log.map_err(|error| Violation::new("scenario", error.to_string()))?;

@@ -390,7 +390,7 @@ impl Scene {
     }
 
     fn paths(&self, i: usize) -> DataDirPaths {
-        DataDirPaths::new(&Files, &self.world.slots[i].disk.root().join("data"), None)
+        DataDirPaths::new(&self.world.slots[i].disk.root().join("data"), None)
     }
 
     pub(super) fn record(&self, i: usize) -> Record {

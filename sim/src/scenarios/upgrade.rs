@@ -1,6 +1,6 @@
-//! A rolling upgrade with a rollback. It can be finalized only when all members run the new
-//! release. The power fails while the stores are converted. Afterwards, the old release rejects the
-//! directory and changes nothing.
+//! A rolling upgrade with a rollback. Finalizing must fail until all members run the new release.
+//! Once it succeeds, the level must survive a power cut, and the old release must reject the data
+//! directory.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::runtime::disk::Persistence;
 use crate::runtime::time::sleep;
 use crate::world::{End, Phase};
 
-const OLD: FormatLevel = FormatLevel::FIRST;
+const OLD: FormatLevel = FormatLevel::OLDEST;
 const NEW: FormatLevel = FormatLevel::NEWEST;
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -24,7 +24,7 @@ pub(super) fn run(options: &Options) -> Held {
         for (name, release) in [("m1", NEW), ("m2", NEW), ("m1", OLD), ("m1", NEW)] {
             restart(scene, name, release).await?;
         }
-        rejected(scene, "supports only level 1").await?;
+        rejected(scene, "supports only level 3").await?;
         restart(scene, "m3", NEW).await?;
         scene.world.kill(scene.at("m3")).await;
         scene.put_until_done("m1", "k", LIMIT).await?;
@@ -43,7 +43,7 @@ pub(super) fn run(options: &Options) -> Held {
         scene.world.start(i).await;
         let end = scene.wait_for_exit(i, LIMIT).await;
         let is_clear = matches!(&end, Phase::Ended(End::Rejected(why) | End::Failed(why))
-            if why.contains("supports only level 1"));
+            if why.contains("supports only level 3"));
         must(is_clear, format!("the old release after the upgrade: {end:?}"))?;
         restart(scene, "m2", NEW).await
     })
@@ -71,17 +71,14 @@ async fn rejected(scene: &mut Scene, why: &str) -> Act {
     must(result.as_ref().is_err_and(is_named), format!("m3 {why}, and finalize returns {result:?}"))
 }
 
-/// Waits until the cluster and all stores have a level, and no store is being converted.
+/// Waits until the cluster and all stores have a level.
 async fn all_reach(scene: &mut Scene, level: FormatLevel) -> Act {
     let until = scene.world.time.elapsed() + LIMIT;
     loop {
         let status = scene.admin.upgrade_status("m1").await;
         let is_reached = status.as_ref().is_ok_and(|status| {
             status.cluster_level == level.get()
-                && status
-                    .members
-                    .iter()
-                    .all(|it| it.store_level == level.get() && !it.is_converting)
+                && status.members.iter().all(|it| it.store_level == level.get())
         });
         if is_reached || scene.world.time.elapsed() > until {
             return must(is_reached, format!("not at level {level}: {status:?}"));

@@ -177,7 +177,7 @@ impl World {
         let urls: Vec<String> = (1..=plan.members)
             .map(|i| format!("m{i}={}", peer_url(&plan, &format!("m{i}"))))
             .collect();
-        let release = if plan.rare.old_release { FormatLevel::FIRST } else { FormatLevel::NEWEST };
+        let release = if plan.rare.old_release { FormatLevel::OLDEST } else { FormatLevel::NEWEST };
         let mut slots = Vec::new();
         for i in 1..=plan.members + spares {
             let name = format!("m{i}");

@@ -25,7 +25,7 @@ fn flipped_bits_are_found_or_harmless() {
     assert!((1..40).contains(&rejected), "{logs:?}");
     // LMDB has no checksums of pages, but every row carries its own, and what is missing is missed:
     // see the docs of `storage/src/lmdb.rs` for what is not.
-    assert_eq!(stores.len(), 2, "one store for each level: {sweeps:?}");
+    assert_eq!(stores.len(), 1, "{sweeps:?}");
     for store in stores {
         let wrong = count(store, Verdict::Wrong) + count(store, Verdict::WrongLater);
         assert_eq!(wrong, 0, "{:#?}", store.places);

@@ -187,6 +187,10 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
     if !raw.at.is_empty() && raw.from_archive.is_empty() {
         return Err("--at needs --from-archive".to_owned().into());
     }
+    let oldest = mainstay_types::FormatLevel::OLDEST;
+    if (1..oldest.get()).contains(&raw.format_level_max) {
+        return Err(format!("--format-level-max must be 0, or at least {oldest}").into());
+    }
     if (1..MEMORY_BUDGET_MIN).contains(&raw.memory_budget_bytes) {
         let given = raw.memory_budget_bytes;
         return Err(format!(

@@ -30,7 +30,7 @@ pub(crate) async fn prepare(
         return Ok(None);
     }
     let (note, source) = (data_dir.join("forked-from"), format!("{url}\n{at}\n"));
-    if datadir::exists(&Files, &DataDirPaths::new(&Files, data_dir, config.wal_dir.as_deref())) {
+    if datadir::exists(&Files, &DataDirPaths::new(data_dir, config.wal_dir.as_deref())) {
         if std::fs::read_to_string(&note).is_ok_and(|text| text == source) {
             tracing::info!(url, at, "continuing the fork that an earlier start has made");
             return Ok(None);

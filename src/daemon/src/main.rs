@@ -25,7 +25,6 @@ use mainstay_config::{self as config, ETCD_VERSION, LogFormat, LogLevel, LogLine
 use mainstay_gateway as gateway;
 use mainstay_member::common::StopReason;
 use mainstay_runtime::Runtime;
-use mainstay_runtime::files::Files;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
 use mainstay_server::{StartError, start};
 use mainstay_store::datadir::DataDirPaths;
@@ -232,7 +231,6 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
         }
     }
     crash_and_restart::mark_crashes(&DataDirPaths::new(
-        &Files,
         &config.data_dir,
         config.wal_dir.as_deref(),
     ));

@@ -41,9 +41,9 @@ pub struct BulkLoader {
     dirty_bytes_max: usize,
     /// Whether even the last transaction skips its sync.
     unsynced: bool,
-    /// Whether an active WAL shares the disk. Writeback then goes in small steps, so that it does
-    /// not delay clients.
-    pub(super) is_beside_log: bool,
+    /// Whether this is the copy of a defragmentation. It gets physical records, which must not be
+    /// packed again, and its writeback goes in small steps because an active WAL shares the disk.
+    pub(super) is_copy: bool,
     /// A filter of the keys added to [`Table::Keys`]. Most rows are the first version of their key,
     /// and the filter avoids an LMDB lookup for those.
     seen: Option<BloomFilter>,
@@ -96,7 +96,7 @@ impl BulkLoader {
             batch_bytes_max,
             dirty_bytes_max,
             unsynced,
-            is_beside_log: false,
+            is_copy: false,
             seen: None,
             is_resumed: false,
             has_checkpoints: false,
@@ -174,20 +174,12 @@ impl BulkLoader {
     /// Adds a compressed block of rows from a snapshot. Its rows must sort after all rows that were
     /// added so far.
     pub fn add_block(&mut self, block: SentBlock) -> Result<(), StorageError> {
-        if !self.storage.is_packed() {
-            return Err(StorageError::BadWrite("a block for a plain store"));
-        }
         self.block_bytes += block.bytes();
         self.blocks.push(block);
         if !self.has_checkpoints && self.block_bytes >= self.batch_bytes_max {
             self.write(|_| ())?;
         }
         Ok(())
-    }
-
-    /// Switches the new store to the packed (compressed) format.
-    pub fn pack(&self) {
-        self.storage.pack();
     }
 
     /// See [`Storage::compress_by`].
@@ -281,13 +273,17 @@ impl BulkLoader {
         let (batch, blocks) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.blocks));
         self.block_bytes = 0;
         self.storage.maintenance(|txn| {
-            txn.write_batch(&[&batch]);
+            if self.is_copy {
+                txn.write_verbatim(&batch)
+            } else {
+                txn.write_batch(&[&batch])
+            }
             blocks.iter().for_each(|block| txn.append_block(block));
             more(txn);
         })?;
         if !self.unsynced {
             let lmdb = self.storage.shared.read().lmdb.clone();
-            lmdb.writeback(self.is_beside_log);
+            lmdb.writeback(self.is_copy);
         }
         Ok(self.storage.used_bytes())
     }

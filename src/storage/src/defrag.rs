@@ -49,7 +49,7 @@ use super::bulk::BulkLoader;
 use super::error::StorageError;
 use super::lmdb::{Closing, Lmdb, Order, corruption_in};
 use super::overlay::Memtable;
-use super::schema::{META_FORMAT, PACKED_VERSION, RESERVED, Table, format_row};
+use super::schema::{RESERVED, Table};
 use super::{OpenStore, RowKey, Storage, StorageOptions, generations};
 
 /// The bytes to copy per step in an offline defragmentation.
@@ -84,8 +84,8 @@ impl Defrag {
 /// An unfinished copy.
 pub(super) struct StoreCopy {
     loader: BulkLoader,
-    /// A packed store first purges the deleted rows from its blocks. This is the row at which that
-    /// purge continues. Copying begins once it is `None`.
+    /// The store first purges the deleted rows from its blocks. This is the row at which that purge
+    /// continues. Copying begins once it is `None`.
     repack_from: Option<RowKey>,
     /// The tables that are not copied completely. The first one is being copied.
     tables: &'static [Table],
@@ -173,17 +173,13 @@ impl Storage {
         }
         let data_bytes = self.used_bytes();
         let opaque_rows = self.shared.read().lmdb.has_opaque_rows();
-        // The physical records are copied verbatim, so create the copy as a plain store: it must
-        // not pack them again.
-        let mut loader = BulkLoader::create(
-            dir,
-            StorageOptions { data_bytes, opaque_rows, is_packed: false, ..options },
-        )?;
-        loader.is_beside_log = true;
+        let mut loader =
+            BulkLoader::create(dir, StorageOptions { data_bytes, opaque_rows, ..options })?;
+        loader.is_copy = true;
         let (tables, last, changes) = (&Table::ALL[..], None, Vec::new());
         *defrag = Defrag::Yes(Box::new(StoreCopy {
             loader,
-            repack_from: self.is_packed().then(RowKey::default),
+            repack_from: Some(RowKey::default()),
             tables,
             last,
             changes,
@@ -252,13 +248,6 @@ impl Storage {
             let state = self.shared.read();
             (state.lmdb.clone(), state.durable, state.before, state.loaded)
         };
-        if self.shared.read().packed.as_ref().is_some_and(|packed| packed.is_stored) {
-            copy.loader.batch.put(
-                Table::Meta,
-                META_FORMAT.into(),
-                Some(format_row(PACKED_VERSION).into()),
-            );
-        }
         let copy = copy.loader.finish_as(durable, before, loaded)?;
         let new = copy.shared.read().lmdb.clone();
         check_rows(&lmdb, &new).inspect_err(|error| self.shared.report_if_damage(error))?;
@@ -377,6 +366,6 @@ impl OpenStore {
 impl StoreCopy {
     /// Deletes a row from the copy but not from the store, to simulate a lost row.
     pub(super) fn lose(&mut self, table: Table, key: &[u8]) {
-        self.loader.write(|txn| txn.delete(table, key)).expect("deleted");
+        self.loader.write(|txn| _ = txn.raw.delete(table, key)).expect("deleted");
     }
 }

@@ -5,6 +5,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mainstay_types::UPGRADE_PATH;
+
 /// Detected corruption: the store does not contain what was written to it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
@@ -73,7 +75,10 @@ pub enum StorageError {
         /// The length that it should have, in bytes.
         expected: u64,
     },
-    /// The store has another format version.
+    /// The store, or the data directory around it, is below the oldest supported format level.
+    #[error("{} has an older format than this release reads. {}", .0.display(), UPGRADE_PATH)]
+    TooOld(PathBuf),
+    /// The store has a newer format version.
     #[error(
         "the store in {} has format version {found}, which this program does not support. Start \
          the release that wrote it",

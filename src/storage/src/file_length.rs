@@ -246,11 +246,11 @@ mod tests {
         // Each commit leaves a few free pages for later ones. A large value does not fit between
         // them.
         for _ in 0..5 {
-            change(|txn| txn.put(Table::Keys, b"small", b"1"));
+            change(|txn| txn.put(Table::Alarms, b"small", b"1"));
         }
         change(|txn| {
-            txn.put(Table::Keys, b"large", &[0; 1 << 20]);
-            txn.delete(Table::Keys, b"large");
+            txn.put(Table::Alarms, b"large", &[0; 1 << 20]);
+            txn.delete(Table::Alarms, b"large");
         });
         storage.close().wait();
         let file = std::fs::read(&path).expect("a file");

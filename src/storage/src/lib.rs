@@ -12,8 +12,7 @@
 //!   view()  reads        overlay      over        frozen        over        LMDB
 //! ```
 //!
-//! A store is *plain* or *packed*. `packed/mod.rs` describes how the latter compresses rows and
-//! buffers its index updates.
+//! `packed/mod.rs` describes how a store compresses its rows and buffers its index updates.
 //!
 //! **Where a key can be.** `packed` is a layer above `lmdb`, which is unaware of it. A view
 //! searches these places in order, and the first that has the key or its deletion wins:
@@ -130,10 +129,7 @@ pub struct StorageOptions {
     /// The limit on dirty index pages in one transaction of a bulk load. LMDB keeps them in memory
     /// until the commit.
     pub dirty_bytes_max: usize,
-    /// Whether a new store uses the packed (compressed) format. An existing one keeps its format.
-    pub is_packed: bool,
-    /// The memory of a packed store for decompressed rows and for its change buffer. Each gets
-    /// half.
+    /// The memory for decompressed rows and for the change buffer. Each gets half.
     pub cache_bytes: usize,
     /// The most views that may be held at the same time by all threads.
     pub max_readers: u32,
@@ -154,7 +150,6 @@ impl Default for StorageOptions {
             map_bytes: 1 << 40,
             data_bytes: 0,
             dirty_bytes_max: usize::MAX,
-            is_packed: false,
             cache_bytes: 128 << 20,
             max_readers: 1024,
             unsynced: false,
@@ -195,7 +190,7 @@ struct OpenStore {
 /// The in-memory results of a commit, which must become visible to views atomically.
 struct Committed {
     used_bytes: u64,
-    packed: Option<Packed>,
+    packed: Packed,
 }
 
 /// The state that views read. A view takes the lock only while it is opened.
@@ -210,9 +205,7 @@ struct State {
     /// The position at which a bulk load completed this store, if there was one.
     loaded: Option<LogPosition>,
     used_bytes: u64,
-    /// The state of the packed format, or `None` in a plain store. It is set before the first
-    /// packed commit, because a view may see that commit in LMDB before `announce` is called.
-    packed: Option<Arc<Packed>>,
+    packed: Arc<Packed>,
     lmdb: Arc<Lmdb>,
     /// See `StorageOptions::keep`. NB: Declared after `lmdb`, so that the environment is closed
     /// before a directory lock held here is released.
@@ -222,12 +215,10 @@ struct State {
 impl State {
     /// Publishes a commit to new views. Returns the old packed state, so that the caller can free
     /// its large change buffer outside the lock.
-    fn announce(&mut self, committed: Committed) -> Option<Arc<Packed>> {
+    fn announce(&mut self, committed: Committed) -> Arc<Packed> {
         self.used_bytes = committed.used_bytes;
         self.lmdb.forget_old_readers();
-        // A commit in the plain format has no packed state. Do not clear `self.packed` then:
-        // `Storage::pack` may have set it while that commit was running.
-        committed.packed.and_then(|packed| self.packed.replace(Arc::new(packed)))
+        std::mem::replace(&mut self.packed, Arc::new(committed.packed))
     }
 
     /// Asserts that `now`, the position of a new change set, directly follows the applied position.
@@ -251,15 +242,6 @@ pub enum Prepared {
 }
 
 impl Storage {
-    /// Switches the store to the packed (compressed) format with its next commit. From then on,
-    /// each commit converts some old rows. There is no way back.
-    pub fn pack(&self) {
-        if self.shared.read().packed.is_none() {
-            self.shared.write().packed.get_or_insert_with(|| Arc::new(Packed::wanted()));
-            self.fit_caches(self.shared.cache_bytes.load(Ordering::Relaxed));
-        }
-    }
-
     /// Sets the function that extracts a row's user key, so that rows with similar keys are
     /// compressed against each other. Without it, a row is compressed against the previous row.
     /// Later calls are ignored.
@@ -271,22 +253,6 @@ impl Storage {
     /// derived. Tests use small blocks so that they need few rows. The size is not persisted.
     pub fn set_block_bytes(&self, bytes: usize) {
         self.shared.block_bytes.store(bytes, Ordering::Relaxed);
-        self.shared
-            .write()
-            .packed
-            .iter_mut()
-            .for_each(|packed| Arc::make_mut(packed).has_plain_rows = true);
-    }
-
-    /// Tells whether the store is packed, or will be with its next commit.
-    pub fn is_packed(&self) -> bool {
-        self.shared.read().packed.is_some()
-    }
-
-    /// Tells whether old rows or keys wait to be packed. Any call of [`Storage::maintenance`] packs
-    /// some.
-    pub fn is_converting(&self) -> bool {
-        self.shared.read().packed.as_deref().is_some_and(Packed::is_converting)
     }
 
     /// Returns the position of the newest change set, including those in the overlay.
@@ -452,7 +418,7 @@ impl Storage {
     /// Estimates the memory that the changes in the overlay need until they are durable.
     pub fn unwritten(&self) -> Unwritten {
         let state = self.shared.read();
-        let key_bytes = state.packed.as_ref().map_or(0, |it| it.key_bytes.stored as usize);
+        let key_bytes = state.packed.key_bytes.stored as usize;
         state.overlay.unwritten(state.lmdb.index_bytes() + key_bytes)
     }
 
@@ -642,7 +608,7 @@ impl OpenStore {
             let state = self.read();
             let (lmdb, packed) = (state.lmdb.clone(), state.packed.clone());
             drop(state);
-            if !packed.is_some_and(|packed| packed.is_behind(layers, self.sizes(&lmdb))) {
+            if !packed.is_behind(layers, self.sizes(&lmdb)) {
                 return Ok(());
             }
             self.maintenance(|txn| txn.sweep())?;
@@ -684,7 +650,7 @@ impl OpenStore {
         if self.is_copied() {
             txn.remember_changes();
         }
-        let packed = self.read().packed.as_deref().cloned();
+        let packed = Packed::clone(&self.read().packed);
         let mut txn = WriteTxn::new(txn, packed, self.sizes(lmdb));
         txn.user_key = self.user_key.get().copied();
         let result = work(&mut txn);

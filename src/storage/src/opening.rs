@@ -15,8 +15,7 @@ use super::overlay::Overlay;
 use super::packed::{Packed, PhysicalRows};
 use super::schema::Table;
 use super::schema::{
-    FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING,
-    PACKED_VERSION, format_row,
+    FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING, format_row,
 };
 use super::{OpenStore, State, Storage, StorageOptions, data_file, flush, packed, pages};
 
@@ -51,7 +50,10 @@ impl Storage {
         pages::check_trees(&data_file(dir))?;
         allocate_lock_file(dir, options.max_readers)?;
         match Lmdb::open(dir, &options)? {
-            Found::Tables(lmdb) => Self::from_tables(dir, *lmdb, options, loading),
+            Found::Tables(lmdb) => {
+                let packed = load_packed(dir, &lmdb)?;
+                Self::from_tables(dir, *lmdb, packed, options, loading)
+            }
             Found::Empty(_) => Err(StorageError::Missing(dir.to_owned())),
             Found::Foreign => Err(StorageError::NotMainstay(dir.to_owned())),
         }
@@ -60,7 +62,9 @@ impl Storage {
     /// Creates an empty store, and its directory if necessary. Its position is before the first
     /// entry.
     pub fn create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
-        Self::create_with(dir, options, /* loading */ false)
+        let storage = Self::create_with(dir, options, /* loading */ false)?;
+        storage.maintenance(|_| ())?;
+        Ok(storage)
     }
 
     /// Opens the store in a directory, creating it if there is none.
@@ -84,38 +88,24 @@ impl Storage {
         let Found::Empty(blank) = Lmdb::open(dir, &options)? else {
             return Err(StorageError::Exists(dir.to_owned()));
         };
-        let format = format_row(FORMAT_VERSION);
+        let format = format_row();
         let mut meta = vec![(META_FORMAT, &format[..])];
         if loading {
             meta.push((META_LOADING, b"1"));
         }
         let lmdb = blank.create_tables(&meta)?;
-        let is_packed = options.is_packed;
-        let storage = Self::from_tables(dir, lmdb, options, loading)?;
-        if is_packed {
-            storage.pack();
-            storage.maintenance(|_| ())?;
-        }
-        Ok(storage)
+        Self::from_tables(dir, lmdb, Packed::default(), options, loading)
     }
 
-    /// Checks the format version and the small tables of an open environment, and loads the store's
-    /// state from it.
+    /// Checks the small tables of an open environment, and loads the store's state from it.
     fn from_tables(
         dir: &Path,
         lmdb: Lmdb,
+        packed: Packed,
         options: StorageOptions,
         loading: bool,
     ) -> Result<Self, StorageError> {
         let reader = lmdb.reader()?;
-        let packed = match lmdb.get(&reader, Table::Meta, META_FORMAT)?.map(version_of) {
-            Some(Some(FORMAT_VERSION)) => None,
-            Some(Some(PACKED_VERSION)) => {
-                Some(Arc::new(Packed::load(PhysicalRows::new(&lmdb, &reader))?))
-            }
-            Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
-            _ => return Err(StorageError::NotMainstay(dir.to_owned())),
-        };
         for table in Table::SMALL.into_iter().chain([Table::Rows]) {
             lmdb.verify(&reader, table)?;
         }
@@ -138,7 +128,7 @@ impl Storage {
             before,
             loaded,
             used_bytes: lmdb.used_bytes()?,
-            packed,
+            packed: Arc::new(packed),
             lmdb: Arc::new(lmdb),
             keep: options.keep,
         };
@@ -158,6 +148,24 @@ impl Storage {
         let storage = Self { shared: Arc::new(shared) };
         storage.fit_caches(options.cache_bytes);
         Ok(storage)
+    }
+}
+
+/// Checks the format version of an existing store, and loads its packed state.
+fn load_packed(dir: &Path, lmdb: &Lmdb) -> Result<Packed, StorageError> {
+    let (reader, dir) = (lmdb.new_reader()?, dir.to_owned());
+    let has_applied = lmdb.get(&reader, Table::Meta, META_APPLIED)?.is_some();
+    match lmdb.get(&reader, Table::Meta, META_FORMAT)?.and_then(version_of) {
+        // A store has no summary between its creation and its first commit.
+        Some(FORMAT_VERSION) if lmdb.rows(Table::Rows)? == 0 && !has_applied => {
+            Ok(Packed::default())
+        }
+        Some(FORMAT_VERSION) => {
+            Packed::load(PhysicalRows::new(lmdb, &reader))?.ok_or(StorageError::TooOld(dir))
+        }
+        Some(..FORMAT_VERSION) => Err(StorageError::TooOld(dir)),
+        Some(found) => Err(StorageError::Version { dir, found }),
+        None => Err(StorageError::NotMainstay(dir)),
     }
 }
 

@@ -139,7 +139,7 @@ pub(crate) const META_LOADING: &[u8] = b"\0loading";
 /// [`META_APPLIED`]. A store that began empty does not have this key.
 pub(crate) const META_LOADED: &[u8] = b"\0loaded";
 
-/// In the tree of [`Table::Rows`]: the summary of a packed store.
+/// In the tree of [`Table::Rows`]: the summary of the packed records.
 pub(super) const SUMMARY: &[u8] = &[0x83];
 
 /// In LMDB's list of tables: the record with their digests.
@@ -148,15 +148,12 @@ pub(super) const DIGESTS: &[u8] = b"digests";
 /// The beginning of the value of [`META_FORMAT`]. The version follows as a big-endian u32.
 pub(crate) const FORMAT_MAGIC: &[u8] = b"mainstay-store";
 
-/// The format version of a plain store, which is that of format level 1.
-pub const FORMAT_VERSION: u32 = 2;
-
-/// The format version of a packed store, which is that of format level 2.
-pub const PACKED_VERSION: u32 = 4;
+/// The format version of the store, at format levels 3 and 4.
+pub const FORMAT_VERSION: u32 = 4;
 
 /// Returns the value of [`META_FORMAT`].
-pub(crate) fn format_row(version: u32) -> Vec<u8> {
-    [FORMAT_MAGIC, &version.to_be_bytes()].concat()
+pub(crate) fn format_row() -> Vec<u8> {
+    [FORMAT_MAGIC, &FORMAT_VERSION.to_be_bytes()].concat()
 }
 
 #[cfg(test)]

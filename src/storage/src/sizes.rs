@@ -3,22 +3,21 @@
 use std::sync::atomic::Ordering;
 
 use super::Storage;
-use super::packed::Packed;
 use super::packed::Space;
 
 impl Storage {
     /// Estimates the size of the committed data without compression. A backup has about this size.
     pub fn logical_bytes(&self) -> u64 {
         let state = self.shared.read();
-        state.packed.as_ref().map_or(0, |packed| packed.row_bytes).max(state.used_bytes)
+        state.packed.row_bytes.max(state.used_bytes)
     }
 
     /// Sets `StorageOptions::cache_bytes` and resizes the row cache. Call it regularly, because
     /// an installed snapshot brings a new cache with its own size.
     pub fn fit_caches(&self, bytes: usize) {
         self.shared.cache_bytes.store(bytes, Ordering::Relaxed);
-        let cache = self.shared.read().packed.as_ref().map(|packed| packed.cache.clone());
-        cache.iter().for_each(|cache| cache.resize(bytes / 2));
+        let cache = self.shared.read().packed.cache.clone();
+        cache.resize(bytes / 2);
     }
 
     /// Returns the last size from [`Storage::fit_caches`].
@@ -26,8 +25,7 @@ impl Storage {
         self.shared.cache_bytes.load(Ordering::Relaxed)
     }
 
-    /// Tells later commits the quota and whether the disk is nearly full. While it is, the
-    /// conversion of rows to the packed format pauses.
+    /// Tells later commits the quota and whether the disk is nearly full.
     pub fn fit_space(&self, space: Space) {
         *self.shared.space.lock().expect("it is only copied") = space;
     }
@@ -35,14 +33,14 @@ impl Storage {
     /// Returns the memory of the decompressed rows and of the change buffer.
     pub fn cache_bytes(&self) -> u64 {
         let state = self.shared.read();
-        state.packed.as_ref().map_or(0, |it| it.cache.bytes() + it.buffer.memory() as u64)
+        state.packed.cache.bytes() + state.packed.buffer.memory() as u64
     }
 
     /// Returns the uncompressed size of the key and lease indexes, as of the last commit.
     pub fn index_bytes(&self) -> usize {
         let state = self.shared.read();
-        let packed = |it: &Packed| it.buffer.memory() + it.key_bytes.expanded as usize;
-        state.lmdb.index_bytes() + state.packed.as_deref().map_or(0, packed)
+        let packed = state.packed.buffer.memory() + state.packed.key_bytes.expanded as usize;
+        state.lmdb.index_bytes() + packed
     }
 
     /// Turns the kernel's read-ahead off if the data does not fit into a page cache of

@@ -34,8 +34,7 @@ use super::schema::{RowKey, Table};
 pub struct View<'s> {
     shared: &'s OpenStore,
     layers: Layers,
-    /// `None` in a plain store.
-    packed: Option<Arc<Packed>>,
+    packed: Arc<Packed>,
     lmdb: Arc<Lmdb>,
     applied: LogPosition,
     /// `None` if LMDB could not begin a transaction.
@@ -79,7 +78,7 @@ impl<'s> View<'s> {
         self.applied
     }
 
-    /// Looks up a key. In a packed store, it may still find a row that
+    /// Looks up a key. It may still find a row that
     /// [`Storage::maintenance`](super::Storage) or a flush has deleted, because lookups ignore the
     /// blocks' deletion bitmaps. Scans never return such a row.
     #[inline]
@@ -87,8 +86,7 @@ impl<'s> View<'s> {
         self.lookup(table, key).map_err(|error| self.failed(error))
     }
 
-    /// Searches the overlay, then the packed structures if there are any, and then the table's
-    /// tree.
+    /// Searches the overlay, then the packed structures, and then the table's tree.
     #[inline]
     fn lookup(&self, table: Table, key: &[u8]) -> Result<Option<Data<'_>>, StorageError> {
         let at = Bound::Included(key);
@@ -97,19 +95,17 @@ impl<'s> View<'s> {
                 return Ok(said.as_ref().map(Data::Shared));
             }
         }
-        if let Some(packed) = &self.packed {
-            let physical = self.physical()?;
-            if table == Table::Rows {
-                return physical.row(key, &packed.cache);
-            } else if !packed.buffer.is_empty()
-                && let Some(change) = packed.buffer.get(table, key)
-            {
-                return Ok(change.map(Data::Mapped));
-            } else if table == Table::Keys
-                && let Some(value) = physical.key(key)?
-            {
-                return Ok(Some(Data::Mapped(value)));
-            }
+        let (packed, physical) = (&self.packed, self.physical()?);
+        if table == Table::Rows {
+            return physical.row(key, &packed.cache);
+        } else if !packed.buffer.is_empty()
+            && let Some(change) = packed.buffer.get(table, key)
+        {
+            return Ok(change.map(Data::Mapped));
+        } else if table == Table::Keys
+            && let Some(value) = physical.key(key)?
+        {
+            return Ok(Some(Data::Mapped(value)));
         }
         Ok(self.lmdb.get(self.txn()?, table, key)?.map(Data::Mapped))
     }
@@ -151,9 +147,6 @@ impl<'s> View<'s> {
         last: &[u8],
         user_key: super::UserKey,
     ) -> Result<Option<(Bytes, Option<Bytes>)>, Damage> {
-        if self.packed.is_none() {
-            return Ok(None);
-        }
         let block = self.physical().and_then(|rows| rows.export(after, last, user_key));
         block.map_err(|error| self.failed(error))
     }
@@ -161,9 +154,6 @@ impl<'s> View<'s> {
     /// Returns the keys and sizes of the rows after the row `after`, up to the end of a block. It
     /// decompresses nothing. The result is empty if no further rows are packed.
     pub fn packed_rows_after(&self, after: &[u8]) -> Result<Vec<(RowKey, u64)>, Damage> {
-        if self.packed.is_none() {
-            return Ok(Vec::new());
-        }
         self.physical().and_then(|rows| rows.row_sizes(after)).map_err(|error| self.failed(error))
     }
 
@@ -204,7 +194,7 @@ impl View<'_> {
 pub struct KeptView {
     shared: Weak<OpenStore>,
     layers: Layers,
-    packed: Option<Arc<Packed>>,
+    packed: Arc<Packed>,
     lmdb: Arc<Lmdb>,
     applied: LogPosition,
     txn: Option<ReadTxn>,
@@ -274,9 +264,7 @@ struct Layer<'v> {
 enum Source<'v> {
     Memtable(Entries<'v>),
     Buffer(Changes<'v>),
-    /// The stored rows of a packed store.
     Rows(Box<RowScan<'v>>),
-    /// The key blocks of a packed store.
     Keys(Box<KeyScan<'v>>),
 }
 
@@ -329,19 +317,14 @@ impl<'v> Scan<'v> {
         for layer in view.layers.iter().rev() {
             self.add(Source::Memtable(layer.resolve(table, from, to)?.range(table, from, to)))?;
         }
-        match &view.packed {
-            Some(_) if table == Table::Rows => {
-                let rows = view.physical()?.scan(from, to, order)?;
-                return self.add(Source::Rows(Box::new(rows)));
-            }
-            Some(packed) => {
-                self.add(Source::Buffer(packed.buffer.range(table, from, to)))?;
-                if table == Table::Keys {
-                    let keys = view.physical()?.scan_keys(from, to, order)?;
-                    self.add(Source::Keys(Box::new(keys)))?;
-                }
-            }
-            None => {}
+        if table == Table::Rows {
+            let rows = view.physical()?.scan(from, to, order)?;
+            return self.add(Source::Rows(Box::new(rows)));
+        }
+        self.add(Source::Buffer(view.packed.buffer.range(table, from, to)))?;
+        if table == Table::Keys {
+            let keys = view.physical()?.scan_keys(from, to, order)?;
+            self.add(Source::Keys(Box::new(keys)))?;
         }
         self.stored = Some(view.lmdb.cursor(view.txn()?, table, from, to, order)?);
         self.advance_stored()
@@ -466,7 +449,7 @@ impl OpenStore {
     /// Captures what a view needs under one lock: the memtables, the packed state, the environment,
     /// the applied position, and a read transaction that sees everything flushed so far. If that
     /// transaction cannot begin, the store is poisoned.
-    fn now(&self) -> (Layers, Option<Arc<Packed>>, Arc<Lmdb>, LogPosition, Option<ReadTxn>) {
+    fn now(&self) -> (Layers, Arc<Packed>, Arc<Lmdb>, LogPosition, Option<ReadTxn>) {
         let state = self.read();
         let txn = state.lmdb.reader().inspect_err(|error| {
             self.poison(error);

@@ -93,21 +93,25 @@ number!(
     /// The number of a client's connection since the start of the member.
     ConnectionId(u64), "conn");
 
-/// A generation of the formats that members store and send to each other. A release supports all
-/// levels up to its newest one.
+/// A generation of the formats that members store and send to each other. A release supports its
+/// own level and that of the previous release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FormatLevel(u32);
 
 impl FormatLevel {
-    /// The level that every release supports.
-    pub const FIRST: Self = Self(1);
+    /// The level of a new cluster until its log sets one. Release 0.3.0 has the same placeholder,
+    /// but there it also stands for the formats of release 0.1.0.
+    pub const UNSET: Self = Self(1);
+
+    /// The lowest level that this release supports: that of release 0.3.0.
+    pub const OLDEST: Self = Self(3);
 
     /// The highest level that this release supports.
-    pub const NEWEST: Self = Self(3);
+    pub const NEWEST: Self = Self(4);
 
-    /// Makes a level. 0 is the first level, because that is what a message without a level means.
+    /// Makes a level. 0 yields `UNSET`, because that is what a message without a level means.
     pub const fn new(number: u32) -> Self {
-        if number == 0 { Self::FIRST } else { Self(number) }
+        if number == 0 { Self::UNSET } else { Self(number) }
     }
 
     /// Returns the highest level that this release supports under a limit. 0 means no limit.
@@ -123,7 +127,7 @@ impl FormatLevel {
 
 impl Default for FormatLevel {
     fn default() -> Self {
-        Self::FIRST
+        Self::UNSET
     }
 }
 
@@ -132,6 +136,11 @@ impl fmt::Display for FormatLevel {
         self.0.fmt(f)
     }
 }
+
+/// What an operator must do with data or a cluster below [`FormatLevel::OLDEST`].
+pub const UPGRADE_PATH: &str = "Upgrade through Mainstay 0.3.0: start all members with it, run \
+    its `mainstayctl upgrade finalize`, and wait until its `mainstayctl upgrade status` shows \
+    level 3 and no store that is converting. No data is lost";
 
 /// The highest compression ratio that the quota honours: data counts as at least its uncompressed
 /// size divided by this. Kubernetes objects reach a ratio of about 20.

@@ -110,7 +110,7 @@ use preallocate::PreallocatedFiles;
 pub use read_back::ReadJob;
 use read_back::Spans;
 use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, TERMINATOR};
-pub use record::{HardState, Mark, Metadata, WalRecord, unreadable_segment};
+pub use record::{HardState, Mark, Metadata, WalRecord};
 pub use recover::{Recovered, salvage};
 pub use scrub::ScrubJob;
 pub use skip::Suffix;
@@ -588,16 +588,6 @@ impl Wal {
             self.records += 1;
         }
         self.sync().and_then(|()| self.seal())
-    }
-
-    /// Renames the directory of the log. The caller makes the new name durable.
-    pub fn move_to(&mut self, dir: &Path) -> io::Result<()> {
-        if self.dir != dir {
-            self.preallocated.rename_dir(&*self.disk, dir)?;
-            let number = self.segments.back().expect("one is being written").number;
-            (self.dir, self.current.path) = (dir.to_owned(), segment_path(dir, number));
-        }
-        Ok(())
     }
 
     /// Checks that the next start would find all segments. After an error, the log rejects all

@@ -32,9 +32,7 @@ const ATTEMPTS_PASSED_OVER: u32 = 1000;
 #[derive(Clone)]
 pub(super) struct PreallocatedFiles {
     pool: Arc<Mutex<Pool>>,
-    /// The directory of the log. A job holds this lock while it uses a path, so that the directory
-    /// is not renamed meanwhile.
-    dir: Arc<Mutex<PathBuf>>,
+    dir: PathBuf,
 }
 
 struct Pool {
@@ -66,27 +64,11 @@ impl PreallocatedFiles {
                 disk.remove_file(&path).at(&path)?;
             }
         }
-        Ok(Self { pool: Arc::new(Mutex::new(pool)), dir: Arc::new(Mutex::new(dir.to_owned())) })
+        Ok(Self { pool: Arc::new(Mutex::new(pool)), dir: dir.to_owned() })
     }
 
     fn pool(&self) -> std::sync::MutexGuard<'_, Pool> {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn dir(&self) -> std::sync::MutexGuard<'_, PathBuf> {
-        self.dir.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Renames the directory. A running job continues under the new name.
-    pub(super) fn rename_dir(&self, disk: &dyn Disk, to: &Path) -> std::io::Result<()> {
-        let mut dir = self.dir();
-        disk.sync_dir(&dir)?;
-        disk.rename(&dir, to)?;
-        to.clone_into(&mut dir);
-        for path in &mut self.pool().ready {
-            *path = to.join(path.file_name().expect("a file has a name"));
-        }
-        Ok(())
     }
 
     /// Takes a preallocated file.
@@ -162,7 +144,7 @@ impl PreallocateJob {
     pub fn run(self) -> Result<bool, WalError> {
         let name = format!("new.{}", self.n);
         let made = self.make(&name);
-        let path = self.preallocated.dir().join(name);
+        let path = self.preallocated.dir.join(name);
         if !matches!(made, Ok(true)) {
             self.preallocated.pool().passed_over = ATTEMPTS_PASSED_OVER;
         }
@@ -176,14 +158,13 @@ impl PreallocateJob {
     /// Fills a new file with zeros and adds it to the pool. Returns `false` if the disk is too
     /// full.
     fn make(&self, name: &str) -> Result<bool, WalError> {
-        let dir = self.preallocated.dir();
-        let free = self.disk.free_bytes(&dir).at(&dir)?;
+        let dir = &self.preallocated.dir;
+        let free = self.disk.free_bytes(dir).at(dir)?;
         if free < self.bytes + LEAVES_FREE || buggify!("preallocation_finds_no_room") {
             return Ok(false);
         }
         let path = dir.join(name);
         let file = self.disk.open(&path, OpenMode::Create).at(&path)?;
-        drop(dir);
         let zeros = vec![0; ZEROS];
         let mut offset = 0;
         while offset < self.bytes {
@@ -192,10 +173,9 @@ impl PreallocateJob {
             file.sync_data().at(&path)?;
             offset += u64::try_from(len).expect("a length fits 64 bits");
         }
-        let dir = self.preallocated.dir();
         let ready_file = dir.join(format!("spare.{}", self.n));
-        self.disk.rename(&dir.join(name), &ready_file).at(&path)?;
-        self.disk.sync_dir(&dir).at(&dir)?;
+        self.disk.rename(&path, &ready_file).at(&path)?;
+        self.disk.sync_dir(dir).at(dir)?;
         self.preallocated.pool().ready.push(ready_file);
         Ok(true)
     }

@@ -179,16 +179,6 @@ impl SegmentHeader {
     }
 }
 
-/// Returns a segment that every release rejects because of its format version.
-pub fn unreadable_segment() -> Vec<u8> {
-    let mut out = [0; SEGMENT_HEADER];
-    out[..8].copy_from_slice(&SEGMENT_MAGIC);
-    out[8..12].copy_from_slice(&(LOG_VERSION + 1).to_le_bytes());
-    let crc = SegmentHeader::crc(&out);
-    out[12..16].copy_from_slice(&crc.to_le_bytes());
-    out.to_vec()
-}
-
 impl BatchHeader {
     /// Writes the header of a batch to the beginning of `batch`, which already contains the
     /// records. Returns the header's checksum, which is the `chain` of the next batch.

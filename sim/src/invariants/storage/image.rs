@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_raft::ConfState;
-use mainstay_runtime::files::Files;
 use mainstay_storage::{Storage, StorageOptions, Table, generations};
 use mainstay_store::cluster::Membership;
 use mainstay_store::datadir::{self, DataDirPaths};
@@ -142,7 +141,7 @@ impl Opened {
         host.fail_writes(0);
         host.crash_in(u64::MAX);
         let disk = host.boot();
-        let paths = DataDirPaths::new(&Files, &host.root().join("data"), None);
+        let paths = DataDirPaths::new(&host.root().join("data"), None);
         if !datadir::exists(&disk, &paths) {
             return Ok(None);
         }

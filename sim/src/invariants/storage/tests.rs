@@ -7,7 +7,6 @@ use bytes::Bytes;
 use madsim::runtime::Runtime;
 use mainstay_command::{Command, DeleteRange, KeyRange, Op, Put, RequestId};
 use mainstay_raft::{Entry, Payload};
-use mainstay_runtime::files::Files;
 use mainstay_storage::{Storage, StorageOptions, WriteTxn, generations};
 use mainstay_store::cluster::{Change, Member};
 use mainstay_store::codec::records;
@@ -72,7 +71,7 @@ impl History {
         let stored = entries.len() - 4;
         let committed = entries.len() - 1;
         let new_member =
-            NewMember { id, cluster_id, entries: initial_members, level: FormatLevel::FIRST };
+            NewMember { id, cluster_id, entries: initial_members, level: FormatLevel::NEWEST };
         Self { new_member, entries, stored, committed }
     }
 
@@ -102,7 +101,7 @@ impl History {
 }
 
 fn paths(host: &Arc<HostDisk>) -> DataDirPaths {
-    DataDirPaths::new(&Files, &host.root().join("data"), None)
+    DataDirPaths::new(&host.root().join("data"), None)
 }
 
 /// Opens the active store.

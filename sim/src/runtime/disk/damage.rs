@@ -180,9 +180,8 @@ pub(super) fn is_log(path: &Path) -> bool {
     is_segment(path) || name.starts_with("spare.") || name.starts_with("new.")
 }
 
-/// Says whether a file is a segment. Number 0 is only the barrier for older releases.
 fn is_segment(path: &Path) -> bool {
-    path.extension().is_some_and(|it| it == "raft") && !path.ends_with("0000000000000000.raft")
+    path.extension().is_some_and(|it| it == "raft")
 }
 
 /// Flips the bit of `data` that `noise` selects. `data` must not be empty.

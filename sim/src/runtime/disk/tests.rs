@@ -198,7 +198,7 @@ fn position(index: u64) -> LogPosition {
 fn apply(store: &Storage, index: u64) {
     let key = index.to_be_bytes().to_vec().into();
     let value = Some(vec![b'v'; 100].into());
-    let writes = vec![Write { table: Table::Rows, key, value }];
+    let writes = vec![Write { table: Table::Alarms, key, value }];
     store.apply(ChangeSet { position: position(index), writes });
 }
 

@@ -10,10 +10,9 @@ use mainstay_etcdfile::Image;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use mainstay_runtime::DiskFile;
-use mainstay_runtime::files::Files;
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
-use mainstay_store::machine::backup::{RestoreOptions, restore};
+use mainstay_store::machine::backup::restore;
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_types::FormatLevel;
 use mainstay_wal::WalOptions;
@@ -251,17 +250,12 @@ impl Source {
         for (name, urls) in &members {
             world.wipe(scene.at(name)).await;
             let host = &world.slots[scene.at(name)].disk;
-            let (disk, paths) =
-                (host.boot(), DataDirPaths::new(&Files, &host.root().join("data"), None));
+            let (disk, paths) = (host.boot(), DataDirPaths::new(&host.root().join("data"), None));
             let id = bootstrap_member_id(urls, &token);
             let member =
                 NewMember { id, cluster_id, entries: entries.clone(), level: FormatLevel::NEWEST };
             let fill = |dir: &Path| {
-                let restored = restore(
-                    &image,
-                    dir,
-                    RestoreOptions { bump_revision: 0, level: FormatLevel::NEWEST },
-                );
+                let restored = restore(&image, dir, /* bump_revision */ 0);
                 Ok::<_, BootError>(restored.expect("the backup is sound").storage)
             };
             let held = datadir::take(&disk, &paths).map_err(violation)?;

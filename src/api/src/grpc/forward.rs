@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
+use futures_util::stream::{self, TryStreamExt};
 use mainstay_member::common::ServeError;
 use mainstay_member::frontend::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
 use mainstay_member::transport::grpc::{Client, Transport};
@@ -61,28 +61,6 @@ async fn keyspace_hash(
     Ok(PeerHash { hash: (!response.behind).then_some(hash), compact_revision, is_independent })
 }
 
-/// Sends a batch of lease renewals to the leader. The results may arrive in any order, so each
-/// carries its position in the request.
-async fn renew_leases(
-    mut client: Client,
-    request: wire::RenewLeasesRequest,
-) -> Result<BoxStream<'static, Result<wire::RenewedLease, Status>>, Status> {
-    match client.renew_leases(request.clone()).await {
-        // Release 0.2.0 lacks the batch call, so fall back to one call per lease.
-        Err(status) if status.code() == Code::Unimplemented => {}
-        results => return Ok(results?.into_inner().boxed()),
-    }
-    let calls = (0..).zip(request.ids).map(|(position, id)| {
-        let mut client = client.clone();
-        let request = wire::ForwardLeaseKeepAliveRequest { cluster_id: request.cluster_id, id };
-        async move {
-            let ttl = client.forward_lease_keep_alive(request).await?.into_inner().ttl;
-            Ok(wire::RenewedLease { position, ttl })
-        }
-    });
-    Ok(FuturesUnordered::from_iter(calls).boxed())
-}
-
 /// Completes when all `callers` have dropped their receivers. A `None` is a caller that already has
 /// its response.
 async fn abandoned<T>(callers: &mut [Option<oneshot::Sender<T>>]) {
@@ -95,7 +73,7 @@ impl PeerCalls for Forward {
     fn renew_leases(&self, leader: NodeId, (member, term): (NodeId, Term), renewals: Vec<Renewal>) {
         let transport = self.transport.clone();
         drop(self.transport.runtime().spawn(Executor::Serve, "renew leases", async move {
-            let Some(client) = transport.client(leader) else { return };
+            let Some(mut client) = transport.client(leader) else { return };
             let (ids, mut callers): (_, Vec<_>) =
                 renewals.into_iter().map(|(id, caller)| (id.0, Some(caller))).unzip();
             let request = wire::RenewLeasesRequest {
@@ -105,7 +83,11 @@ impl PeerCalls for Forward {
                 ids,
             };
             let call = async {
-                let mut results = pin!(stream::once(renew_leases(client, request)).try_flatten());
+                let mut results = pin!(
+                    stream::once(client.renew_leases(request))
+                        .map_ok(Response::into_inner)
+                        .try_flatten()
+                );
                 while let Some(renewed) = tokio::select! {
                     biased;
                     next = results.try_next() => next?,
@@ -187,7 +169,6 @@ impl PeerCalls for Forward {
             Ok(Levels {
                 supported: FormatLevel::new(found.supported_level),
                 store: FormatLevel::new(found.store_level),
-                is_converting: found.is_converting,
             })
         })
     }

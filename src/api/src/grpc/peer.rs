@@ -144,7 +144,6 @@ impl Peer for PeerApi {
             cluster_level: membership.level().get(),
             supported_level: levels.supported.get(),
             store_level: levels.store.get(),
-            is_converting: levels.is_converting,
             is_subject_removed: membership.is_removed(subject),
             replaced: replaced.collect(),
             token_hash: self.local.limits().token_hash,
@@ -248,17 +247,6 @@ impl Peer for PeerApi {
         // the whole response.
         let (first, rest) = renewals.buffer_unordered(RENEWALS_MAX).into_future().await;
         Ok(Response::new(Box::pin(stream::iter(first).chain(rest))))
-    }
-
-    async fn forward_lease_keep_alive(
-        &self,
-        request: Request<wire::ForwardLeaseKeepAliveRequest>,
-    ) -> Result<Response<wire::ForwardLeaseKeepAliveResponse>, Status> {
-        let request = request.into_inner();
-        self.same_cluster(request.cluster_id)?;
-        let ttl = self.local.cluster().lease_renew_here(LeaseId(request.id), None).await;
-        let ttl = ttl.map_err(|error| fail(&error))?;
-        Ok(Response::new(wire::ForwardLeaseKeepAliveResponse { ttl }))
     }
 
     async fn forward_lease_time_to_live(

@@ -5,11 +5,10 @@
 
 use mainstay_member::common::{ServeError, hex};
 use mainstay_member::frontend::LocalMember;
-use mainstay_member::maintenance::first_level;
 use mainstay_member::transport::STORE_HEADER;
 use mainstay_member::transport::grpc::describe;
 use mainstay_proto::internal::RejoinRequest;
-use mainstay_store::cluster::{Change, Member, level};
+use mainstay_store::cluster::{Change, Member};
 use mainstay_store::datadir::find_self;
 use mainstay_types::NodeId;
 use tonic::Status;
@@ -48,12 +47,6 @@ pub(super) async fn replace(
         return never("the cluster does not know this data directory, so it may be the only copy");
     }
     check_address(local, old, request.store_id).await?;
-    // A rejoin needs the level `SELF_HEALING`. A new cluster starts below it, and raises its level
-    // when all members agree. This member may have been lost before then, so try without it.
-    first_level::attempt(local, Some(old.id)).await.map_err(later)?;
-    if local.reader().members().level() < level::SELF_HEALING {
-        return never("the format level of the cluster is too low");
-    }
     let new = NodeId(local.runtime().random_u64().max(1));
     let promote = request.wants_vote && !old.is_started();
     let change = Change::Replace { old: old.id, new, store_id: request.store_id, promote };

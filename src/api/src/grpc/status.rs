@@ -27,7 +27,7 @@ pub(crate) fn status(error: &ServeError) -> Status {
         ServeError::NoBackup(why) => {
             return Status::failed_precondition(format!("mainstay: {why}"));
         }
-        ServeError::NotUpgraded(..) | ServeError::NotFinalized => {
+        ServeError::NotUpgraded(..) => {
             return Status::failed_precondition(format!("mainstay: {error}"));
         }
         ServeError::NotDefragmented(why) => return Status::unknown(format!("mainstay: {why}")),

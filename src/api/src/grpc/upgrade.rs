@@ -53,7 +53,6 @@ fn to_wire(MemberLevels { id, name, release, levels }: MemberLevels) -> pb::Memb
         Ok(levels) => pb::MemberLevels {
             supported_level: levels.supported.get(),
             store_level: levels.store.get(),
-            is_converting: levels.is_converting,
             ..member
         },
         Err(error) => pb::MemberLevels { error, ..member },

@@ -81,11 +81,6 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
         "The highest format level that this member supports.",
         levels.supported,
     );
-    page.gauge(
-        "mainstay_store_converting",
-        "1 while the store has data of a lower format level.",
-        u8::from(levels.is_converting),
-    );
     page.gauge("mainstay_leases", "Leases.", local.reader().with_leases(|leases| leases.len()));
     let timeout = seconds(local.limits().election_timeout);
     page.gauge("mainstay_election_timeout_seconds", "The election timeout.", timeout);

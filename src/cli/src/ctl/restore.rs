@@ -12,7 +12,7 @@ use mainstay_runtime::{Disk, Runtime, timestamp};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::import::Import;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMBER, takeover};
-use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
+use mainstay_store::machine::backup::{RestoreError, Restored, restore};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_types::FormatLevel;
 use mainstay_wal::{WalOptions, is_without_data};
@@ -68,9 +68,11 @@ pub(crate) fn level_flag() -> clap::Arg {
 /// Returns the format level of a new store according to [`level_flag`].
 pub(crate) fn level(matches: &ArgMatches) -> Outcome<FormatLevel> {
     let limit = u32::try_from(matches.number("format-level-max"));
-    limit
-        .map(FormatLevel::newest_up_to)
-        .map_err(|_| Failure::bad_args("--format-level-max must be a format level, such as 1"))
+    let level = limit.ok().map(FormatLevel::newest_up_to).filter(|it| *it >= FormatLevel::OLDEST);
+    let oldest = FormatLevel::OLDEST;
+    level.ok_or_else(|| {
+        Failure::bad_args(format!("--format-level-max must be 0, or at least {oldest}"))
+    })
 }
 
 /// Why a backup was not restored.
@@ -124,7 +126,7 @@ impl Restore {
         let member = new_member(&config, level(matches)?.min(config.supported_level()))?;
         let (disk, wal_dir, replaces) =
             (&*runtime.disk(), config.wal_dir.as_deref(), matches.flag("replace"));
-        let paths = DataDirPaths::new(disk, &config.data_dir, wal_dir);
+        let paths = DataDirPaths::new(&config.data_dir, wal_dir);
         check_room(disk, &paths, &config.data_dir, wal_dir, replaces).map_err(|failure| {
             match is_configured && !replaces {
                 true => failure.with_context("", ". With --replace, the old data is moved aside"),
@@ -158,7 +160,7 @@ impl Restore {
     ) -> Outcome {
         let Self { config, member, bump_revision, replaces, is_configured } = self;
         let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
-        let paths = DataDirPaths::new(&*runtime.disk(), &data_dir, wal_dir.as_deref());
+        let paths = DataDirPaths::new(&data_dir, wal_dir.as_deref());
         let facts = |more: Value| {
             let mut facts = serde_json::json!({
                 "path": image.path(),
@@ -177,13 +179,9 @@ impl Restore {
         if replaces {
             move_aside(runtime, &paths, &mut unfinished.hold())?;
         }
-        // Resolve the paths again: the name of the WAL's folder depends on the format level, so it
-        // may have changed when the old data was moved aside.
-        let paths = DataDirPaths::new(&*runtime.disk(), &data_dir, wal_dir.as_deref());
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
-        let options = RestoreOptions { bump_revision, level: member.level };
         let (revision, alarms) =
-            make(runtime, &paths, &member, image, options, unfinished).map_err(failed)?;
+            make(runtime, &paths, &member, image, bump_revision, unfinished).map_err(failed)?;
         if bump_revision > 0 {
             let fields = serde_json::json!({
                 "latest-revision": i128::from(revision) - i128::from(bump_revision),
@@ -326,7 +324,7 @@ fn move_aside(runtime: &Runtime, paths: &DataDirPaths, removals: &mut Removals) 
         // etcd does not take the lock used below, so that lock cannot prove that etcd has stopped.
         return Err(failed("the data directory is one of etcd: stop etcd, and move it away"));
     }
-    let _lock = datadir::take(&*disk, paths).map_err(failed)?;
+    let _lock = datadir::lock(&*disk, paths).map_err(failed)?;
     let old = member.with_file_name(format!("{OLD_MEMBER}{}", timestamp(runtime.wall())));
     disk.rename(&member, &old).map_err(|error| failed(format!("{}: {error}", old.display())))?;
     let fields = serde_json::json!({ "path": old.display().to_string() });
@@ -368,7 +366,7 @@ fn make(
     paths: &DataDirPaths,
     member: &NewMember,
     image: &Image,
-    options: RestoreOptions,
+    bump_revision: u64,
     unfinished: &Unfinished,
 ) -> Result<(i64, usize), MakeError> {
     let mut summary = (0, 0);
@@ -377,7 +375,7 @@ fn make(
     let mut held = Some(unfinished.hold());
     let fill = |dir: &Path| -> Result<_, MakeError> {
         held = None;
-        let restored = restore(image, dir, options);
+        let restored = restore(image, dir, bump_revision);
         held = Some(unfinished.hold());
         let Restored { storage, revision, alarms } = restored?;
         summary = (revision.0, alarms);

@@ -15,7 +15,7 @@ use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{quote, size};
 
 /// The number of rows in one step of a compaction.
-const COMPACTION_ROWS: usize = 10_000;
+const COMPACTION_ROWS: usize = 160_000;
 
 fn data_dir() -> Arg {
     Arg::new("data-dir")

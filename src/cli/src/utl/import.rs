@@ -31,7 +31,7 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
         return Err(Failure::bad_args("import requires --data-dir"));
     }
     let wal_dir = Some(matches.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let paths = DataDirPaths::new(&*runtime.disk(), Path::new(data_dir), wal_dir.as_deref());
+    let paths = DataDirPaths::new(Path::new(data_dir), wal_dir.as_deref());
     let disk = &*runtime.disk();
     if takeover::progress(disk, &paths).map_err(failed)? != Progress::Pending {
         return match datadir::exists(disk, &paths) {

@@ -155,7 +155,7 @@ fn member_store(disk: &dyn Disk, dir: &Path) -> Outcome<Storage> {
         _ => failed(format!("{}: {error}", member.join("lock").display())),
     })?;
     let current = generations::current(disk, &stores).map_err(failed)?;
-    let owner = KeepOwner::of(&DataDirPaths::new(disk, dir, None));
+    let owner = KeepOwner::of(&DataDirPaths::new(dir, None));
     let options =
         StorageOptions { keep: Some(Box::new((owner, lock))), ..StorageOptions::default() };
     Storage::open(&current, options).map_err(failed)

@@ -31,7 +31,7 @@ pub(super) fn run(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let [data_dir] = paths.as_slice() else {
         return Err(Failure::bad_args("rebuild command needs 1 argument: a data directory"));
     };
-    let paths = DataDirPaths::new(disk, data_dir, None);
+    let paths = DataDirPaths::new(data_dir, None);
     let _owner = KeepOwner::of(&paths);
     request(disk, &paths).map_err(failed)?;
     let text = format!(

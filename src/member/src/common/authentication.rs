@@ -16,8 +16,7 @@ use mainstay_command::{Rejection, Secret};
 use mainstay_runtime::{Instant, Runtime};
 use mainstay_store::auth::jwt::{Jwt, JwtError};
 use mainstay_store::auth::{Auth, Change, Identity, Known, TOKEN_LETTERS, Tokens, token_index};
-use mainstay_store::cluster::level::SELF_HEALING;
-use mainstay_types::{FormatLevel, Index, Origin, Revision};
+use mainstay_types::{Index, Origin, Revision};
 
 use super::error::ServeError;
 use super::worker_pool::WorkerPool;
@@ -174,8 +173,8 @@ impl Authentication {
         }
     }
 
-    /// Returns the part of a new simple token that precedes its index, for a cluster at `level`.
-    pub(crate) fn letters(runtime: &Runtime, level: FormatLevel) -> Secret {
+    /// Returns the part of a new simple token that precedes its index.
+    pub(crate) fn letters(runtime: &Runtime) -> Secret {
         let count = TOKEN_LETTERS.len() as u64;
         // Numbers at or above the last multiple of `count` are skipped, because they would make the
         // first letters more likely.
@@ -187,8 +186,7 @@ impl Authentication {
         };
         // After a return to etcd, a token in etcd's own form would make requests hang until the new
         // log reaches its index. etcd rejects a token with a second dot, so the client logs in.
-        let prefix = if level >= SELF_HEALING { "m." } else { "" };
-        Secret(prefix.bytes().chain((0..TOKEN_LENGTH).map(letter)).collect())
+        Secret("m.".bytes().chain((0..TOKEN_LENGTH).map(letter)).collect())
     }
 
     /// Returns the bcrypt hash of a password.

@@ -118,9 +118,6 @@ pub enum ServeError {
          members, and try again"
     )]
     NotUpgraded(FormatLevel, String),
-    /// The request needs a higher format level.
-    #[error("the cluster has an older format level; run `mainstayctl upgrade finalize` first")]
-    NotFinalized,
     /// The downgrade must not start.
     #[error("{0}")]
     DowngradeError(DowngradeError),

@@ -206,13 +206,10 @@ impl<'a> Admin<'a> {
     /// return to etcd. Returns the fence that is in effect afterwards.
     ///
     /// # Errors
-    /// When the cluster's format level has no fences, or no leader responds in time.
+    /// When no leader responds in time.
     pub async fn change_fence(&self, change: FenceChange) -> Result<Option<Fence>, ServeError> {
         self.handle.auth(self.caller, Auth::permits_admin).await?;
         if change.new != change.expected {
-            if self.local.reader().members().level() < cluster::level::SELF_HEALING {
-                return Err(ServeError::NotFinalized);
-            }
             self.handle.propose(self.caller, Op::FenceChange(change)).await?;
         }
         Ok(self.local.reader().members().fence())

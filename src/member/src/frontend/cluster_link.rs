@@ -54,8 +54,6 @@ pub struct Levels {
     pub supported: FormatLevel,
     /// The level of its store.
     pub store: FormatLevel,
-    /// Whether the store still has data of a lower level.
-    pub is_converting: bool,
 }
 
 /// A pending renewal: the lease, and a reply channel for its new TTL in seconds. The TTL is 0 if

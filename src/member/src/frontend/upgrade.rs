@@ -1,12 +1,11 @@
 //! Asks the members for their format levels, and decides whether the cluster may be raised
-//! ([`level`]).
+//! ([`mainstay_store::cluster::level`]).
 //!
 //! No supported level is stored, because a member may restart with another release at any time. So
 //! each decision asks all members again. A member that is downgraded just after responding stops
 //! before the entry that raises the level, and loses nothing.
 
 use futures_util::future::join_all;
-use mainstay_store::cluster::level;
 use mainstay_types::{FormatLevel, NodeId};
 
 use super::cluster_link::Levels;
@@ -36,13 +35,8 @@ pub struct MemberLevels {
 impl Levels {
     /// Returns the levels of this member.
     pub fn of(local: &LocalMember) -> Self {
-        let store = local.reader().store();
-        let least = local.reader().members().level().max(local.limits().first_level);
-        Self {
-            supported: local.limits().supported_level,
-            store: level::of_store(store.storage()).max(least),
-            is_converting: level::is_converting(store.storage()),
-        }
+        let store = local.reader().members().level().max(local.limits().first_level);
+        Self { supported: local.limits().supported_level, store }
     }
 }
 

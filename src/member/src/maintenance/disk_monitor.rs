@@ -29,12 +29,9 @@ fn clear_below(quota: u64) -> u64 {
     quota - (quota / QUOTA_MARGIN_PART).min(QUOTA_MARGIN_BYTES)
 }
 
-/// Finds the directories of the log and the store.
-pub type Dirs = Arc<dyn Fn(&dyn Disk) -> [PathBuf; 2] + Send + Sync>;
-
 /// Checks the free space under `dirs` as long as the member runs. `clears` tells whether to clear
 /// the NOSPACE alarm automatically.
-pub async fn watch(runtime: Runtime, local: LocalMember, dirs: Dirs, clears: bool) {
+pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], clears: bool) {
     let disk_space = local.disk_space().clone();
     let mut status = local.watch_status();
     let member = Watched { member: local.downgrade(), clears };
@@ -71,10 +68,13 @@ pub async fn watch(runtime: Runtime, local: LocalMember, dirs: Dirs, clears: boo
 }
 
 /// Returns the smallest free space of the directories.
-async fn ask(worker: &Worker, disk: Arc<dyn Disk>, dirs: Dirs) -> Option<std::io::Result<u64>> {
+async fn ask(
+    worker: &Worker,
+    disk: Arc<dyn Disk>,
+    dirs: [PathBuf; 2],
+) -> Option<std::io::Result<u64>> {
     let free = move || {
-        dirs(&*disk)
-            .iter()
+        dirs.iter()
             .map(|dir| disk.free_bytes(dir))
             .try_fold(u64::MAX, |least, free| free.map(|free| least.min(free)))
     };

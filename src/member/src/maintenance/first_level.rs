@@ -1,14 +1,14 @@
 //! Raises a new cluster to the format level of its first stores.
 //!
 //! A new cluster creates its stores at the newest level, so that a large restore needs no
-//! conversion. Its log must still begin at the first level, because the initial members may run
+//! conversion. Its log must still begin without a level, because the initial members may run
 //! different releases. If most members have such a store, the cluster cannot go back to an older
 //! release anyway. So they propose its level as soon as all members support it.
 
 use std::time::Duration;
 
 use mainstay_command::Op;
-use mainstay_types::{FormatLevel, NodeId};
+use mainstay_types::FormatLevel;
 
 use super::Periodic;
 use crate::common::ServeError;
@@ -28,21 +28,18 @@ pub async fn run(mut member: Periodic) {
         // level.
         if local.status().leader == Some(local.id()) || pause == PAUSE.1 {
             // Ignore errors. The loop retries, and `upgrade status` shows the obstacle.
-            let _ = attempt(&local, None).await;
+            let _ = attempt(&local).await;
         }
         pause = (pause * 2).min(PAUSE.1);
     }
 }
 
 /// Raises a new cluster to the format level of this member's store, if all members support it.
-/// `lost` is a member that has lost its data. It is not checked, because it can only rejoin with a
-/// release that supports the level.
-pub async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result<(), ServeError> {
+pub async fn attempt(local: &LocalMember) -> Result<(), ServeError> {
     let Some(level) = due(local) else { return Ok(()) };
     // Catch up first, because a lagging member may not know all members.
     local.read_barrier().await?;
-    let mut status = UpgradeStatus::ask(local).await;
-    status.members.retain(|member| Some(member.id) != lost);
+    let status = UpgradeStatus::ask(local).await;
     status.check(level)?;
     if is_new(&status, level) {
         local.propose(Op::FormatLevelSet { level }).await?;
@@ -77,16 +74,12 @@ mod tests {
             id: NodeId(1),
             name: String::new(),
             release: None,
-            levels: Ok(Levels {
-                supported: FormatLevel::NEWEST,
-                store: FormatLevel::new(store),
-                is_converting: false,
-            }),
+            levels: Ok(Levels { supported: FormatLevel::NEWEST, store: FormatLevel::new(store) }),
         };
-        for (stores, expected) in [([1, 1, 2], false), ([1, 2, 2], true)] {
+        for (stores, expected) in [([3, 3, 4], false), ([3, 4, 4], true)] {
             let status =
-                UpgradeStatus { level: FormatLevel::FIRST, members: stores.map(member).into() };
-            assert_eq!(is_new(&status, FormatLevel::new(2)), expected, "{stores:?}");
+                UpgradeStatus { level: FormatLevel::OLDEST, members: stores.map(member).into() };
+            assert_eq!(is_new(&status, FormatLevel::NEWEST), expected, "{stores:?}");
         }
     }
 }

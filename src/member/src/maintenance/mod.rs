@@ -6,7 +6,6 @@
 //! - [`repair_triggers`] decides when the member stops for a repair, and promotes members that
 //!   rejoin.
 //! - [`first_level`] raises a new cluster to the format level of its stores.
-//! - [`log_folder`] renames the folder of the WAL when an upgrade is finalized.
 //! - [`scrub`] finds and repairs damage on the disk.
 //! - [`health_monitor`] logs why the member cannot do its work.
 
@@ -16,7 +15,6 @@ pub mod corruption;
 pub mod disk_monitor;
 pub mod first_level;
 pub mod health_monitor;
-pub mod log_folder;
 mod periodic;
 pub mod repair_triggers;
 pub mod scrub;

@@ -34,11 +34,6 @@ impl Periodic {
         self.member.upgrade()
     }
 
-    /// Waits until the status or the format level changes. Returns whether the member still runs.
-    pub(crate) async fn changed(&mut self) -> bool {
-        self.status.changed().await.is_ok() && self.status.borrow_and_update().stopped.is_none()
-    }
-
     /// Returns the member after a pause, or `None` as soon as the member stops.
     pub async fn after(&mut self, pause: Duration) -> Option<LocalMember> {
         self.unless_stopped(self.runtime.sleep(pause)).await?;

@@ -4,8 +4,8 @@
 //! accepts. A release raises the second number if an older peer would misunderstand its messages.
 //! The numbers began with etcd's, and they do not depend on the version of Mainstay or of the API.
 //!
-//! Version 3.7.N means that the sender supports format level N. In a cluster above the first level,
-//! a member accepts only peers that support that level.
+//! Version 3.7.N means that the sender supports format level N. A member accepts only peers that
+//! support the level of its cluster.
 
 use mainstay_proto::internal::PeerHello;
 use mainstay_types::FormatLevel;
@@ -17,7 +17,7 @@ pub(super) fn version(supported: FormatLevel) -> String {
 
 /// Returns the oldest version that the members accept in a cluster of this level.
 pub(super) fn version_min(cluster: FormatLevel) -> String {
-    if cluster == FormatLevel::FIRST { "3.7.0".to_owned() } else { version(cluster) }
+    version(cluster.max(FormatLevel::OLDEST))
 }
 
 /// Returns the cluster's format level according to the sender of `hello`. It is the patch number of
@@ -62,17 +62,18 @@ mod tests {
     #[test]
     fn each_side_must_have_the_version_that_the_other_needs() {
         for (version, least, supported, cluster, works) in [
-            ("3.7.1", "3.7.0", 1, 1, true),
-            ("3.7.0", "3.7.0", 2, 1, true),
-            ("3.7.1", "3.7.0", 2, 2, false),
-            ("3.7.2", "3.7.0", 2, 2, true),
-            ("3.7.2", "3.7.2", 2, 1, true),
-            ("3.7.2", "3.7.2", 1, 1, false),
-            ("3.10.0", "3.7.1", 1, 1, true),
-            ("3.10.0", "3.10.0", 1, 1, false),
-            ("3.6.9", "3.6.0", 1, 1, false),
-            ("4", "3.7.0", 1, 1, false),
-            ("3.7.1", "", 1, 1, false),
+            ("3.7.3", "3.7.0", 4, 1, true),
+            ("3.7.2", "3.7.0", 4, 1, false),
+            ("3.7.3", "3.7.3", 4, 3, true),
+            ("3.7.3", "3.7.3", 4, 4, false),
+            ("3.7.4", "3.7.3", 4, 4, true),
+            ("3.7.4", "3.7.4", 4, 3, true),
+            ("3.7.4", "3.7.4", 3, 3, false),
+            ("3.10.0", "3.7.3", 3, 3, true),
+            ("3.10.0", "3.10.0", 3, 3, false),
+            ("3.6.9", "3.6.0", 3, 3, false),
+            ("4", "3.7.0", 3, 3, false),
+            ("3.7.3", "", 3, 3, false),
         ] {
             let (version, min_version) = (version.to_owned(), least.to_owned());
             let hello = PeerHello { version, min_version, ..PeerHello::default() };

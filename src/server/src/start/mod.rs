@@ -27,7 +27,7 @@ use mainstay_member::maintenance::auto_compaction::{self, Retention};
 use mainstay_member::maintenance::corruption::{self, Check};
 use mainstay_member::maintenance::scrub::Scrubber;
 use mainstay_member::maintenance::{
-    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, log_folder, repair_triggers,
+    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, repair_triggers,
 };
 use mainstay_net::grpc::Split;
 use mainstay_net::grpc::traces::Tracer;
@@ -327,9 +327,8 @@ impl Server {
 pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Server, StartError>> {
     let (disk, data_dir, wal_dir) =
         (runtime.disk(), config.data_dir.clone(), config.wal_dir.clone());
-    let progress = move || {
-        takeover::progress(&*disk, &DataDirPaths::new(&*disk, &data_dir, wal_dir.as_deref())).ok()
-    };
+    let progress =
+        move || takeover::progress(&*disk, &DataDirPaths::new(&data_dir, wal_dir.as_deref())).ok();
     Box::pin(async move {
         let before = progress();
         assemble_server(config, runtime).await.map_err(|error| {
@@ -383,7 +382,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let client_listeners = listen(&runtime, &client_urls).await?;
     let metrics_listeners = listen(&runtime, &config.listen_metrics_urls).await?;
 
-    let paths = DataDirPaths::new(&*runtime.disk(), &config.data_dir, config.wal_dir.as_deref());
+    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
     let exists = datadir::exists(&*runtime.disk(), &paths);
     if !exists && !config.discovery_srv.is_empty() {
         let found = srv::find_members(&mut config, &runtime).await;
@@ -495,7 +494,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
             if local.reader().members().members().count() == 1 {
                 // A single member has no peers to ask, so raise the format level before serving.
                 // After an error, the "first-level" task below retries.
-                let _ = first_level::attempt(&local, None).await;
+                let _ = first_level::attempt(&local).await;
             }
             recovery::finish(&local).await;
             Ok::<(), StartError>(())
@@ -562,12 +561,7 @@ fn start_maintenance(
     local: &LocalMember,
     paths: &DataDirPaths,
 ) {
-    // Resolve the paths for each check, because the WAL's directory can be renamed at run time.
-    let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
-    let dirs: disk_monitor::Dirs = Arc::new(move |disk| {
-        let paths = DataDirPaths::new(disk, &data_dir, wal_dir.as_deref());
-        [paths.log, paths.stores]
-    });
+    let dirs = [paths.log.clone(), paths.stores.clone()];
     let watch =
         disk_monitor::watch(runtime.clone(), local.clone(), dirs, config.auto_disarm_nospace);
     drop(runtime.spawn(Executor::Serve, "disk-space", watch));
@@ -579,10 +573,6 @@ fn start_maintenance(
     if let Some(retention) = retention {
         let compactions = auto_compaction::run(Periodic::new(local), retention);
         drop(runtime.spawn(Executor::Serve, "auto-compaction", compactions));
-    }
-    if config.wal_dir.is_none() {
-        let rename = log_folder::run(Periodic::new(local), paths.member.clone());
-        drop(runtime.spawn(Executor::Serve, "log-folder", rename));
     }
     let scrubber = Scrubber::new(Periodic::new(local), &paths.member, config.scrub_interval);
     drop(runtime.spawn(Executor::Serve, "scrub", scrubber.run()));

@@ -43,7 +43,7 @@ use mainstay_store::cluster::{Member, level};
 use mainstay_store::datadir::findings::Finding;
 use mainstay_store::datadir::{self, NewMember};
 use mainstay_store::machine::bootstrap_entries;
-use mainstay_types::{ClusterId, FormatLevel, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, NodeId, UPGRADE_PATH};
 use tracing::warn;
 
 use super::StartError;
@@ -195,13 +195,12 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             }
             // NB: Adopt the running peer's format level. The cluster may have begun with an older
             // release, and a store of a higher level would prevent a rollback.
-            let level = running.map_or(FormatLevel::NEWEST, |found| found.store_level);
-            Ok(NewMember {
-                id: own,
-                cluster_id,
-                entries,
-                level: level.min(config.supported_level()),
-            })
+            let level = match running {
+                Some(found) => initial_level(FormatLevel::UNSET, found.store_level, config)
+                    .map_err(StartError::Bootstrap)?,
+                None => config.supported_level(),
+            };
+            Ok(NewMember { id: own, cluster_id, entries, level })
         }
         ClusterState::Existing => {
             let mut found = ask_others(start, /* joins */ true).await;
@@ -234,12 +233,30 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             if found.is_etcd {
                 return Err(mixed(&found.url));
             }
-            let level = found.cluster_level;
-            level::check("cluster", level, config.supported_level())
-                .map_err(|error| StartError::Bootstrap(error.to_string()))?;
+            let level = initial_level(found.cluster_level, found.store_level, config)
+                .map_err(StartError::Bootstrap)?;
             Ok(NewMember { id, cluster_id: found.cluster_id, entries: Vec::new(), level })
         }
     }
+}
+
+/// Returns the format level at which to create a member, from the levels that a running peer
+/// reports for the `cluster` and for its own `store`. The latter counts only in a new cluster.
+///
+/// # Errors
+/// If this release does not support that level.
+pub(super) fn initial_level(
+    cluster: FormatLevel,
+    store: FormatLevel,
+    config: &Config,
+) -> Result<FormatLevel, String> {
+    let supported = config.supported_level();
+    let level = if cluster == FormatLevel::UNSET { store.min(supported) } else { cluster };
+    if level < FormatLevel::OLDEST {
+        return Err(format!("the cluster still has format level {level}. {UPGRADE_PATH}"));
+    }
+    level::check("cluster", level, supported).map_err(|error| error.to_string())?;
+    Ok(level)
 }
 
 /// Returns the error for a member that has run before but has no data, and so must rejoin.
@@ -450,8 +467,8 @@ fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<PeerView> {
         is_etcd: true,
         cluster_id: ClusterId(u64::from_str_radix(id, 16).ok()?),
         applied_index: 0,
-        cluster_level: FormatLevel::FIRST,
-        store_level: FormatLevel::FIRST,
+        cluster_level: FormatLevel::UNSET,
+        store_level: FormatLevel::UNSET,
         members: serde_json::from_slice(body).ok()?,
         bound: Vec::new(),
         token_hash: 0,

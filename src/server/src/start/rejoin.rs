@@ -13,7 +13,6 @@ use mainstay_config::{ClusterState, texts};
 use mainstay_member::transport::grpc::client_at;
 use mainstay_proto::internal::{DescribeResponse, PeerMember, RejoinRequest};
 use mainstay_runtime::timeout;
-use mainstay_store::cluster::level;
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::salvage::Loss;
 use mainstay_store::datadir::{self, NewMember};
@@ -57,12 +56,9 @@ impl Recovery<'_> {
             let why = "the other members have no quorum, so they may lack acknowledged writes";
             return Err(Obstacle::Temporary(why.to_owned()));
         };
-        let level = FormatLevel::new(leader.cluster_level.max(leader.store_level));
-        if level < level::SELF_HEALING {
-            return Err(Obstacle::Permanent(format!("the cluster still has format level {level}")));
-        }
-        level::check("cluster", level, self.config.supported_level())
-            .map_err(|error| Obstacle::Permanent(error.to_string()))?;
+        let [cluster, store] = [leader.cluster_level, leader.store_level].map(FormatLevel::new);
+        let level = super::new_member::initial_level(cluster, store, self.config)
+            .map_err(Obstacle::Permanent)?;
         // Find this member in the leader's list. Try the advertised URLs too, because
         // `--initial-cluster` may be outdated after `member update`.
         let find = |urls: Vec<String>| {

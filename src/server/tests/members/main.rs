@@ -236,7 +236,7 @@ fn a_bootstrap_waits_until_another_cluster_has_stopped() {
         let waiting = config(dirs[1].path(), &flags);
         let mut waiting = std::pin::pin!(start(waiting, rt.clone()));
         assert!(timeout(&rt, Duration::from_secs(2), &mut waiting).await.is_err(), "it waits");
-        let paths = DataDirPaths::new(&Files, dirs[1].path(), None);
+        let paths = DataDirPaths::new(dirs[1].path(), None);
         assert!(!datadir::exists(&Files, &paths), "it has bootstrapped a second cluster");
         old.stop().await;
         let [listen, advertise] =

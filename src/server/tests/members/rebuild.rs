@@ -49,7 +49,7 @@ fn a_store_that_has_lost_its_end_is_rebuilt() {
     let store = closed(&dir.join("b"));
     let file = std::fs::File::options().write(true).open(store.join("data.mdb")).expect("opened");
     file.set_len(2 << 12).expect("shortened");
-    let paths = DataDirPaths::new(&Files, &dir.join("b"), None);
+    let paths = DataDirPaths::new(&dir.join("b"), None);
     mainstay_store::datadir::rebuild::request(&Files, &paths).expect("requested");
     run(|rt| async move {
         let (a, b) = start_both(&rt, dir).await;
@@ -70,7 +70,7 @@ fn the_alarm_ends_although_the_member_was_killed_after_the_rebuild() {
     });
     closed(dir);
     // The member records this when it has switched to the copy.
-    let paths = &DataDirPaths::new(&Files, dir, None);
+    let paths = &DataDirPaths::new(dir, None);
     let record = Record { unfinished: Some(Repair::Rebuild), ..Record::default() };
     record.write(&Files, paths).expect("written");
     run(|rt| async move {

@@ -11,8 +11,7 @@
 //!
 //! Invariants:
 //! - A key block is stored under its last key, and key blocks do not overlap.
-//! - The tree of [`Table::Keys`] keeps the keys that are too long for a key block, and those that
-//!   are not converted yet. No key is in both places.
+//! - The tree of [`Table::Keys`] keeps the keys that are too long for a key block.
 
 use std::cmp::Ordering;
 use std::ops::{Bound, Range, RangeBounds};

@@ -1,7 +1,6 @@
-//! The packed format (format level 2): how a store writes little, in order, and compressed.
+//! The packed format: how a store writes little, in order, and compressed.
 //!
-//! Readers and writers still see ordered tables. Below them, three things differ from the plain
-//! format:
+//! Readers and writers see ordered tables. Below them:
 //! - Rows are packed into compressed blocks (`block.rs`).
 //! - The entries of [`Table::Keys`] are packed into key blocks (`key_blocks.rs`).
 //! - Changes of the indexes are buffered, and written to their trees in key order
@@ -11,23 +10,23 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | the key of a row, which begins below `0x80` | a *plain* row, as in the plain format |
+//! | the key of a row, which begins below `0x80` | a *plain* row, which is not in a block yet |
 //! | `0x80` ‖ the key of the last row | a block |
 //! | `0x81` ‖ the same key | a bitmap of the block's deleted rows |
 //! | `0x82` ‖ a position | a piece of the journal |
-//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, the size of the key blocks, and whether plain keys are left |
+//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, and the size of the key blocks |
 //! | `0x84` ‖ the last user key | a key block |
 //!
 //! Each value begins with a CRC-32C of its key and the rest, like a row. So checks and copies of
 //! the tree need no special case.
 //!
 //! **Rows.** New rows stay plain until there are enough for good blocks. A commit then packs the
-//! oldest plain rows, so the same step converts a plain store. Deleting a packed row only marks it.
+//! oldest plain rows. Deleting a packed row only marks it.
 //! [`WriteTxn::repack`] later rewrites the blocks that are worth it.
 //!
 //! Invariants:
 //! - Blocks do not overlap, and all plain rows come after them.
-//! - Every step is one transaction, so a crash leaves a valid store at any point of a conversion.
+//! - Every step is one transaction, so a crash leaves a valid store.
 //! - A scan never returns a deleted row. A lookup may still find one, because it does not read the
 //!   bitmap.
 
@@ -60,7 +59,7 @@ use super::error::StorageError;
 use super::lmdb::{Order, RawTxn};
 use super::outcome::TxnOutcome;
 use super::overlay::Memtable;
-use super::schema::{META_FORMAT, PACKED_VERSION, RowKey, SUMMARY, Table, format_row};
+use super::schema::{RowKey, SUMMARY, Table};
 
 // The first byte of an LMDB key tells the kind of its record. See the table in the module docs.
 const BLOCKS: u8 = 0x80;
@@ -86,7 +85,7 @@ const PLAIN_BLOCKS: usize = 8;
 /// While the indexes are no larger than this many blocks, their changes bypass the change buffer.
 const DIRECT_BLOCKS: usize = 16;
 
-/// One step of a conversion to the packed format, or of [`WriteTxn::repack`], reads about this many
+/// One step of [`WriteTxn::repack`], or of packing a backlog of plain rows, reads about this many
 /// blocks' worth of rows.
 const STEP_BLOCKS: usize = 64;
 
@@ -139,7 +138,7 @@ fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
     key.ok_or_else(|| StorageError::Corruption("table rows has a key that is no revision".into()))
 }
 
-/// The in-memory state of a packed store as of one commit.
+/// The in-memory state of a store as of one commit.
 #[derive(Clone, Default)]
 pub(super) struct Packed {
     pub buffer: Arc<ChangeBuffer>,
@@ -150,26 +149,9 @@ pub(super) struct Packed {
     /// The uncompressed size that the live rows in blocks would have in a backup.
     pub row_bytes: u64,
     pub key_bytes: KeyBytes,
-    /// Whether further plain rows wait to be packed.
-    pub has_plain_rows: bool,
-    /// The key at which moving the entries of [`Table::Keys`] into key blocks continues. `None`
-    /// once that conversion is complete.
-    plain_keys_from: Option<Vec<u8>>,
-    /// Whether the packed format version has been written to `Table::Meta`.
-    pub is_stored: bool,
 }
 
 impl Packed {
-    /// Returns the initial state for a plain store that becomes packed with its next commit.
-    pub(crate) fn wanted() -> Self {
-        Self { has_plain_rows: true, plain_keys_from: Some(Vec::new()), ..Self::default() }
-    }
-
-    /// Tells whether further rows or keys wait to be packed.
-    pub(crate) fn is_converting(&self) -> bool {
-        self.has_plain_rows || self.plain_keys_from.is_some()
-    }
-
     /// Computes how fast commits must sweep the change buffer into the indexes.
     fn pace(&self, Sizes { block_bytes, cache_bytes, index_bytes, .. }: Sizes) -> Pace {
         let (index_bytes, memory) = (index_bytes + self.key_bytes.stored as usize, cache_bytes / 2);
@@ -201,40 +183,29 @@ impl Packed {
     }
 
     /// Loads the state from the stored summary record, and rebuilds the change buffer from the
-    /// journal.
-    pub(crate) fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
+    /// journal. Returns `None` if an earlier release has not finished converting the keys from
+    /// format level 1.
+    pub(crate) fn load(physical: PhysicalRows<'_>) -> Result<Option<Self>, StorageError> {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.tree.get(SUMMARY)?.ok_or_else(damaged)?)?;
         let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));
-        let [row_bytes, first, next, stored, expanded, has_plain_keys] = numbers[..] else {
+        let [row_bytes, first, next, stored, expanded, is_converting] = numbers[..] else {
             return Err(damaged());
         };
         let (journal, buffer) = Journal::load(physical, first..next)?;
-        let enough = PLAIN_BLOCKS * BLOCK_BYTES;
-        Ok(Self {
+        Ok((is_converting == 0).then(|| Self {
             buffer: Arc::new(buffer),
             cache: Arc::default(),
             journal,
             row_bytes,
             key_bytes: KeyBytes { stored, expanded },
-            has_plain_rows: plain_bytes(physical, enough)?.0 >= enough,
-            plain_keys_from: (has_plain_keys != 0).then(Vec::new),
-            is_stored: true,
-        })
+        }))
     }
 
     /// Encodes the summary record that `load` reads.
     fn summary(&self) -> Vec<u8> {
         let (journal, keys) = (&self.journal.positions, self.key_bytes);
-        let has_plain_keys = self.plain_keys_from.is_some().into();
-        let numbers = [
-            self.row_bytes,
-            journal.start,
-            journal.end,
-            keys.stored,
-            keys.expanded,
-            has_plain_keys,
-        ];
+        let numbers = [self.row_bytes, journal.start, journal.end, keys.stored, keys.expanded, 0];
         seal(SUMMARY, &[numbers.map(u64::to_le_bytes).as_flattened()])
     }
 }
@@ -252,8 +223,7 @@ fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8
     Ok((bytes, last))
 }
 
-/// The limits of a store's size. Near them, a packed store changes how it converts and repacks its
-/// rows.
+/// The limits of a store's size. Near them, a store changes how it repacks its rows.
 #[derive(Clone, Copy, Default)]
 pub struct Space {
     /// The quota, if there is one.
@@ -284,25 +254,22 @@ pub(super) struct Sizes {
 /// check each step.
 pub struct WriteTxn<'e> {
     pub(super) raw: RawTxn<'e>,
-    /// `None` in a plain store.
-    packed: Option<Packed>,
+    packed: Packed,
     sizes: Sizes,
     /// This transaction's writes to the [`BUFFERED`] tables. `finish` passes them to the change
     /// buffer.
     pending: Memtable,
-    /// Whether this transaction has already done its step of packing plain rows.
-    has_packed: bool,
+    /// Whether this transaction copies the records of another store, including its summary.
+    is_verbatim: bool,
     pub(super) user_key: Option<UserKey>,
     pub(super) outcome: TxnOutcome,
 }
 
 impl<'e> WriteTxn<'e> {
-    pub(super) fn new(raw: RawTxn<'e>, packed: Option<Packed>, mut sizes: Sizes) -> Self {
-        if packed.is_some() {
-            sizes.block_bytes = buggify!("store_packs_small_blocks", 64, sizes.block_bytes);
-        }
+    pub(super) fn new(raw: RawTxn<'e>, packed: Packed, mut sizes: Sizes) -> Self {
+        sizes.block_bytes = buggify!("store_packs_small_blocks", 64, sizes.block_bytes);
         let (pending, outcome) = Default::default();
-        Self { raw, packed, sizes, pending, has_packed: false, user_key: None, outcome }
+        Self { raw, packed, sizes, pending, is_verbatim: false, user_key: None, outcome }
     }
 
     /// Returns a handle with which another thread can wait for this maintenance transaction.
@@ -313,15 +280,6 @@ impl<'e> WriteTxn<'e> {
     /// Tells whether a step has failed, so that nothing will be committed.
     pub fn has_failed(&self) -> bool {
         self.raw.keep(Ok(())).is_none()
-    }
-
-    /// Tells whether the store has the packed format.
-    pub fn is_packed(&self) -> bool {
-        self.packed.is_some()
-    }
-
-    fn packed(&mut self) -> &mut Packed {
-        self.packed.as_mut().expect("the store is packed")
     }
 
     /// Runs `work` and records its error. Returns the default value if the transaction has failed.
@@ -337,11 +295,9 @@ impl<'e> WriteTxn<'e> {
     /// packed into blocks, so use `scan_rows` for those.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
         let pending = self.pending.get(table, key).map(Option::as_deref);
-        let buffered = || self.packed.as_ref()?.buffer.get(table, key);
-        let packed = || {
-            let is_possible = table == Table::Keys && self.is_packed();
-            is_possible.then(|| self.raw.keep(self.raw.physical().key(key))?)?
-        };
+        let buffered = || self.packed.buffer.get(table, key);
+        let packed =
+            || (table == Table::Keys).then(|| self.raw.keep(self.raw.physical().key(key))?)?;
         pending.or_else(buffered).unwrap_or_else(|| packed().or_else(|| self.raw.get(table, key)))
     }
 
@@ -350,42 +306,16 @@ impl<'e> WriteTxn<'e> {
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-    ) -> Box<dyn Iterator<Item = (Data<'_>, Data<'_>)> + '_> {
-        if !self.is_packed() {
-            let rows = self.raw.scan(Table::Rows, from, to, Order::Ascending);
-            return Box::new(rows.map(|(key, row)| (Data::Mapped(key), Data::Mapped(row))));
-        }
+    ) -> impl Iterator<Item = (Data<'_>, Data<'_>)> + use<'_, 'e> {
         let mut rows = self.raw.keep(self.raw.physical().scan(from, to, Order::Ascending));
-        Box::new(std::iter::from_fn(move || self.raw.keep(rows.as_mut()?.next())?))
-    }
-
-    /// Scans the tree of a plain store in ascending order.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn scan(
-        &self,
-        table: Table,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-    ) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_, 'e> {
-        self.raw.scan(table, from, to, Order::Ascending)
-    }
-
-    /// Scans the tree of a plain store in descending order.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn scan_rev(
-        &self,
-        table: Table,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-    ) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_, 'e> {
-        self.raw.scan(table, from, to, Order::Descending)
+        std::iter::from_fn(move || self.raw.keep(rows.as_mut()?.next())?)
     }
 
     /// Writes a value.
     pub fn put(&mut self, table: Table, key: &[u8], value: &[u8]) {
-        match (table, self.is_packed()) {
-            (Table::Rows, true) => self.attempt(|txn| txn.put_row(&row_key(key)?, value)),
-            (_, true) if BUFFERED.contains(&table) => {
+        match table {
+            Table::Rows => self.attempt(|txn| txn.put_row(&row_key(key)?, value)),
+            _ if BUFFERED.contains(&table) => {
                 self.pending.put(
                     table,
                     Bytes::copy_from_slice(key),
@@ -403,9 +333,9 @@ impl<'e> WriteTxn<'e> {
 
     /// Removes a key. Returns whether it existed.
     pub fn remove(&mut self, table: Table, key: &[u8]) -> bool {
-        match (table, self.is_packed()) {
-            (Table::Rows, true) => self.attempt(|txn| txn.delete_row(&row_key(key)?)),
-            (_, true) if BUFFERED.contains(&table) => {
+        match table {
+            Table::Rows => self.attempt(|txn| txn.delete_row(&row_key(key)?)),
+            _ if BUFFERED.contains(&table) => {
                 let exists = self.get(table, key).is_some();
                 self.pending.put(table, Bytes::copy_from_slice(key), None);
                 exists
@@ -431,9 +361,9 @@ impl<'e> WriteTxn<'e> {
         for table in Table::ALL {
             let entries = entries(table);
             let slices = entries.iter().map(|&(key, value)| (&key[..], value.as_deref()));
-            match (table, self.is_packed()) {
-                (Table::Rows, true) => self.attempt(|txn| txn.write_rows(&entries)),
-                (_, true) if BUFFERED.contains(&table) => {
+            match table {
+                Table::Rows => self.attempt(|txn| txn.write_rows(&entries)),
+                _ if BUFFERED.contains(&table) => {
                     changes.extend(slices.map(|it| (table, it.0, it.1)))
                 }
                 _ if entries.is_empty() => {}
@@ -441,6 +371,15 @@ impl<'e> WriteTxn<'e> {
             }
         }
         self.write_changes(&changes);
+    }
+
+    /// Writes the physical records of another store as they are, for a defragmentation.
+    pub(super) fn write_verbatim(&mut self, records: &Memtable) {
+        self.is_verbatim = true;
+        for table in Table::ALL.into_iter().filter(|table| !records.table(*table).is_empty()) {
+            let records = records.table(table).iter();
+            self.raw.write_sorted(table, records.map(|(key, value)| (&key[..], value.as_deref())));
+        }
     }
 
     fn write_changes(&mut self, changes: &[Change<'_>]) {
@@ -457,11 +396,11 @@ impl<'e> WriteTxn<'e> {
     /// Adds `changes` to the journal and the change buffer, and moves a part of the older buffered
     /// changes into the indexes.
     fn advance_journal(&mut self, changes: &[Change<'_>]) {
-        let Some(packed) = &self.packed else { return };
+        let packed = &self.packed;
         let (mut journal, old, pace) =
             (packed.journal.clone(), packed.buffer.clone(), packed.pace(self.sizes));
-        self.packed().buffer = Arc::new(journal.commit(self, &old, changes, pace));
-        self.packed().journal = journal;
+        self.packed.buffer = Arc::new(journal.commit(self, &old, changes, pace));
+        self.packed.journal = journal;
     }
 
     /// Writes ascending changes into the trees and the key blocks.
@@ -474,72 +413,25 @@ impl<'e> WriteTxn<'e> {
             if !other.is_empty() {
                 self.raw.write_sorted(table, other.iter().map(|change| (change.1, change.2)));
             }
-            // During a conversion, these keys may still be in the table's own tree. Delete them
-            // there, so that no key is in both the tree and a key block.
-            if self.packed().plain_keys_from.is_some() {
-                short.iter().for_each(|change| _ = self.raw.delete(table, change.1));
-            }
             let page_bytes = (self.sizes.block_bytes / KEY_BLOCKS_PER_BLOCK).max(128);
-            let size = &mut self.packed.as_mut().expect("the store is packed").key_bytes;
+            let size = &mut self.packed.key_bytes;
             let written = write_keys(&mut self.raw, &short, page_bytes, size);
             self.raw.keep(written);
         }
     }
 
-    /// Moves the next entries from the tree of [`Table::Keys`] into key blocks.
-    fn pack_keys(&mut self) -> Result<(), StorageError> {
-        let Some(from) = self.packed().plain_keys_from.clone() else { return Ok(()) };
-        let mut plain = self.raw.cursor(
-            Table::Keys,
-            Bound::Included(&from),
-            Bound::Unbounded,
-            Order::Ascending,
-        )?;
-        let (mut entries, mut bytes, mut next) = (Vec::new(), 0, None);
-        while let Some((key, value)) = plain.next()? {
-            plain.check_current()?;
-            // Keys are slower to move than rows of the same size, so do only an eighth of a step.
-            if bytes >= STEP_BLOCKS / 8 * self.sizes.block_bytes {
-                next = Some(key.to_vec());
-                break;
-            } else if key.len() <= KEY_BYTES_MAX {
-                entries.push((key.to_vec(), value.to_vec()));
-            }
-            bytes += key.len() + value.len();
+    /// Writes the pending index changes and the summary. Returns the raw transaction to commit, and
+    /// the packed state to publish afterwards.
+    pub(super) fn finish(mut self) -> (RawTxn<'e>, Packed) {
+        let pending = std::mem::take(&mut self.pending);
+        let changes = BUFFERED.into_iter().flat_map(|table| {
+            pending.table(table).iter().map(move |(key, value)| (table, &key[..], value.as_deref()))
+        });
+        self.write_changes(&Vec::from_iter(changes));
+        let summary = self.packed.summary();
+        if !self.is_verbatim && self.raw.get(Table::Rows, SUMMARY) != Some(&summary) {
+            self.raw.put(Table::Rows, SUMMARY, &summary);
         }
-        drop(plain);
-        let changes = entries.iter().map(|(key, value)| (Table::Keys, &key[..], Some(&value[..])));
-        self.write_indexes(&Vec::from_iter(changes));
-        self.packed().plain_keys_from = next;
-        Ok(())
-    }
-
-    /// Writes the pending index changes, and does one step of an unfinished conversion to the
-    /// packed format. Returns the raw transaction to commit, and the packed state to publish
-    /// afterwards.
-    pub(super) fn finish(mut self) -> (RawTxn<'e>, Option<Packed>) {
-        if self.is_packed() {
-            let pending = std::mem::take(&mut self.pending);
-            let changes = BUFFERED.into_iter().flat_map(|table| {
-                pending
-                    .table(table)
-                    .iter()
-                    .map(move |(key, value)| (table, &key[..], value.as_deref()))
-            });
-            self.write_changes(&Vec::from_iter(changes));
-            if self.packed().has_plain_rows && !self.has_packed {
-                self.attempt(|txn| txn.write_rows(&[]));
-            }
-            self.attempt(Self::pack_keys);
-            if !std::mem::replace(&mut self.packed().is_stored, true) {
-                self.raw.put(Table::Meta, META_FORMAT, &format_row(PACKED_VERSION));
-            }
-            let summary = self.packed().summary();
-            if self.raw.get(Table::Rows, SUMMARY) != Some(&summary) {
-                self.raw.put(Table::Rows, SUMMARY, &summary);
-            }
-        }
-        assert_eq!(self.pending.bytes(), 0, "a commit leaves out changes of the indexes");
         (self.raw, self.packed)
     }
 
@@ -563,22 +455,18 @@ impl<'e> WriteTxn<'e> {
         let step_bytes = STEP_BLOCKS * block_bytes;
         let (old_bytes, last_plain) = plain_bytes(self.raw.physical(), step_bytes)?;
         let is_enough = old_bytes + new_bytes >= PLAIN_BLOCKS * block_bytes;
-        // A backlog this large means that a plain store is being converted. Pause that conversion
-        // while the disk is nearly full.
-        let must_wait = self.sizes.space.is_disk_tight && old_bytes >= PLAIN_BLOCKS * block_bytes;
         // New rows go straight into blocks only if all plain rows precede them and are packed in
         // this step too. Otherwise, store them as plain rows.
         if !is_enough
-            || must_wait
             || old_bytes >= step_bytes
             || new.first().is_some_and(|it| it.0[..] <= *last_plain)
         {
             self.write_plain(&std::mem::take(&mut new));
         }
-        // Pack `step_bytes` more than this batch adds, so that a conversion outpaces the writes.
-        self.packed().has_plain_rows =
-            must_wait || (is_enough && self.pack(step_bytes + new_bytes, new)?);
-        self.has_packed = true;
+        // Pack `step_bytes` more than this batch adds, so that a backlog shrinks with each commit.
+        if is_enough {
+            self.pack(step_bytes + new_bytes, new)?;
+        }
         Ok(())
     }
 
@@ -592,8 +480,7 @@ impl<'e> WriteTxn<'e> {
     }
 
     /// Packs about `bytes_max` of plain rows, and then `new`, which must sort after all plain rows.
-    /// Returns whether plain rows are left.
-    fn pack(&mut self, bytes_max: usize, new: Vec<(RowKey, Bytes)>) -> Result<bool, StorageError> {
+    fn pack(&mut self, bytes_max: usize, new: Vec<(RowKey, Bytes)>) -> Result<(), StorageError> {
         let mut plain =
             self.raw.physical().plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
         let (mut rows, mut bytes) = (Vec::new(), 0);
@@ -610,11 +497,11 @@ impl<'e> WriteTxn<'e> {
         rows.iter().for_each(|(key, _)| _ = self.raw.delete(Table::Rows, key));
         let mut builder = Builder::new(self.sizes.block_bytes, self.user_key);
         for (key, row) in rows.into_iter().chain(new) {
-            self.packed().row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
+            self.packed.row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
             builder.add(&key, row);
         }
         self.replace_blocks(&[], builder);
-        Ok(is_left)
+        Ok(())
     }
 
     /// Deletes the `old` blocks with their deletion bitmaps, and writes the blocks of `new`.
@@ -648,7 +535,7 @@ impl<'e> WriteTxn<'e> {
     /// Writes one row. If it belongs in an existing block, that block is rewritten.
     fn put_row(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
         self.delete_row(key)?;
-        self.packed().cache.forget(key);
+        self.packed.cache.forget(key);
         let Some((name, mut rows)) = self.read_block(key)? else {
             self.raw.put(Table::Rows, key, row);
             return Ok(());
@@ -657,7 +544,7 @@ impl<'e> WriteTxn<'e> {
         let mut builder = Builder::new(self.sizes.block_bytes, self.user_key);
         rows.into_iter().for_each(|(key, row)| builder.add(&key, row));
         self.replace_blocks(&[name], builder);
-        self.packed().row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
+        self.packed.row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
         Ok(())
     }
 
@@ -681,8 +568,8 @@ impl<'e> WriteTxn<'e> {
         deleted[at / 8] |= 1 << (at % 8);
         let name = physical(DELETED, &block.name());
         self.raw.put(Table::Rows, &name, &seal(&name, &[&deleted]));
-        self.packed().cache.forget(key);
-        let packed = self.packed();
+        self.packed.cache.forget(key);
+        let packed = &mut self.packed;
         packed.row_bytes = packed.row_bytes.saturating_sub(BACKUP_ROW_BYTES + bytes);
         Ok(true)
     }
@@ -690,17 +577,12 @@ impl<'e> WriteTxn<'e> {
     /// Stores a block from a peer's snapshot without recompressing it. Its rows must sort after all
     /// existing rows.
     pub(super) fn append_block(&mut self, sent: &SentBlock) {
-        assert!(self.is_packed(), "a plain store gets a block");
         self.attempt(|txn| {
             txn.pack(usize::MAX, Vec::new())?;
             let block = sent.block();
             txn.raw.put(Table::Rows, &physical(BLOCKS, &block.name()), &sent.stored);
-            if !sent.deleted.is_empty() {
-                let key = physical(DELETED, &block.name());
-                txn.raw.put(Table::Rows, &key, &seal(&key, &[&sent.deleted]));
-            }
-            for at in (0..block.rows()).filter(|at| !is_marked(&sent.deleted, *at)) {
-                txn.packed().row_bytes += BACKUP_ROW_BYTES + block.sizes(at)?.1;
+            for at in 0..block.rows() {
+                txn.packed.row_bytes += BACKUP_ROW_BYTES + block.sizes(at)?.1;
             }
             Ok(())
         });
@@ -713,7 +595,6 @@ impl<'e> WriteTxn<'e> {
     /// is deleted. With `is_thorough`, or above nine tenths of the quota, any deleted row is
     /// enough.
     pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
-        self.packed.as_ref()?;
         self.attempt(|txn| {
             let (found, next) = txn.survey(from, is_thorough)?;
             // Rewrite adjacent candidates together. Skip a single block unless it has space to

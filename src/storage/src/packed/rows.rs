@@ -1,4 +1,4 @@
-//! Reads the rows of a packed store: first the blocks, then the plain rows.
+//! Reads the rows of a store: first the blocks, then the plain rows.
 
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::ops::{Bound, Range};
@@ -228,7 +228,6 @@ impl<'t> OpenBlock<'t> {
     }
 }
 
-/// A scan of the rows of a packed store.
 pub(crate) struct RowScan<'t> {
     physical: PhysicalRows<'t>,
     /// The remaining blocks, or `None` once the scan has passed the last one within its bounds.
@@ -290,11 +289,9 @@ impl<'t> RowScan<'t> {
     }
 }
 
-/// A block that is transferred in a snapshot. Only release 0.2.0 sends a bitmap of deleted rows
-/// with it.
+/// A block that is transferred in a snapshot. It has no deleted rows.
 pub struct SentBlock {
     pub(super) stored: Bytes,
-    pub(super) deleted: Bytes,
 }
 
 impl<'t> PhysicalRows<'t> {
@@ -367,16 +364,13 @@ impl SentBlock {
     /// If the block is damaged.
     pub fn parse(key: &[u8], value: &Bytes) -> Result<Option<Self>, StorageError> {
         let Some((&BLOCKS, name)) = key.split_first() else { return Ok(None) };
-        let parts = value
+        let stored = value
             .split_first_chunk()
-            .and_then(|(len, rest)| rest.split_at_checked(u32::from_le_bytes(*len) as usize));
-        let (stored, deleted) = parts.unwrap_or_default();
+            .filter(|(len, stored)| u32::from_le_bytes(**len) as usize == stored.len())
+            .map_or(&[][..], |(_, stored)| stored);
         unseal(key, stored)?;
         match Block::parse(stored)?.name() == name {
-            true => Ok(Some(Self {
-                stored: value.slice_ref(stored),
-                deleted: value.slice_ref(deleted),
-            })),
+            true => Ok(Some(Self { stored: value.slice_ref(stored) })),
             false => Err(StorageError::Corruption("a block has the name of another one".into())),
         }
     }
@@ -395,20 +389,20 @@ impl SentBlock {
         self.block().row_bytes
     }
 
-    /// Returns the keys of its first and its last row, which may be deleted.
+    /// Returns the keys of its first and its last row.
     pub fn range(&self) -> (RowKey, RowKey) {
         (self.block().key(0), self.block().name())
     }
 
-    /// Returns the keys of the rows that are not deleted.
+    /// Returns the keys of its rows.
     pub fn keys(&self) -> impl Iterator<Item = RowKey> {
         let block = self.block();
-        (0..block.rows()).filter(|at| !is_marked(&self.deleted, *at)).map(move |at| block.key(at))
+        (0..block.rows()).map(move |at| block.key(at))
     }
 
-    /// Decompresses the rows that are not deleted, in ascending order.
+    /// Decompresses its rows in ascending order.
     pub fn rows(&self) -> impl Iterator<Item = Result<(RowKey, Data<'_>), StorageError>> {
-        let mut open = OpenBlock::new(self.block(), &self.deleted);
+        let mut open = OpenBlock::new(self.block(), &[]);
         std::iter::from_fn(move || open.next(Order::Ascending).transpose())
     }
 }

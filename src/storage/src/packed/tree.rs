@@ -1,4 +1,4 @@
-//! The access of a packed store to LMDB's tree of [`Table::Rows`], which holds all its records.
+//! The access of the packed format to LMDB's tree of [`Table::Rows`], which holds all its records.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -20,7 +20,7 @@ const KNOWN_BLOCKS_MAX: usize = 2048;
 #[derive(Default)]
 struct KnownBlocks(RefCell<BTreeMap<(u64, u32), (RowKey, Block<'static>)>>);
 
-/// The records of a packed store in one transaction.
+/// The packed records in one transaction.
 #[derive(Clone, Copy)]
 pub(crate) struct PhysicalRows<'t> {
     pub(super) tree: RawTable<'t>,
@@ -63,8 +63,8 @@ impl<'t> PhysicalRows<'t> {
 }
 
 impl RawTxn<'_> {
-    /// Returns the records of a packed store, with the writes of this transaction.
-    pub(super) fn physical(&self) -> PhysicalRows<'_> {
+    /// Returns the packed records, with the writes of this transaction.
+    pub(crate) fn physical(&self) -> PhysicalRows<'_> {
         PhysicalRows { tree: self.table(Table::Rows), blocks: None }
     }
 }

@@ -27,14 +27,16 @@ fn value_of(table: Table) -> Vec<u8> {
 fn stored(keys: impl Fn(Table) -> Vec<u8>) -> Vec<u8> {
     let dir = tempfile::tempdir().expect("a directory");
     let storage = open(dir.path());
-    let mut writes = Vec::new();
-    for table in Table::ALL {
-        writes.push(Write::put(table, keys(table), value_of(table)));
-        writes.push(Write::put(table, "a", "1"));
-        writes.push(Write::put(table, "z", "2"));
-    }
-    apply(&storage, writes);
-    flush(&storage);
+    // These tests are about LMDB's trees, so they bypass the packed format.
+    let write = |txn: &mut WriteTxn<'_>| {
+        for table in Table::ALL {
+            txn.raw.put(table, &keys(table), &value_of(table));
+            txn.raw.put(table, b"a", b"1");
+            txn.raw.put(table, b"z", b"2");
+        }
+        flush::write_applied(&mut txn.raw, at(1), LogPosition::default());
+    };
+    storage.maintenance(write).expect("written");
     storage.close().wait();
     std::fs::read(dir.path().join("data.mdb")).expect("the file is there")
 }
@@ -70,9 +72,9 @@ fn reads(file: &[u8], table: Table, key: &[u8]) -> [Result<(), StorageError>; 3]
         storage?.maintenance(|txn| read(txn)).map(|_| ())
     };
     [
-        read(&|txn| txn.get(table, key).map_or(0, <[u8]>::len)),
-        read(&|txn| txn.scan(table, ALL.0, ALL.1).count()),
-        read(&|txn| txn.scan_rev(table, ALL.0, ALL.1).count()),
+        read(&|txn| txn.raw.get(table, key).map_or(0, <[u8]>::len)),
+        read(&|txn| txn.raw.scan(table, ALL.0, ALL.1, lmdb::Order::Ascending).count()),
+        read(&|txn| txn.raw.scan(table, ALL.0, ALL.1, lmdb::Order::Descending).count()),
     ]
 }
 
@@ -132,8 +134,9 @@ fn a_row_that_is_gone_is_missed_by_a_walk_over_the_table() {
         let number = |at: usize| u16::from_le_bytes([file[page + at], file[page + at + 1]]);
         let lower = number(LOWER);
         let rows = (usize::from(lower) - HEADER) / 2;
-        // `Meta` also contains two rows of storage itself.
-        assert_eq!(rows, if table == Table::Meta { 5 } else { 3 }, "{table:?}");
+        // `Meta` also contains two rows of storage itself, and `Rows` contains the summary.
+        let own = 2 * usize::from(table == Table::Meta) + usize::from(table == Table::Rows);
+        assert_eq!(rows, 3 + own, "{table:?}");
 
         let mut shorter = file.clone();
         shorter[page + LOWER..page + LOWER + 2].copy_from_slice(&(lower - 2).to_le_bytes());

@@ -30,7 +30,9 @@ fn a_defragmented_store_is_small_and_goes_on_under_the_overlay() {
     let dir = tempfile::tempdir().expect("a directory");
     let (old_dir, new_dir) = (dir.path().join("old"), dir.path().join("new"));
     let storage = open(&old_dir);
-    let row = |n: usize| Write::put(Table::Rows, format!("{n:05}"), vec![1; 500]);
+    // Keep the rows plain, because these values would compress to nothing.
+    storage.set_block_bytes(1 << 20);
+    let row = |n: usize| Write::put(Table::Rows, format!("{n:012}"), vec![1; 500]);
     apply(&storage, (0..2_000).map(row).collect());
     flush(&storage);
     apply(&storage, vec![put(Table::Keys, "a", "1"), put(Table::Keys, "b", "1")]);
@@ -38,7 +40,7 @@ fn a_defragmented_store_is_small_and_goes_on_under_the_overlay() {
     let physical_compaction = |range: std::ops::Range<usize>| {
         storage
             .maintenance(|txn| {
-                range.for_each(|n| txn.delete(Table::Rows, format!("{n:05}").as_bytes()));
+                range.for_each(|n| txn.delete(Table::Rows, format!("{n:012}").as_bytes()));
             })
             .expect("deleted");
     };
@@ -144,7 +146,7 @@ fn a_copy_that_fails_leaves_the_store_and_no_directory() {
 fn a_row_that_a_scan_does_not_find_is_reported() {
     let dir = tempfile::tempdir().expect("a directory");
     let storage = open(&dir.path().join("old"));
-    apply(&storage, (0..9).map(|n| put(Table::Keys, &n.to_string(), "1")).collect());
+    apply(&storage, (0..9).map(|n| put(Table::Counts, &n.to_string(), "1")).collect());
     flush(&storage);
     storage.begin_copy(&dir.path().join("new"), options()).expect("begun");
     while storage.copy_piece(1_000).expect("copied") == Copied::Piece {}
@@ -154,10 +156,10 @@ fn a_row_that_a_scan_does_not_find_is_reported() {
         let super::super::defrag::Defrag::Yes(copy) = &mut *defrag else {
             panic!("there is a copy")
         };
-        copy.lose(Table::Keys, b"5");
+        copy.lose(Table::Counts, b"5");
     }
     let error = storage.finish_copy(|_| Ok(()), || Ok(())).err().expect("damage");
-    assert!(error.to_string().contains("table keys has 9 rows, and 8 of them"), "{error}");
+    assert!(error.to_string().contains("table counts has 9 rows, and 8 of them"), "{error}");
     assert!(storage.damage().is_some() && storage.poisoned().is_none());
 }
 
@@ -183,7 +185,7 @@ proptest! {
             1..12,
         ),
     ) {
-        const TABLES: [Table; 3] = [Table::Rows, Table::Keys, Table::Leases];
+        const TABLES: [Table; 3] = [Table::Counts, Table::Keys, Table::Leases];
         let dir = tempfile::tempdir().expect("a directory");
         let storage = open(&dir.path().join("old"));
         let mut begun = false;

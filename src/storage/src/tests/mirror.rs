@@ -39,7 +39,8 @@ enum Step {
     Scan(usize, Bound<Bytes>, Bound<Bytes>),
 }
 
-const TABLES: [Table; 3] = [Table::Keys, Table::Rows, Table::Meta];
+/// `Rows` takes only revisions as keys, so `packed.rs` covers it.
+const TABLES: [Table; 3] = [Table::Keys, Table::Counts, Table::Meta];
 
 fn bound() -> impl Strategy<Value = Bound<Bytes>> {
     prop_oneof![

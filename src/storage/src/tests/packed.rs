@@ -56,7 +56,6 @@ enum Step {
     /// Appends rows of these kinds, and changes these keys of the indexes.
     Apply(Vec<u8>, Vec<(u16, Option<u8>)>),
     Flush,
-    Pack,
     Reopen,
     /// Deletes every n-th row from a place on, and some keys.
     Delete(usize, usize, Vec<u16>),
@@ -77,7 +76,6 @@ fn step() -> impl Strategy<Value = Step> {
         10 => (rows(12), changes(30)).prop_map(|(rows, changes)| Step::Apply(rows, changes)),
         2 => (rows(150), changes(400)).prop_map(|(rows, changes)| Step::Apply(rows, changes)),
         10 => Just(Step::Flush),
-        3 => Just(Step::Pack),
         2 => Just(Step::Reopen),
         3 => (0..200usize, 1..6usize, prop::collection::vec(0..900u16,
             0..8)).prop_map(|(at, n, keys)| Step::Delete(at, n, keys)),
@@ -155,7 +153,6 @@ fn run(steps: Vec<Step>) {
                 apply(&storage, writes);
             }
             Step::Flush => {}
-            Step::Pack => storage.pack(),
             Step::Reopen => {
                 let dir = storage.dir();
                 storage.close().wait();
@@ -241,7 +238,7 @@ proptest! {
     })]
 
     #[test]
-    fn a_store_agrees_with_ordered_maps_before_during_and_after_its_conversion(
+    fn a_store_agrees_with_ordered_maps(
         steps in prop::collection::vec(step(), 1..70)
     ) {
         run(steps);
@@ -249,31 +246,9 @@ proptest! {
 }
 
 fn packed(dir: &Path) -> Storage {
-    let storage = Storage::create(dir, StorageOptions { is_packed: true, ..options() })
-        .expect("it is created");
+    let storage = Storage::create(dir, options()).expect("it is created");
     storage.compress_by(user_key);
     storage
-}
-
-#[test]
-fn a_block_from_release_0_2_0_keeps_the_marks_of_its_deleted_rows() {
-    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
-    let (sender, receiver) = (packed(dirs[0].path()), packed(dirs[1].path()));
-    sender.set_block_bytes(BLOCK_BYTES);
-    apply(&sender, (1..500).map(|at| Write::put(Table::Rows, row_key(at), row(at, 0))).collect());
-    flush(&sender);
-    let (key, value) = sender.view().block_after(&[], &[0xff], user_key).unwrap().unwrap();
-    let parse = |marks: &[u8]| {
-        let sent = [value.as_deref().expect("a whole block"), marks].concat();
-        crate::SentBlock::parse(&key, &sent.into()).unwrap().unwrap()
-    };
-    // That release appends one bit for each row. This one marks the second row.
-    let mut marks = vec![0; parse(&[]).keys().count().div_ceil(8)];
-    marks[0] = 0b10;
-    receiver.maintenance(|txn| txn.append_block(&parse(&marks))).expect("written");
-    let view = receiver.view();
-    let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
-    assert_eq!(Vec::from_iter(rows.take(2).map(|(key, _)| key.to_bytes())), [1, 3].map(row_key));
 }
 
 #[test]
@@ -333,31 +308,6 @@ fn a_few_deleted_rows_give_their_space_back_if_they_are_large_or_the_quota_is_ne
             left < used * 85 / 100,
             is_freed,
             "{words} words: {left} of {used} bytes are left"
-        );
-    }
-}
-
-#[test]
-fn a_conversion_waits_while_the_disk_is_nearly_full() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let storage = super::open(dir.path());
-    let write = |numbers: std::ops::Range<u64>| {
-        apply(
-            &storage,
-            numbers.map(|at| Write::put(Table::Rows, row_key(at), row(at, 1))).collect(),
-        );
-        flush(&storage);
-    };
-    write(1..2000);
-    let file = storage.file_bytes();
-    storage.pack();
-    for is_disk_tight in [true, false] {
-        storage.fit_space(Space { quota_bytes: None, is_disk_tight });
-        write(if is_disk_tight { 2000..2010 } else { 2010..2020 });
-        storage.maintenance(|_| ()).expect("written");
-        assert_eq!(
-            (storage.is_converting(), storage.used_bytes() > file / 2),
-            (is_disk_tight, is_disk_tight)
         );
     }
 }
@@ -427,7 +377,6 @@ fn the_change_buffer_and_its_journal_stay_small() {
 fn damage_of_a_block_is_not_written_anew() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let storage = open(dir.path());
-    storage.pack();
     apply(&storage, (1..100).map(|at| Write::put(Table::Rows, row_key(at), row(at, 3))).collect());
     flush(&storage);
     storage.maintenance(|txn| txn.delete(Table::Rows, &row_key(1))).expect("written");
@@ -450,9 +399,28 @@ fn old_store(name: &str) -> tempfile::TempDir {
     dir
 }
 
+#[test]
+fn an_older_or_half_converted_store_is_rejected_with_the_way_to_upgrade_it() {
+    let half = tempfile::tempdir().expect("a directory");
+    let storage = open(half.path());
+    let lmdb = storage.shared.read().lmdb.clone();
+    let mut txn = lmdb.writer().expect("begun");
+    // The last number of the summary says that keys are left in the format of level 1.
+    let numbers = [0u64, 0, 0, 0, 0, 1].map(u64::to_le_bytes).concat();
+    let crc = crc32c::crc32c_append(crc32c::crc32c(schema::SUMMARY), &numbers);
+    txn.put(Table::Rows, schema::SUMMARY, &[&crc.to_le_bytes(), &numbers[..]].concat());
+    txn.commit().expect("written");
+    drop(lmdb);
+    storage.close().wait();
+    for dir in [old_store("release_0.1.0.mdb.zst"), half] {
+        let error = Storage::open(dir.path(), options()).expect_err("it is too old").to_string();
+        assert!(error.contains("through Mainstay 0.3.0"), "{error}");
+    }
+}
+
 /// The store has blocks with all kinds of rows, deleted rows, plain rows and a journal.
 #[test]
-fn a_packed_store_of_release_0_2_0_still_opens() {
+fn a_store_of_format_version_4_still_opens() {
     let (name, first_kind) = ("store_v4.mdb.zst", 20);
     let write = |number: u64| {
         let (table, key) = index_key(number as u16);
@@ -464,7 +432,6 @@ fn a_packed_store_of_release_0_2_0_still_opens() {
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() && !fixture(name).exists() {
         let dir = tempfile::tempdir().expect("a directory");
         let storage = open(dir.path());
-        storage.pack();
         for number in 1..=100 {
             apply(
                 &storage,
@@ -490,7 +457,6 @@ fn a_packed_store_of_release_0_2_0_still_opens() {
         }
         storage.maintenance(|_| ()).expect("written");
     }
-    assert!(!storage.is_converting());
 }
 
 /// Returns a key of few letters. Some are prefixes of others, and some are about as long as a key
@@ -513,9 +479,6 @@ proptest! {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (storage, mut mirror) = (open(dir.path()), Mirror::new());
         for (number, batch) in batches.into_iter().enumerate() {
-            if number == 1 {
-                storage.pack();
-            }
             let writes = batch.into_iter().map(|(key, len)| {
                 let value = len.map(|len| Bytes::from(vec![number as u8; len * len / 200]));
                 match &value {

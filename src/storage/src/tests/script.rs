@@ -127,8 +127,14 @@ impl Interpreter for Script {
             }
             "stored" => {
                 let all = self.storage().maintenance(|txn| {
-                    let scan = txn.scan(Table::Keys, Bound::Unbounded, Bound::Unbounded);
-                    scan.map(|(k, v)| format!("{}={}", show(k), show(v))).collect::<Vec<_>>()
+                    let all = (Bound::Unbounded, Bound::Unbounded, lmdb::Order::Ascending);
+                    let long = txn.raw.scan(Table::Keys, all.0, all.1, all.2);
+                    let mut keys = BTreeMap::from_iter(long.map(|(k, v)| (k.to_vec(), show(v))));
+                    let mut short = txn.raw.physical().scan_keys(all.0, all.1, all.2).unwrap();
+                    while let Some((k, v)) = short.next().unwrap() {
+                        keys.insert(k.to_vec(), show(v));
+                    }
+                    Vec::from_iter(keys.iter().map(|(k, v)| format!("{}={v}", show(k))))
                 });
                 format!("stored: {}", all.expect("read").join(" "))
             }

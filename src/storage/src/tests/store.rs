@@ -136,7 +136,8 @@ fn a_batch_that_cannot_be_written_poisons_the_store_and_reads_go_on() {
     apply(&storage, vec![Write::put(Table::Keys, "a", "1")]);
     flush(&storage);
     apply(&storage, vec![Write::put(Table::Keys, "b", "2")]);
-    let large = (0..200).map(|n| Write::put(Table::Rows, format!("{n}"), vec![0; 4000])).collect();
+    let large =
+        (0..200).map(|n| Write::put(Table::Alarms, format!("{n}"), vec![0; 4000])).collect();
     apply(&storage, large);
     apply(&storage, vec![Write::put(Table::Keys, "c", "3")]);
     let job = storage.begin_flush().expect("there is something to write");
@@ -181,7 +182,7 @@ fn a_failed_step_of_maintenance_stores_nothing() {
     let storage = Storage::create(dir.path(), small).expect("created");
     let result = storage.maintenance(|txn| {
         txn.put(Table::Keys, b"a", b"1");
-        txn.put(Table::Rows, b"r", &vec![0; 300 << 10]);
+        txn.put(Table::Alarms, b"r", &vec![0; 300 << 10]);
         txn.put(Table::Keys, b"b", b"2");
     });
     assert!(matches!(result, Err(StorageError::MapFull)));
@@ -222,6 +223,7 @@ fn data_and_position_are_stored_together() {
         })
         .collect();
     let want = [
+        "i0@t0  keys 0",
         "i0@t0  keys 0",
         "i2@t1 round=1 keys 2",
         "i2@t1 round=1 keys 2",
@@ -267,7 +269,7 @@ fn a_bulk_load_is_a_store_when_it_is_finished() {
     let loader = BulkLoader::create(dir.path(), options()).expect("created");
     let mut loader = loader.with_batch_bytes_max(1000);
     for n in 0..100 {
-        loader.put(Table::Rows, format!("{n:03}"), vec![b'v'; 50]).expect("added");
+        loader.put(Table::Rows, format!("{n:012}"), vec![b'v'; 50]).expect("added");
     }
     let empty = loader.put(Table::Keys, "", "1").expect_err("impossible");
     assert_eq!(empty.to_string(), "an impossible write: an empty key");
@@ -332,14 +334,16 @@ fn installing_replaces_the_store_under_all_handles_but_not_under_views() {
 fn deleting_frees_pages_that_quota_counts() {
     let dir = tempfile::tempdir().expect("a directory");
     let storage = open(dir.path());
-    let rows = |n: usize| Write::put(Table::Rows, format!("{n:06}"), vec![1; 200]);
+    // Keep the rows plain, because these values would compress to nothing.
+    storage.set_block_bytes(1 << 20);
+    let rows = |n: usize| Write::put(Table::Rows, format!("{n:012}"), vec![1; 200]);
     apply(&storage, (0..5_000).map(rows).collect());
     flush(&storage);
     let full = storage.used_bytes();
     assert!(full > 1_000_000 && full <= storage.file_bytes(), "{full}");
     storage
         .maintenance(|txn| {
-            (0..5_000).for_each(|n| txn.delete(Table::Rows, format!("{n:06}").as_bytes()));
+            (0..5_000).for_each(|n| txn.delete(Table::Rows, format!("{n:012}").as_bytes()));
         })
         .expect("deleted");
     assert!(storage.used_bytes() < full / 10, "{} of {full}", storage.used_bytes());

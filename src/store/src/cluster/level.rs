@@ -12,22 +12,12 @@
 //!   stops instead.
 //! - No backup and no hash depends on a level.
 //!
-//! This module translates between levels and the formats of [`Storage`].
-//!
 //! | level | first release | change |
 //! |---|---|---|
-//! | 1 | 0.1.0 | |
-//! | 2 | 0.2.0 | the store is packed |
-//! | 3 | 0.3.0 | one entry can replace a member; fences; placeholders; the store keeps its format |
+//! | 3 | 0.3.0 | the oldest level that this release supports |
+//! | 4 | 0.4.0 | no stored or sent format differs yet |
 
-use mainstay_storage::{Storage, StorageOptions};
 use mainstay_types::FormatLevel;
-
-/// The first format level at which the store packs its rows into compressed blocks.
-pub const PACKED: FormatLevel = FormatLevel::new(2);
-
-/// The first level at which a member that has lost its WAL rejoins without an operator.
-pub const SELF_HEALING: FormatLevel = FormatLevel::new(3);
 
 /// The error for a format level that is newer than this member supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,26 +40,4 @@ pub fn check(
     supported: FormatLevel,
 ) -> Result<(), UnsupportedLevel> {
     if level <= supported { Ok(()) } else { Err(UnsupportedLevel { of, level, supported }) }
-}
-
-/// Returns the options for a new store of a level.
-pub fn store_options(level: FormatLevel) -> StorageOptions {
-    StorageOptions { is_packed: level >= PACKED, ..StorageOptions::default() }
-}
-
-/// Returns the lowest format level that can read `storage`.
-pub fn of_store(storage: &Storage) -> FormatLevel {
-    if storage.is_packed() { PACKED } else { FormatLevel::FIRST }
-}
-
-/// Tells whether a store is still converting its data from an older format.
-pub fn is_converting(storage: &Storage) -> bool {
-    storage.is_converting()
-}
-
-/// Upgrades the store to the format of `level`, if necessary. It never downgrades.
-pub(crate) fn raise_store(storage: &Storage, level: FormatLevel) {
-    if level >= PACKED {
-        storage.pack();
-    }
 }

@@ -43,7 +43,7 @@ pub struct Membership {
     version: Option<Version>,
     /// The target of a downgrade that has not been cancelled.
     downgrade: Option<Version>,
-    /// The cluster's format level. Level 1 is the default, and is not stored.
+    /// The cluster's format level. `FormatLevel::UNSET` is the default, and is not stored.
     level: FormatLevel,
     fence: Option<Fence>,
     /// The random id of each member's data directory. It reveals a member that returns with another

@@ -5,15 +5,15 @@ use std::path::Path;
 
 use mainstay_raft::HardState;
 use mainstay_runtime::Disk;
-use mainstay_storage::{Storage, generations};
+use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::error::BootError;
+use super::format::{OLD_LOG, set_first_level};
 use super::{
-    DataDirPaths, FIRST_LEVEL, LOG_MARK, NO_MARK, NewMember, RESTORE_MARK, findings, io,
-    log_folder, mark_log, markers, read_mark, set_first_level, write_store_id,
+    DataDirPaths, LOG, LOG_MARK, NO_MARK, NewMember, RESTORE_MARK, exists, findings, io, mark_log,
+    markers, read_mark, write_store_id,
 };
-use crate::cluster::level;
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
 
@@ -28,7 +28,7 @@ pub fn create(
     crash_point: impl Fn(&'static str),
 ) -> Result<(), BootError> {
     write_store_id(disk, paths, random(), NO_MARK)?;
-    let empty = |dir: &Path| Ok(Storage::create(dir, level::store_options(new_member.level))?);
+    let empty = |dir: &Path| Ok(Storage::create(dir, StorageOptions::default())?);
     create_with(disk, paths, new_member, log_options, random, crash_point, empty)
 }
 
@@ -49,16 +49,9 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 /// Tells whether a backup can be restored here, because no data would be lost. A start or a restore
 /// that was interrupted may have left files without data.
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
-    let own = [
-        "lock",
-        log_folder::OLD,
-        log_folder::NEW,
-        "store",
-        "store-id",
-        FIRST_LEVEL,
-        findings::FILE,
-    ];
-    Ok(is_unused(disk, &paths.member, |name| own.contains(&name))
+    let own = ["lock", OLD_LOG, LOG, "store", "store-id", findings::FILE];
+    Ok(is_unused(disk, &paths.member, |name| own.contains(&name) || name.starts_with("level-"))
+        && !exists(disk, paths)
         && is_unused(disk, &paths.log, wal::is_without_data)
         && read_mark(disk, paths)? != *LOG_MARK)
 }

@@ -231,9 +231,7 @@ pub(super) fn quarantine(
 /// quarantine is left.
 pub fn release(disk: &dyn Disk, paths: &DataDirPaths, free_bytes_min: u64) -> io::Result<bool> {
     let mut is_left = false;
-    // The member may have renamed the folder of its log since the start.
-    let renamed = paths.member.join(super::log_folder::NEW);
-    for dir in [&paths.log, &renamed, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
+    for dir in [&paths.log, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
         if disk.exists(&dir) && disk.free_bytes(&dir)? <= free_bytes_min {
             tracing::info!(path = %dir.display(), "deleting the data from before the last repair");
             disk.remove_dir_all(&dir)?;
@@ -251,7 +249,7 @@ mod tests {
 
     fn directory() -> (MemDisk, DataDirPaths) {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(&disk, Path::new("/d"), None);
+        let paths = DataDirPaths::new(Path::new("/d"), None);
         disk.create_dir_all(&paths.member).expect("a directory");
         (disk, paths)
     }

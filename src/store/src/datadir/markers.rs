@@ -69,7 +69,7 @@ mod tests {
     fn etcds_database_becomes_a_directory_unless_etcd_has_run_beside_the_member() {
         for (has_database, is_imported) in [(false, false), (true, true), (true, false)] {
             let dir = tempfile::tempdir().expect("a directory");
-            let paths = DataDirPaths::new(&Files, dir.path(), None);
+            let paths = DataDirPaths::new(dir.path(), None);
             let snap = paths.member.join("snap");
             std::fs::create_dir_all(&snap).expect("made");
             if has_database {

@@ -5,7 +5,6 @@
 //! - [`findings`] records what is wrong with the directory, and keeps the data from before a
 //!   repair.
 //! - [`salvage`] saves the data of a member that cannot start.
-//! - [`log_folder`] gives the log a name that backup tools do not exclude.
 //! - [`presence`] notices that files of a running member are gone.
 //! - [`force_new_cluster`] makes a member the only one of its cluster.
 //!
@@ -70,8 +69,8 @@ mod creation;
 mod error;
 pub mod findings;
 pub mod force_new_cluster;
+mod format;
 pub mod import;
-pub mod log_folder;
 mod markers;
 mod open_log;
 pub mod presence;
@@ -95,17 +94,21 @@ pub use self::creation::{
     OLD_MEMBER, check_fresh, create, is_restorable, is_unused, remove_unrestored, restore,
 };
 pub use self::error::BootError;
-use crate::cluster::{Member, Membership, level};
+pub use self::format::first_level;
+use crate::cluster::{Member, Membership};
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
+
+/// The folder of the WAL in `member/`, unless `--wal-dir` chooses one. It is not called `log`,
+/// because backup tools and cleaners often exclude that name.
+const LOG: &str = "raft";
 
 /// The paths in a data directory.
 #[derive(Clone, Debug)]
 pub struct DataDirPaths {
     /// The directory for everything except a log in `--wal-dir`.
     pub member: PathBuf,
-    /// The WAL directory. NB: A running member may rename it ([`log_folder`]), so compute the paths
-    /// anew for each start.
+    /// The WAL directory.
     pub log: PathBuf,
     /// The parent of the store's LMDB directories (its *generations*).
     pub stores: PathBuf,
@@ -113,9 +116,9 @@ pub struct DataDirPaths {
 
 impl DataDirPaths {
     /// Returns the paths in a data directory.
-    pub fn new(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Self {
+    pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Self {
         let member = data_dir.join("member");
-        let log = wal_dir.map_or_else(|| log_folder::find(disk, &member), Path::to_path_buf);
+        let log = wal_dir.map_or_else(|| member.join(LOG), Path::to_path_buf);
         Self { log, stores: member.join("store"), member }
     }
 }
@@ -160,11 +163,22 @@ pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
     move |error| BootError::Io { path: path.to_path_buf(), error }
 }
 
-/// Locks the data directory for this process. Creates the directory if it does not exist.
+/// Locks the data directory for this process, and creates its folders if they do not exist.
+///
+/// # Errors
+/// If another process holds the lock, or if the directory has an older format.
 pub fn take(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
-    for dir in [&paths.member, &paths.log, &paths.stores] {
+    disk.create_dir_all(&paths.member).map_err(io(&paths.member))?;
+    let lock = lock(disk, paths)?;
+    format::adopt_old_log(disk, paths)?;
+    for dir in [&paths.log, &paths.stores] {
         disk.create_dir_all(dir).map_err(io(dir))?;
     }
+    Ok(lock)
+}
+
+/// Locks an existing data directory for this process, whatever its format.
+pub fn lock(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
     let path = paths.member.join("lock");
     disk.lock(&path).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => BootError::Locked(paths.member.clone()),
@@ -175,6 +189,7 @@ pub fn take(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
 /// Tells whether the data directory holds a member, which is so once its WAL has a segment.
 pub fn exists(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     disk.list(&paths.log).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
+        || format::has_old_log(disk, paths)
 }
 
 /// Reads a member from its disk. `seed` is fresh randomness for the Raft node (see
@@ -206,6 +221,7 @@ pub fn boot(
     let options = MachineOptions { cluster_id: ClusterId(recovered.metadata.cluster) };
     let loaded = storage.loaded();
     let machine = Machine::open(storage, options)?;
+    format::check(disk, paths, machine.reader().members().level())?;
     crate::machine::verify::at_start(&machine.reader()).map_err(StorageError::from)?;
     let applied = machine.applied();
     info!(index = applied.index.0, term = applied.term.0, "restore consistentIndex");
@@ -262,32 +278,6 @@ pub fn boot(
         lock,
         skipped_damage,
     })
-}
-
-/// An empty marker file in `member/`. It records that the member was created at the format level
-/// [`level::SELF_HEALING`], which cannot be inferred from the store's format.
-const FIRST_LEVEL: &str = "level-3";
-
-/// Returns `SELF_HEALING` if this member was created at that format level, and otherwise the lowest
-/// level. The levels in between are not recorded, because the store's format shows them.
-pub fn first_level(disk: &dyn Disk, paths: &DataDirPaths) -> FormatLevel {
-    let is_marked = disk.exists(&paths.member.join(FIRST_LEVEL));
-    if is_marked { level::SELF_HEALING } else { FormatLevel::FIRST }
-}
-
-/// Creates or removes the marker file that `first_level` reads.
-fn set_first_level(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    level: FormatLevel,
-) -> Result<(), BootError> {
-    let path = paths.member.join(FIRST_LEVEL);
-    let changed = match (level >= level::SELF_HEALING, disk.exists(&path)) {
-        (true, false) => disk.open(&path, OpenMode::Create).map(drop),
-        (false, true) => disk.remove_file(&path),
-        _ => return Ok(()),
-    };
-    changed.and_then(|()| disk.sync_dir(&paths.member)).map_err(io(&path))
 }
 
 /// The file in `member/` with the store id.
@@ -474,7 +464,7 @@ mod tests {
         }
         let urls: Vec<String> = urls.iter().map(|&url| url.to_owned()).collect();
         check_owner(
-            &DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None),
+            &DataDirPaths::new(Path::new("/d"), None),
             &membership,
             NodeId(own),
             (name, &urls),
@@ -496,7 +486,7 @@ mod tests {
     #[test]
     fn a_store_id_is_read_as_it_was_written_or_not_at_all() {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None);
+        let paths = DataDirPaths::new(Path::new("/d"), None);
         disk.create_dir_all(&paths.member).expect("a directory");
         write_store_id(&disk, &paths, 0x1234_5678_9abc_def0, NO_MARK).expect("written");
         assert_eq!(read_mark(&disk, &paths).expect("read"), *NO_MARK, "there is no log yet");
@@ -532,7 +522,7 @@ mod tests {
     fn etcds_data_does_not_count_as_a_blank_directory() {
         for path in ["member/wal/0000000000000000-0000000000000000.wal", "member/snap/db"] {
             let disk = MemDisk::default();
-            let paths = DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None);
+            let paths = DataDirPaths::new(Path::new("/d"), None);
             let path = Path::new("/d").join(path);
             disk.create_dir_all(path.parent().expect("a directory")).expect("made");
             disk.open(&path, OpenMode::CreateNew).expect("made");
@@ -548,7 +538,7 @@ mod tests {
             id: NodeId(5),
             cluster_id: ClusterId(6),
             entries: Vec::new(),
-            level: FormatLevel::FIRST,
+            level: FormatLevel::NEWEST,
         };
         let log = WalOptions { segment_bytes: 64 << 10, unsynced: false };
         let fill =
@@ -560,7 +550,7 @@ mod tests {
     #[test]
     fn an_interrupted_restore_is_not_started_and_can_be_repeated() {
         for wal_dir in [None, Some(Path::new("/w"))] {
-            let paths = DataDirPaths::new(&MemDisk::default(), Path::new("/d"), wal_dir);
+            let paths = DataDirPaths::new(Path::new("/d"), wal_dir);
             let volumes = MemDisk::default();
             for file in ["/d/lost+found/1", "/w/lost+found/1"] {
                 volumes.put(Path::new(file), Vec::new());
@@ -587,8 +577,7 @@ mod tests {
                     restore_into(&lost, &paths).expect("it is repeated");
                     assert!(exists(&lost, &paths) && !is_restorable(&lost, &paths).expect("read"));
                     if wal_dir.is_some() {
-                        let forgotten =
-                            DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None);
+                        let forgotten = DataDirPaths::new(Path::new("/d"), None);
                         let error =
                             check_fresh(&lost, &forgotten).expect_err("its log is elsewhere");
                         assert!(matches!(error, BootError::LogGone { .. }), "{error}");
@@ -606,7 +595,7 @@ mod tests {
     fn a_directory_whose_log_is_gone_is_not_bootstrapped_again() {
         let disk = mainstay_runtime::files::Files;
         let dir = tempfile::tempdir().expect("dir");
-        let paths = DataDirPaths::new(&disk, dir.path(), None);
+        let paths = DataDirPaths::new(dir.path(), None);
         let _lock = take(&disk, &paths).expect("nobody has it");
         check_fresh(&disk, &paths).expect("an empty directory");
         write_store_id(&disk, &paths, 7, NO_MARK).expect("written");
@@ -621,7 +610,7 @@ mod tests {
     #[test]
     fn a_damaged_mark_is_written_again() {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(&disk, Path::new("/d"), None);
+        let paths = DataDirPaths::new(Path::new("/d"), None);
         disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
         disk.put(&store_id_path(&paths), b"0000000000000007\nlof\n".to_vec());
         mark_log(&disk, &paths).expect("written");
@@ -632,8 +621,7 @@ mod tests {
     #[test]
     fn nothing_replaces_a_store_whose_log_and_mark_are_lost() {
         for id in [None, Some(&b""[..]), Some(b"0000000000000007\nlof\n")] {
-            let (disk, paths) =
-                (MemDisk::default(), DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None));
+            let (disk, paths) = (MemDisk::default(), DataDirPaths::new(Path::new("/d"), None));
             disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
             disk.put(&paths.member.join("snap/db"), vec![1]);
             id.inspect(|id| disk.put(&store_id_path(&paths), id.to_vec()));

@@ -19,6 +19,7 @@ use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::Index;
 use mainstay_wal::{self as wal, WalError};
 
+use super::format::{OLD_LOG, has_old_log};
 use super::{BootError, DataDirPaths, STORE_ID, io};
 use crate::codec::records;
 use crate::machine::backup::{Backup, BackupError, Piece};
@@ -137,7 +138,7 @@ impl Source {
         let paths = path
             .ancestors()
             .filter(|dir| *dir == path || path.starts_with(dir.join("member")))
-            .map(|dir| DataDirPaths::new(disk, dir, wal_dir))
+            .map(|dir| DataDirPaths::new(dir, wal_dir))
             .find(|paths| disk.exists(&paths.stores));
         // Lock only an existing file, because locking would create it and the source must not
         // change. Ignore errors other than a held lock: they are expected on a read-only volume.
@@ -154,7 +155,11 @@ impl Source {
         } else {
             path.to_owned()
         };
-        let log = paths.map(|paths| paths.log).or_else(|| wal_dir.map(Path::to_owned));
+        let log = paths.map(|paths| match has_old_log(disk, &paths) {
+            true => paths.member.join(OLD_LOG),
+            false => paths.log,
+        });
+        let log = log.or_else(|| wal_dir.map(Path::to_owned));
         Ok(Some(Self { store, log, _lock: lock }))
     }
 

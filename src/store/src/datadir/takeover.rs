@@ -29,7 +29,7 @@ use mainstay_storage::generations;
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 use mainstay_wal::{HardState, Wal, WalBatch, WalOptions, WalRecord, is_segment};
 
-use super::{BootError, DataDirPaths, io, log_folder, markers};
+use super::{BootError, DataDirPaths, LOG, io, markers};
 
 /// A segment for etcd's WAL that etcd rejects, so that it cannot start on the directory again.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,9 +72,7 @@ pub enum Progress {
 
 /// Returns the directory of etcd's write-ahead log.
 pub fn etcd_log(paths: &DataDirPaths) -> PathBuf {
-    let is_default =
-        [log_folder::OLD, log_folder::NEW].iter().any(|name| paths.log == paths.member.join(name));
-    if is_default { paths.member.join("wal") } else { paths.log.clone() }
+    if paths.log == paths.member.join(LOG) { paths.member.join("wal") } else { paths.log.clone() }
 }
 
 /// Returns how far a takeover of this directory got.
@@ -370,7 +368,7 @@ mod tests {
 
     fn etcd() -> (MemDisk, DataDirPaths) {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None);
+        let paths = DataDirPaths::new(Path::new("/d"), None);
         let wal = paths.member.join("wal");
         for dir in [&wal, &paths.log, &paths.stores] {
             disk.create_dir_all(dir).expect("made");

@@ -256,11 +256,10 @@ impl Machine {
     /// Limits the machine to the format level `supported`, as if it belonged to an older release.
     ///
     /// # Errors
-    /// If the cluster or the store is above that level already.
+    /// If the cluster is above that level already.
     pub fn support_only(&mut self, supported: FormatLevel) -> Result<(), MachineError> {
         self.supported_level = supported;
-        level::check("cluster", self.shared.read().membership.level(), supported)?;
-        Ok(level::check("store", level::of_store(&self.storage()), supported)?)
+        Ok(level::check("cluster", self.shared.read().membership.level(), supported)?)
     }
 
     /// Tells the machine this member's id and boot number, so that it can recognise the proposals

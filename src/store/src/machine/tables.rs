@@ -100,9 +100,6 @@ impl State {
         let is_placeholder = view.try_get(Table::Cluster, ROW_PLACEHOLDER)?.is_some();
         drop(view);
         level::check("cluster", membership.level(), FormatLevel::NEWEST)?;
-        // Upgrade the store's format to the cluster's level. The format can lag if the store comes
-        // from a snapshot, or if the member crashed just after the level was raised.
-        level::raise_store(store.storage(), membership.level());
         let (membership, auth) = (Arc::new(membership), Arc::new(auth));
         Ok(Self {
             store,

@@ -5,7 +5,7 @@
 //! if the one with the higher term does not have the higher index. That is only possible after a
 //! majority has forgotten entries, and then neither side may replace the other.
 //!
-//! From format level 3 on, one row has the positions on both sides of each change of the term,
+//! Once a level is set, one row has the positions on both sides of each change of the term,
 //! oldest first. A position is a term and an index, as big-endian `u64`s.
 
 use mainstay_storage::{Damage, Storage, Table, Write};

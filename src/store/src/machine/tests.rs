@@ -103,13 +103,8 @@ impl World {
 
 pub(super) fn open_storage(dir: &std::path::Path) -> Storage {
     let options = StorageOptions { map_bytes: 1 << 30, ..StorageOptions::default() };
-    let storage = Storage::open_or_create(dir, options).unwrap();
-    storage.set_block_bytes(64);
-    storage
+    Storage::open_or_create(dir, options).unwrap()
 }
-
-/// The operation that begins the conversion to a packed store.
-pub(super) const PACK: Op = Op::FormatLevelSet { level: crate::cluster::level::PACKED };
 
 pub(super) fn command(id: u64, op: Op) -> Payload {
     let command = Command::unmarked(RequestId::anonymous(id), op);
@@ -124,14 +119,14 @@ pub(super) fn bytes(text: &str) -> Bytes {
 fn the_machine_stops_before_a_format_level_that_it_does_not_support() {
     use mainstay_types::FormatLevel;
     let mut world = World::new();
-    world.machine().support_only(FormatLevel::FIRST).unwrap();
+    world.machine().support_only(FormatLevel::OLDEST).unwrap();
     let before = world.machine().applied();
-    let payload = world.command(Op::FormatLevelSet { level: FormatLevel::new(2) });
+    let payload = world.command(Op::FormatLevelSet { level: FormatLevel::NEWEST });
     let entry = world.entry(payload);
     let error = world.machine().try_apply(&entry).unwrap_err().to_string();
-    assert!(error.contains("supports only level 1"), "{error}");
+    assert!(error.contains("supports only level 3"), "{error}");
     assert_eq!(world.machine().applied(), before);
-    assert_eq!(world.machine().reader().members().level(), FormatLevel::FIRST);
+    assert_eq!(world.machine().reader().members().level(), FormatLevel::UNSET);
 }
 
 #[test]

@@ -62,11 +62,6 @@ const HASHES_MAX: usize = 10;
 /// A step ends when it has copied this many bytes of deleted keys.
 const KEY_BYTES_MAX: usize = 1 << 20;
 
-/// If the store packs its rows into compressed blocks, a compaction step handles this many times
-/// more rows.
-const PACKED_STEPS: usize = 16;
-
-/// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionProgress {
     /// There is nothing to do until the next compaction is durable.
@@ -382,9 +377,6 @@ impl Store {
             });
             (target, previous, work)
         };
-        // If rows are packed into compressed blocks, a large step dirties hardly more pages than a
-        // small one. So take larger steps.
-        let rows_max = rows_max.saturating_mul(if txn.is_packed() { PACKED_STEPS } else { 1 });
         let stepped = match work {
             Work::Hash(rows) => self.step_hash(txn, rows, previous, rows_max),
             Work::Delete(next) => self.step_delete(txn, target, next, rows_max),

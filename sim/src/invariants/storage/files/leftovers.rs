@@ -31,10 +31,10 @@ impl Inventory {
         for file in files {
             let parts: Vec<&str> = file.split('/').collect();
             match parts.as_slice() {
-                ["lock" | "store-id" | "level-3"] | ["log", "lock"] | ["store", "CURRENT"] => {}
+                ["lock" | "store-id" | "level-3" | "level-4"]
+                | ["raft", "lock"]
+                | ["store", "CURRENT"] => {}
                 ["repair"] | [_, "quarantine", ..] => {}
-                // After the log was renamed, a barrier keeps older releases from starting.
-                ["raft", "lock"] | ["log", "0000000000000000.raft"] => {}
                 // After an import, etcd's files remain, modified so that etcd refuses to start.
                 ["taken-over"] | ["snap", "db"] => {}
                 ["snap", "db.before-import"] | ["snap", "db", "README"] => {}
@@ -46,11 +46,9 @@ impl Inventory {
                 ["store", generation, "data.mdb" | "lock.mdb"] if hex(generation).is_some() => {
                     found.generations.insert((*generation).to_owned());
                 }
-                ["log" | "raft", name] if name.starts_with("spare.") => found.spares += 1,
-                ["log" | "raft", name] if name.starts_with("new.") => {
-                    found.unfinished_segments += 1
-                }
-                ["log" | "raft", name] => match name.strip_suffix(".raft").and_then(hex) {
+                ["raft", name] if name.starts_with("spare.") => found.spares += 1,
+                ["raft", name] if name.starts_with("new.") => found.unfinished_segments += 1,
+                ["raft", name] => match name.strip_suffix(".raft").and_then(hex) {
                     Some(number) => found.segments.push(number),
                     None => found.unknown.push(file.clone()),
                 },
@@ -105,14 +103,14 @@ mod tests {
         let generation = &["store/00000000000000aa/data.mdb"];
         assert!(with(false, generation).is_empty());
         assert_eq!(with(true, generation), ["leftovers"]);
-        assert!(with(false, &["log/new.7", "store/CURRENT.new"]).is_empty());
-        assert_eq!(with(true, &["log/new.7"]), ["leftovers"]);
+        assert!(with(false, &["raft/new.7", "store/CURRENT.new"]).is_empty());
+        assert_eq!(with(true, &["raft/new.7"]), ["leftovers"]);
         assert_eq!(with(true, &["store/CURRENT.new"]), ["leftovers"]);
         assert_eq!(
-            with(false, &["log/spare.1", "log/spare.2", "log/spare.3", "log/spare.4"]),
+            with(false, &["raft/spare.1", "raft/spare.2", "raft/spare.3", "raft/spare.4"]),
             ["leftovers"]
         );
         assert_eq!(with(false, &["store/snapshot.tmp"]), ["leftovers"]);
-        assert_eq!(with(false, &["log/00000000000000f0.raft"]), ["leftovers"]);
+        assert_eq!(with(false, &["raft/00000000000000f0.raft"]), ["leftovers"]);
     }
 }

@@ -153,9 +153,6 @@ serve_errors! {
         => FailedPrecondition, "mainstay: the cluster cannot be raised to format level 2: why. \
             Upgrade, start or remove such members, and try again";
     NotDefragmented("why".to_owned()) => Unknown, "mainstay: why";
-    NotFinalized
-        => FailedPrecondition, "mainstay: the cluster has an older format level; run `mainstayctl \
-            upgrade finalize` first";
     DowngradeError(DowngradeError::Target)
         => InvalidArgument, "etcdserver: invalid downgrade target version";
 }

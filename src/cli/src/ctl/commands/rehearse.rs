@@ -125,7 +125,7 @@ async fn rehearse(shell: &Shell, matches: &ArgMatches) -> Outcome<String> {
     let config = launch.check()?;
     let absolute = |path: &Path| std::path::absolute(path).map_err(failed);
     let wal_dir = config.wal_dir.as_deref().map(absolute).transpose()?;
-    let paths = DataDirPaths::new(disk, &absolute(&config.data_dir)?, wal_dir.as_deref());
+    let paths = DataDirPaths::new(&absolute(&config.data_dir)?, wal_dir.as_deref());
     std::env::set_current_dir(here).map_err(failed)?;
     if datadir::exists(disk, &paths) {
         return Ok(format!("{} runs Mainstay already.\n", config.name));

@@ -47,14 +47,7 @@ fn advice(status: &UpgradeStatusResponse) -> String {
 
 fn row(member: &MemberLevels) -> [String; 5] {
     let (supported, store) = match member.error.as_str() {
-        "" => (
-            member.supported_level.to_string(),
-            format!(
-                "{}{}",
-                member.store_level,
-                if member.is_converting { " (converting)" } else { "" }
-            ),
-        ),
+        "" => (member.supported_level.to_string(), member.store_level.to_string()),
         error => ("?".to_owned(), format!("? ({})", printable(error))),
     };
     let release = if member.release.is_empty() { "?" } else { &member.release };
@@ -76,7 +69,6 @@ impl Printable for UpgradeStatusResponse {
             json!({
                 "id": it.id, "name": it.name, "release": it.release, "error": it.error,
                 "supported_level": it.supported_level, "store_level": it.store_level,
-                "is_converting": it.is_converting,
             })
         };
         let members: Vec<Value> = self.members.iter().map(member).collect();
@@ -93,10 +85,7 @@ impl Printable for FinalizeUpgradeResponse {
         let text = if previous_level == cluster_level {
             format!("There is nothing to finalize. The cluster has format level {cluster_level}.\n")
         } else {
-            format!(
-                "The cluster has format level {cluster_level} now. The members convert their \
-                 stores in the background.\n"
-            )
+            format!("The cluster has format level {cluster_level} now.\n")
         };
         text.into_bytes()
     }

@@ -30,19 +30,21 @@ use mainstay_store::machine::{Machine, Reader};
 use mainstay_store::mvcc::{CompactionProgress, Corruption};
 use mainstay_types::{Index, Revision};
 use tokio::sync::mpsc;
-use tracing::warn;
 
 use crate::driver::Settings;
 use crate::driver::event::Event;
 
 /// The default for the longest time before an applied entry reaches the store's file. etcd's
-/// default is 100 ms. Here, no request waits for the file. With a longer interval, fewer pages are
-/// written twice.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
+/// default is 100 ms. Ours can be longer because no request waits for the file, and it should be
+/// because each commit copies the buffer of pending index changes.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The default flush interval for a store in the packed (compressed) format. It is longer, because
-/// each commit copies the buffer of pending index changes.
-const PACKED_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// Replaces `FLUSH_INTERVAL` while a physical compaction waits for its revision to be flushed.
+const COMPACTION_FLUSH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A compaction step handles this many times the configured number of rows. Rows are packed into
+/// compressed blocks, so a large step dirties hardly more pages than a small one.
+const COMPACTION_STEP_FACTOR: usize = 16;
 
 /// A flush starts early once the unflushed entries or their changes reach this size. That keeps
 /// commits short, and also the replay after a crash.
@@ -57,11 +59,8 @@ pub(crate) struct StoreWriter {
     events: mpsc::UnboundedSender<Event>,
     /// Tells whether the disk is too full for a batch of this size. Only the worker may call it.
     is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
-    /// Tells a store how much space it has, and returns whether the disk is nearly full. Only the
-    /// worker may call it.
-    fit_space: Arc<dyn Fn(&Storage) -> bool + Send + Sync>,
-    /// Whether the conversion of rows to the packed format lacked disk space in the last step.
-    is_waiting: bool,
+    /// Tells a store how much space it has. Only the worker may call it.
+    fit_space: Arc<dyn Fn(&Storage) + Send + Sync>,
     /// The batch that waits until the WAL has its entries, or until the disk has space.
     kept: Option<FlushJob>,
     /// The worker gets nothing to do before this time, because the disk was full.
@@ -69,7 +68,6 @@ pub(crate) struct StoreWriter {
     /// The configured flush interval, if any. It overrides the defaults in
     /// [`Self::flush_interval`].
     chosen_interval: Option<Duration>,
-    is_packed: bool,
     compaction_rows: usize,
     compaction_pause: Duration,
     metrics: Arc<Metrics>,
@@ -109,9 +107,6 @@ pub struct CompactionStepDone {
     rows: u64,
     /// Whether it was the last step of a compaction.
     is_last: bool,
-    /// Whether rows remain to be converted to the packed format.
-    is_converting: bool,
-    is_disk_tight: bool,
 }
 
 /// Flattens the result of a compaction step. Corruption becomes `Idle`, so it ends the compaction
@@ -126,12 +121,10 @@ fn compaction_outcome(
     }
 }
 
-/// Tells whether there are compacted rows to delete, or old rows to convert to the packed format. A
-/// compaction step does both.
+/// Returns `true` if there are compacted rows to delete.
 fn has_steps(reader: &Reader) -> bool {
     let store = reader.store();
-    store.storage().damage().is_none()
-        && (store.compaction_pending() || store.storage().is_converting())
+    store.storage().damage().is_none() && store.compaction_pending()
 }
 
 impl StoreWriter {
@@ -146,22 +139,18 @@ impl StoreWriter {
             (settings.quota_bytes, settings.disk_space.clone(), is_full.clone());
         let fit_space = Arc::new(move |storage: &Storage| {
             // The disk is tight below about 1.25 times the reserve: `lacks` requires twice its
-            // argument, hence 5/8. The conversion to the packed format thus pauses before client
-            // writes are rejected.
+            // argument, hence 5/8. A repack thus takes smaller steps before writes are rejected.
             let is_disk_tight = lacks(disk_space.reserve_bytes() as usize / 8 * 5);
             storage.fit_space(Space { quota_bytes, is_disk_tight });
-            is_disk_tight
         });
         Self {
             worker,
             events,
             is_full,
             fit_space,
-            is_waiting: false,
             kept: None,
             resume_at: Instant::default(),
             chosen_interval: settings.flush_interval,
-            is_packed: false,
             compaction_rows: settings.compaction_rows,
             compaction_pause: settings.compaction_pause,
             metrics: settings.metrics.clone(),
@@ -190,14 +179,9 @@ impl StoreWriter {
 
     /// Returns how long an applied entry may wait before its flush begins.
     fn flush_interval(&self) -> Duration {
-        // Physical compaction cannot begin until its revision is flushed, so use the shorter
-        // interval while one is waiting.
-        let is_patient = self.is_packed && !self.awaits_compaction;
-        self.chosen_interval.unwrap_or(if is_patient {
-            PACKED_FLUSH_INTERVAL
-        } else {
-            FLUSH_INTERVAL
-        })
+        let default =
+            if self.awaits_compaction { COMPACTION_FLUSH_INTERVAL } else { FLUSH_INTERVAL };
+        self.chosen_interval.unwrap_or(default)
     }
 
     /// Tells whether enough changes have accumulated to flush before the interval is over.
@@ -267,14 +251,8 @@ impl StoreWriter {
     /// Notes that a compaction step is done. Returns whether it was the last one of a compaction.
     pub(crate) fn finished_compaction(&mut self, done: &CompactionStepDone, now: Instant) -> bool {
         self.end_job();
-        let more = done.progress != CompactionProgress::Idle || done.is_converting;
-        let is_waiting = done.is_converting && done.is_disk_tight;
-        if !std::mem::replace(&mut self.is_waiting, is_waiting) && is_waiting {
-            warn!("the disk is nearly full; the conversion of the store waits until there is room");
-        }
-        let is_idle = is_waiting && done.progress == CompactionProgress::Idle;
-        self.compaction_at =
-            more.then_some(now + if is_idle { FULL_PAUSE } else { self.compaction_pause });
+        let more = done.progress != CompactionProgress::Idle;
+        self.compaction_at = more.then_some(now + self.compaction_pause);
         let compactions = &self.metrics.compactions;
         compactions.rows.add(done.rows);
         if done.is_last || done.progress == CompactionProgress::More {
@@ -316,7 +294,6 @@ impl StoreWriter {
         logged: Index,
     ) -> Option<Index> {
         let storage = machine.storage();
-        self.is_packed = storage.is_packed();
         let trimmed = self.trim.take().map(|_| storage.trim_floor());
         let is_free = !self.busy && now >= self.resume_at;
         let due = self.dirty_since.is_some_and(|since| now >= since + self.flush_interval())
@@ -373,15 +350,13 @@ impl StoreWriter {
         });
     }
 
-    /// Runs one step of physical compaction on the worker. The step also converts rows to the
-    /// packed format.
+    /// Runs one step of physical compaction on the worker.
     fn compact(&mut self, reader: &Reader, now: Instant) {
         self.busy = true;
         let store = reader.store();
-        if store.compaction_pending() {
-            self.compacting_since.get_or_insert(now);
-        }
+        self.compacting_since.get_or_insert(now);
         let rows = buggify!("compaction_takes_one_row", 1, self.compaction_rows);
+        let rows = rows.saturating_mul(COMPACTION_STEP_FACTOR);
         let fit_space = self.fit_space.clone();
         let (events, clock) = (self.events.clone(), self.clock.clone());
         let (is_full, metrics) = (self.is_full.clone(), self.metrics.clone());
@@ -391,7 +366,7 @@ impl StoreWriter {
                 return;
             }
             let (began, before, storage) = (clock(), store.finished_compaction(), store.storage());
-            let is_disk_tight = fit_space(storage);
+            fit_space(storage);
             let step = || storage.maintenance(|txn| store.compaction_step(txn, rows));
             let done = metrics.store_waits.during(|| clock().0, step);
             let done = compaction_outcome(done).map(|progress| CompactionStepDone {
@@ -399,8 +374,6 @@ impl StoreWriter {
                 took: clock() - began,
                 rows: store.take_removed(),
                 is_last: store.finished_compaction() != before,
-                is_converting: storage.is_converting(),
-                is_disk_tight,
             });
             let _ = events.send(Event::CompactionStepDone(done));
         });

@@ -118,9 +118,6 @@ impl MemberState {
         if self.members.fence() != members.fence() {
             warn!(fence = ?members.fence(), "the fence for the return to etcd has changed");
         }
-        // Wake subscribers if the format level has changed. A task waits for that, and `publish`
-        // wakes nobody for applied entries.
-        self.status.send_if_modified(|_| self.members.level() != members.level());
         self.members = members.clone();
     }
 

@@ -39,7 +39,6 @@ use mainstay_metrics::{Metrics, Transfer};
 use mainstay_raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
 use mainstay_runtime::{Disk, Executor, LogLimit, Runtime, Worker, buggify};
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_store::cluster::level;
 use mainstay_store::machine::snapshot::{Chunk, Decoded, ReceiveError, Receiver, Sender};
 use mainstay_types::{ClusterId, Index, NodeId};
 use tokio::sync::{mpsc, oneshot};
@@ -147,12 +146,10 @@ impl Snapshots {
             return;
         }
         let machine = applier.machine();
-        let has_placeholders = machine.reader().members().level() >= level::SELF_HEALING;
-        // An imported state is sent as a placeholder, a snapshot without keys, if the format level
-        // allows. See `imported`.
+        // An imported state is sent as a placeholder, a snapshot without keys. See `imported`.
         let sender = match machine.imported_from() {
-            Some(_) if has_placeholders => Sender::placeholder(machine),
-            _ => Sender::new(machine),
+            Some(_) => Sender::placeholder(machine),
+            None => Sender::new(machine),
         };
         let header = sender.header();
         let at = header.position.index;

@@ -41,7 +41,7 @@ impl Handle {
             let (token, revision) = match authentication.signed(&who, &auth, runtime) {
                 Some(token) => (token?, reader.auth().revision()),
                 None => {
-                    let letters = Authentication::letters(runtime, reader.members().level());
+                    let letters = Authentication::letters(runtime);
                     let op = Op::Auth(AuthOp::Authenticate { user: user.clone(), token: letters });
                     crate::frontend::proposing::check_tables(&self.local, &caller.claim, &op)?;
                     match self.local.propose(op).await? {

@@ -8,7 +8,7 @@ use mainstay_storage::Write;
 use mainstay_types::FormatLevel;
 
 use super::Step;
-use crate::cluster::{self, Alarm, Version, level};
+use crate::cluster::{self, Alarm, Version};
 use crate::machine::{conf, tables};
 
 impl Step<'_> {
@@ -74,7 +74,6 @@ impl Step<'_> {
         let mut writes = Vec::new();
         Arc::make_mut(&mut self.machine.shared.write().membership).raise_level(to, &mut writes);
         self.out.membership_changed |= !writes.is_empty();
-        level::raise_store(self.store.storage(), to);
         self.commit_tables(writes);
         self.done()
     }

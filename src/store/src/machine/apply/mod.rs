@@ -12,7 +12,7 @@ use mainstay_command::{
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::buggify;
 use mainstay_storage::{Damage, Write};
-use mainstay_types::{LeaseId, LogPosition};
+use mainstay_types::{FormatLevel, LeaseId, LogPosition};
 
 use super::reader::{lease_key_from, lease_keys_up_to, leased_keys};
 use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, tables, terms};
@@ -291,12 +291,13 @@ impl Step<'_> {
         Ok(true)
     }
 
-    /// Applies the empty entry of a new leader. If the format level allows it, this records where
-    /// the term began, which is used to detect diverged histories (`terms.rs`).
+    /// Applies the empty entry of a new leader. This records where the term began, which is used to
+    /// detect diverged histories (`terms.rs`). Release 0.3.0 records nothing until the log has set
+    /// a format level, so neither may we, or the members' states would differ.
     fn begin_term(&mut self) {
         let before = self.machine.applied;
         let is_recorded = before.term < self.position.term
-            && self.machine.shared.read().membership.level() >= level::SELF_HEALING;
+            && self.machine.shared.read().membership.level() >= FormatLevel::OLDEST;
         let write = is_recorded.then(|| terms::add(self.store.storage(), [before, self.position]));
         self.commit_tables(Vec::from_iter(or_halt(self.store, write.transpose())));
     }

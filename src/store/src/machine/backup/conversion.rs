@@ -33,7 +33,6 @@ use twox_hash::XxHash3_64;
 
 use super::EtcdMember;
 use super::receive::{RestoreError, SourceRow, add, delete_rows, detach_orphans};
-use crate::cluster::level;
 use crate::lease;
 use crate::machine::snapshot::{SMALL_TABLES, count_keys, stays};
 use crate::mvcc::{self, Corruption, GapCheck, ImportedRow, RowImporter, etcd_facts, row_key};
@@ -91,8 +90,7 @@ pub struct Workspace {
 impl Workspace {
     fn options(&self) -> StorageOptions {
         let bytes = (self.memory_bytes / 16).min(128 << 20);
-        let options = level::store_options(self.level);
-        StorageOptions { dirty_bytes_max: bytes, cache_bytes: bytes, ..options }
+        StorageOptions { dirty_bytes_max: bytes, cache_bytes: bytes, ..StorageOptions::default() }
     }
 
     /// Deletes the working directory. The caller must first drop any `Conversion` that uses it.
@@ -132,19 +130,11 @@ impl Conversion {
     /// Reopens an earlier conversion. Returns `None` if it is missing, unreadable or in another
     /// format.
     fn resume(workspace: &Workspace) -> Option<Self> {
-        let Workspace { disk, dir, level, .. } = workspace;
+        let Workspace { disk, dir, .. } = workspace;
         let digests = disk.open(&dir.join(DIGESTS), OpenMode::Write).ok()?;
         let (loader, at) = BulkLoader::resume(&dir.join(STORE), workspace.options()).ok()?;
         let (workspace, at) = (workspace.clone(), serde_json::from_slice(&at).ok()?);
-        let fits = loader.storage().is_packed() == (*level >= level::PACKED);
-        fits.then_some(Self {
-            workspace,
-            loader,
-            digests,
-            at,
-            is_resumed: true,
-            is_complete: false,
-        })
+        Some(Self { workspace, loader, digests, at, is_resumed: true, is_complete: false })
     }
 
     fn create(workspace: Workspace) -> Result<Self, StorageError> {

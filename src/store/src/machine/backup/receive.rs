@@ -9,11 +9,10 @@ use mainstay_command::RowId;
 use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
 use mainstay_etcdfile::{FileError, Image};
 use mainstay_proto::{etcdserverpb, leasepb};
-use mainstay_storage::{BulkLoader, Storage, StorageError, Table, Write};
-use mainstay_types::{FormatLevel, Index, LeaseId, LogPosition, Revision};
+use mainstay_storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
+use mainstay_types::{Index, LeaseId, LogPosition, Revision};
 use prost::Message;
 
-use crate::cluster::level;
 use crate::cluster::{Alarm, Alarms};
 use crate::lease::{self, Leases};
 use crate::machine::snapshot::count_keys;
@@ -46,16 +45,6 @@ pub enum RestoreError {
     Storage(#[from] StorageError),
 }
 
-/// The options of [`restore`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RestoreOptions {
-    /// Added to the revision. If it is not 0, all older revisions are compacted. So clients with
-    /// old revisions learn that they must read everything again.
-    pub bump_revision: u64,
-    /// The format level of the store.
-    pub level: FormatLevel,
-}
-
 /// The result of [`restore`].
 pub struct Restored {
     /// The store. Its applied index is 0.
@@ -69,21 +58,19 @@ pub struct Restored {
 /// Builds a store from the etcd database `image` in the empty directory `dir`. Memory use does not
 /// depend on the number of keys.
 ///
+/// `bump_revision` is added to the revision. If it is not 0, all older revisions are compacted, so
+/// that clients with old revisions learn that they must read everything again.
+///
 /// # Errors
 /// If the file is damaged, or if the store cannot be written.
-pub fn restore(
-    image: &Image,
-    dir: &Path,
-    options: RestoreOptions,
-) -> Result<Restored, RestoreError> {
+pub fn restore(image: &Image, dir: &Path, bump_revision: u64) -> Result<Restored, RestoreError> {
     let facts = MetaBucket::read(image)?;
-    let mut loader = BulkLoader::create(dir, level::store_options(options.level))?;
+    let mut loader = BulkLoader::create(dir, StorageOptions::default())?;
     let leases = take_leases(image, &mut loader, Index(0))?;
     let alarms = take_alarms(image, &mut loader)?;
     take_users(image, &mut loader)?;
-    let (newest, keyless) =
-        take_rows(image, &mut loader, &facts, &leases, options.bump_revision > 0)?;
-    let (revision, compact, keyless) = match options.bump_revision {
+    let (newest, keyless) = take_rows(image, &mut loader, &facts, &leases, bump_revision > 0)?;
+    let (revision, compact, keyless) = match bump_revision {
         0 => (newest, facts.compact(), keyless),
         bump => {
             let bumped = newest.checked_add(bump).ok_or(RestoreError::TooFar(bump))?;

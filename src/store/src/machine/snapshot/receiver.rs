@@ -9,7 +9,6 @@ use mainstay_storage::{BulkLoader, SentBlock, Storage, StorageError, StorageOpti
 use mainstay_types::{ClusterId, Revision};
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, Trailer, stays};
-use crate::cluster::level;
 use crate::lease;
 use crate::machine::MachineError;
 use crate::machine::tables::State;
@@ -236,10 +235,7 @@ impl Receiver {
             if header.cluster_id != self.cluster_id {
                 return Err(ReceiveError::OtherCluster(header.cluster_id));
             }
-            if header.level >= level::PACKED {
-                loader.pack();
-                loader.compress_by(crate::mvcc::user_key);
-            }
+            loader.compress_by(crate::mvcc::user_key);
             let tally = Tally::begin(&header);
             let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
             let (stage, last) = (Stage::Tables, None);

@@ -6,10 +6,9 @@ use std::ops::Bound;
 use bytes::Bytes;
 use mainstay_runtime::buggify;
 use mainstay_storage::{Damage, SentBlock, Table};
-use mainstay_types::Revision;
+use mainstay_types::{FormatLevel, Revision};
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
-use crate::cluster::level::PACKED;
 use crate::machine::Machine;
 use crate::machine::tables::ROW_PLACEHOLDER;
 use crate::mvcc::{self, CompactionGuard, Corruption, GapCheck, ImportedRow, Store};
@@ -74,7 +73,8 @@ impl Sender {
         let state = machine.shared.read();
         let store = state.store.clone();
         let (conf_state, cluster_id) = (state.conf_state.clone(), state.membership.cluster_id());
-        let level = state.membership.level();
+        // Release 0.3.0 accepts no blocks if the header's level is `UNSET`.
+        let level = state.membership.level().max(FormatLevel::OLDEST);
         drop(state);
         // NB: Pause physical compaction before opening the view, or it could delete rows in
         // between. The small tables are read without waiting for a compaction step that is already
@@ -87,11 +87,7 @@ impl Sender {
             revision: store.revision(),
             compact_revision: store.compact_revision(),
             cluster_id,
-            store_bytes: if level >= PACKED {
-                store.storage().used_bytes()
-            } else {
-                store.storage().logical_bytes()
-            },
+            store_bytes: store.storage().used_bytes(),
             level,
         };
         let view = store.storage().view();
@@ -242,7 +238,7 @@ impl Sender {
     fn next_blocks(&mut self) -> Result<(Vec<(Bytes, Bytes)>, Bytes), Corruption> {
         let view = self.hold.view();
         let (mut blocks, mut bytes) = (Vec::new(), 0);
-        while self.header.level >= PACKED && bytes < CHUNK_BYTES * 3 / 4 {
+        while bytes < CHUNK_BYTES * 3 / 4 {
             let after =
                 if let Bound::Excluded(after) = &self.cursor.next { &after[..] } else { &[] };
             let Some((key, value)) = view.block_after(after, &self.last, mvcc::user_key)? else {

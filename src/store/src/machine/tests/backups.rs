@@ -13,8 +13,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::super::backup::{
-    Backup, Conversion, EtcdMember, Pass, Piece, RestoreError, RestoreOptions, TakeoverError,
-    Workspace, restore,
+    Backup, Conversion, EtcdMember, Pass, Piece, RestoreError, TakeoverError, Workspace, restore,
 };
 use super::super::{Machine, MachineOptions};
 use super::properties::{any_log, physical_compaction};
@@ -51,12 +50,7 @@ fn image(file: &[u8]) -> Image {
 
 pub(super) fn made_of(file: &[u8], bump_revision: u64) -> (Machine, TempDir) {
     let dir = TempDir::new().unwrap();
-    let restored = restore(
-        &image(file),
-        &dir.path().join("1"),
-        RestoreOptions { bump_revision, level: FormatLevel::NEWEST },
-    )
-    .unwrap();
+    let restored = restore(&image(file), &dir.path().join("1"), bump_revision).unwrap();
     let machine = Machine::open(restored.storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
     assert_eq!(machine.reader().revision(), restored.revision);
     machine.check();
@@ -201,8 +195,7 @@ fn a_bumped_revision_leaves_the_newest_state_alone() {
     store.hash_kv(0).expect("no revision is missing");
 
     let dir = TempDir::new().unwrap();
-    let options = RestoreOptions { bump_revision: u64::MAX, level: FormatLevel::NEWEST };
-    let error = restore(&image(ETCD_3_7), &dir.path().join("1"), options).err();
+    let error = restore(&image(ETCD_3_7), &dir.path().join("1"), u64::MAX).err();
     assert!(matches!(error, Some(RestoreError::TooFar(_))));
 }
 
@@ -324,16 +317,15 @@ proptest! {
 
 #[test]
 fn a_format_level_changes_no_backup_and_no_hash() {
-    let [low, high] = [FormatLevel::FIRST, crate::cluster::level::PACKED].map(|level| {
+    let [low, high] = [FormatLevel::OLDEST, FormatLevel::NEWEST].map(|level| {
         let mut world = World::new();
         world.apply_op(put("a", 0));
         world.apply_op(Op::FormatLevelSet { level });
         // A lower level has no effect.
-        world.apply_op(Op::FormatLevelSet { level: FormatLevel::FIRST });
+        world.apply_op(Op::FormatLevelSet { level: FormatLevel::OLDEST });
         world.flush();
         world.crash();
         assert_eq!(world.machine().reader().members().level(), level);
-        assert_eq!(crate::cluster::level::of_store(&world.machine().storage()), level);
         (save(&mut world, |_| ()), full_hash(&world.machine().reader()))
     });
     assert!(low == high);

@@ -1,6 +1,7 @@
 //! A reader of all rows begins while a step of compaction has deleted a key's value and its
 //! tombstone, but has not committed.
 
+use std::ops::Bound;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ const FILLERS: u64 = 4;
 
 fn world() -> World {
     let mut world = World::new();
+    // Keep the rows plain, so that a snapshot sends them one by one.
+    world.machine().storage().set_block_bytes(1 << 20);
     for number in 0..=FILLERS {
         let (key, value) = (bytes(&format!("k{number}")), vec![7; 200_000].into());
         world.apply_op(Op::Put(Put { key, value, ..Put::default() }));
@@ -43,7 +46,9 @@ fn race<R: FnOnce(&dyn Fn()) -> T + Send, T: Send>(begin: impl FnOnce(&mut World
     let ((has_read, read), (has_committed, committed)) = (mpsc::channel(), mpsc::channel::<()>());
     std::thread::scope(|scope| {
         let reader = store.storage().maintenance(|txn| {
-            assert_eq!(store.compaction_step(txn, usize::MAX).unwrap(), CompactionProgress::Idle);
+            store.compaction_step(txn, usize::MAX).unwrap();
+            let rows = txn.scan_rows(Bound::Unbounded, Bound::Unbounded).count();
+            assert_eq!(rows as u64, FILLERS, "the step has deleted everything");
             let reader = begin(&mut world);
             let reader = scope.spawn(move || reader(&|| _ = (has_read.send(()), committed.recv())));
             // A correct reader waits for the commit, and passes whatever this time is.

@@ -6,8 +6,7 @@
 //! a leaf happens after the start for every second seed, because a start reads the leaves of small
 //! tables only.
 //!
-//! Half of the stores are packed. The simulator's `bit_rot` tests the start of a whole data
-//! directory instead.
+//! The simulator's `bit_rot` tests the start of a whole data directory instead.
 //!
 //! LMDB may crash on a damaged page, so the flips run in a child process. This command runs a
 //! thousand:
@@ -114,11 +113,7 @@ struct Sample {
 impl Sample {
     fn new(seed: u64) -> Self {
         let (mut rng, mut world) = (StdRng::seed_from_u64(seed), World::new());
-        let is_packed = seed % 2 == 1;
-        if is_packed {
-            world.machine().storage().set_block_bytes(BLOCK_BYTES);
-            world.apply_op(super::PACK);
-        }
+        world.machine().storage().set_block_bytes(BLOCK_BYTES);
         for n in 1..=8 {
             let (user, role) = (format!("user{n}"), format!("role{n}"));
             let password = Secret(bytes("secret"));

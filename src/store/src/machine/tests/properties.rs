@@ -330,7 +330,7 @@ proptest! {
                     let applied = usize::try_from(applied.0).unwrap();
                     busy.machine().apply(&log[..applied]);
                 }
-                4 => busy.machine().storage().pack(),
+                4 => busy.machine().storage().set_block_bytes(64),
                 _ => {}
             }
         }

@@ -42,7 +42,7 @@ fn privileged() -> [Op; 4] {
         Op::Compact { revision: 1, physical: false },
         Op::Alarm { action: AlarmAction::Deactivate, member: 1, alarm: 1 },
         Op::DowngradeSet { target: None },
-        Op::FormatLevelSet { level: mainstay_types::FormatLevel::FIRST },
+        Op::FormatLevelSet { level: mainstay_types::FormatLevel::OLDEST },
     ]
 }
 

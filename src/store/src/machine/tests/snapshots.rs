@@ -74,13 +74,13 @@ fn a_sender_continues_after_any_part() {
 #[test]
 fn a_receiver_continues_at_its_checkpoint() {
     // With little memory, each batch is full in the middle of a part.
-    for (is_packed, dirty_bytes_max) in [(false, 1), (false, 1 << 30), (true, 1), (true, 1 << 30)] {
+    // Large blocks leave all rows plain.
+    for (block_bytes, dirty_bytes_max) in
+        [(1 << 20, 1), (1 << 20, 1 << 30), (1024, 1), (1024, 1 << 30)]
+    {
         let mut world = sample();
-        if is_packed {
-            world.machine().storage().set_block_bytes(1024);
-            world.apply_op(super::PACK);
-            world.flush();
-        }
+        world.machine().storage().set_block_bytes(block_bytes);
+        world.flush();
         world.apply_op(Op::LeaseRevoke { id: LeaseId(7) });
         let mut sender = Sender::new(world.machine());
         let split = |chunk| match chunk {
@@ -138,7 +138,6 @@ fn a_snapshot_arrives_whole_and_goes_on_from_there() {
 fn a_snapshot_of_packed_rows_has_their_blocks() {
     let mut world = sample();
     world.machine().storage().set_block_bytes(1024);
-    world.apply_op(super::PACK);
     // This removes too few rows of the first block for a new one.
     world.apply_op(Op::Compact { revision: 153, physical: false });
     world.flush();
@@ -379,26 +378,30 @@ fn a_flipped_bit_anywhere_is_rejected() {
 
 #[test]
 fn a_snapshot_of_a_store_that_has_lost_a_row_is_rejected() {
-    let mut world = sample();
-    world.flush();
-    let lost = world.machine().storage().maintenance(|txn| {
-        let rows = txn.scan_rev(Table::Rows, Bound::Unbounded, Bound::Unbounded);
-        let lost = rows.map(|(key, _)| key.to_vec()).nth(1).expect("there are some");
-        txn.delete(Table::Rows, &lost);
-    });
-    lost.expect("it is deleted");
-    let sent = chunks(&mut Sender::new(world.machine()));
-    let dir = TempDir::new().unwrap();
-    let rejected = receive(dir.path(), sent).map(drop);
-    assert!(matches!(rejected, Err(ReceiveError::Incomplete)), "{rejected:?}");
-    let (reader, sender) = (world.machine().reader(), world.machine().reader().store());
-    let damage = sender.damage();
-    assert!(
-        matches!(damage, Some(Corruption::MissingRevision(_) | Corruption::MissingRow(_))),
-        "{damage:?}"
-    );
-    let mut backup = crate::machine::backup::Backup::new(&reader).unwrap();
-    assert!((0..100).any(|_| backup.step().is_err()), "a backup of this store must fail too");
+    // The lost row is plain in one store, and in a block in the other.
+    for block_bytes in [1 << 20, 1024] {
+        let mut world = sample();
+        world.machine().storage().set_block_bytes(block_bytes);
+        world.flush();
+        let lost = world.machine().storage().maintenance(|txn| {
+            let rows = txn.scan_rows(Bound::Unbounded, Bound::Unbounded);
+            let keys = Vec::from_iter(rows.map(|(key, _)| key.to_vec()));
+            txn.delete(Table::Rows, &keys[keys.len() - 2]);
+        });
+        lost.expect("it is deleted");
+        let sent = chunks(&mut Sender::new(world.machine()));
+        let dir = TempDir::new().unwrap();
+        let rejected = receive(dir.path(), sent).map(drop);
+        assert!(matches!(rejected, Err(ReceiveError::Incomplete)), "{rejected:?}");
+        let (reader, sender) = (world.machine().reader(), world.machine().reader().store());
+        let damage = sender.damage();
+        assert!(
+            matches!(damage, Some(Corruption::MissingRevision(_) | Corruption::MissingRow(_))),
+            "{damage:?}"
+        );
+        let mut backup = crate::machine::backup::Backup::new(&reader).unwrap();
+        assert!((0..1000).any(|_| backup.step().is_err()), "a backup of this store must fail too");
+    }
 }
 
 #[test]
@@ -420,16 +423,14 @@ proptest! {
     /// snapshot must have the same state, and the rest of the log must lead to the same result.
     #[test]
     fn a_snapshot_of_any_state_is_that_state(
-        mut log in any_log(60),
-        is_packed in any::<bool>(),
+        log in any_log(60),
+        block_bytes in prop::sample::select(&[64usize, 1 << 20][..]),
         at in any::<prop::sample::Index>(),
         compaction_steps in 0..6usize,
         compaction_rows in 1..20usize,
     ) {
-        if is_packed {
-            log[0].payload = super::command(1, super::PACK);
-        }
         let mut world = World::new();
+        world.machine().storage().set_block_bytes(block_bytes);
         let (before, after) = log.split_at(at.index(log.len() + 1));
         prop_assume!(!before.is_empty());
         world.machine().apply(before);

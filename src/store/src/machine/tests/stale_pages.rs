@@ -14,18 +14,15 @@ use tempfile::TempDir;
 
 use super::flips::{ask, random_op, settle};
 use super::snapshots::{chunks, options, receive};
-use super::{PACK, World, bytes};
+use super::{World, bytes};
 use crate::machine::snapshot::Sender;
 use crate::machine::verify::{Verification, at_start, at_start_within};
 use crate::machine::{Machine, MachineOptions};
 
-/// Returns a store with keys, leases and a user. It is packed if it has a size of blocks.
+/// Returns a store with keys, leases and a user. Without `block_bytes`, its rows stay plain.
 fn filled(block_bytes: Option<usize>, rng: &mut StdRng) -> World {
     let mut world = World::new();
-    if let Some(bytes) = block_bytes {
-        world.machine().storage().set_block_bytes(bytes);
-        world.apply_op(PACK);
-    }
+    world.machine().storage().set_block_bytes(block_bytes.unwrap_or(1 << 20));
     (1..=8).for_each(|id| _ = world.apply_op(Op::LeaseGrant { id: LeaseId(id), ttl: 60 }));
     let (user, password) = ("user".to_owned(), Secret(bytes("secret")));
     world.apply_op(Op::Auth(AuthOp::UserAdd { user, password, no_password: false }));
@@ -146,7 +143,6 @@ fn a_verification_finds_nothing_beside_writes_compactions_copies_and_snapshots()
         let storage = store.storage();
         storage.set_block_bytes(256);
         match turn % 50 {
-            _ if turn == 150 => _ = world.apply_op(PACK),
             10 => {
                 storage.begin_copy(&dir, options()).unwrap();
                 while storage.copy_piece(10_000).unwrap() == Copied::Piece {

@@ -92,7 +92,6 @@ fn hashes_are_those_of_a_real_etcd() {
 #[test]
 fn a_step_of_a_compaction_keeps_few_long_keys_in_memory() {
     let (mut member, key) = (Member::new(), "k".repeat(300_000));
-    member.store().storage().pack();
     for _ in 0..12 {
         member.apply(Op::Put(put(&key, "v")));
         member.apply(Op::DeleteRange(delete(&key)));
